@@ -176,12 +176,15 @@ class Rollout:
         """
         status = _status()
         alive = _alive(status)
+        older = {each.id for each in status.updates if each.below_floor}
         for job in _running(status):
             shown = Description()
             with suppress(ControlError):
                 shown = typed(Description, call_peer("show", job=job.id))
             replicas[job.id] = len(alive & {*shown.replicas}) if shown.leader in alive else 0
-            wanted = min(self._replicas.get(job.id, 0), len(alive))
+            # An upgraded leader takes the older machines out of a job, and they can't come back.
+            eligible = alive - older.difference(shown.replicas)
+            wanted = min(self._replicas.get(job.id, 0), len(eligible))
             if shown.uncopied_bytes or (replicas[job.id] < wanted and not shown.ended_s):
                 return f"the job {job.name} lacks some of its copies"
         return self._absence(self._restarted, status) if self._restarted else ""

@@ -229,8 +229,7 @@ def _run_on_grid(
                     "lay_out": False,
                     "kind": JobKind.QUERY,
                 }
-            needs = features.TABLES, features.SQL_GUARDS
-            submission["needs"] = [*submission.get("needs", ()), *needs]
+            submission["needs"].append(features.TABLES)
             console.busy("Handing the query to the grid")
             outcome = follower.run(
                 client.stream("submit", submission=submission, detach=False), home.remember_job

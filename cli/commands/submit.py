@@ -48,7 +48,6 @@ from grid.ipc.control_client import Client, ControlError, NoPeer, Stream, plain,
 from grid.packing.commands import gnu_parallel
 from grid.packing.commands.command import Command
 from grid.peer.home import Home
-from grid.protocol import features
 
 if TYPE_CHECKING:
     from grid.packing.own_code.runnable import Runnable
@@ -259,42 +258,23 @@ def _run(
         if job.command and job.command.items and "--each" in job.typed:
             job.notes.append(EARLY_ITEMS)
     submission = pack_job(job, staging, client)
-    if job.after:
-        submission["needs"].append(features.AFTER)
     if earlier:
-        # A peer of an earlier release refuses a job that needs a feature which it lacks.
-        needs = [*submission["needs"], features.REUSE]
-        submission |= {"reuse": earlier, "kept": list(job.kept), "needs": needs}
+        submission |= {"reuse": earlier, "kept": list(job.kept)}
     console.busy(f"Handing {job.called} to the grid")
     if job.detach:
-        return _detached(job, home, _request(client, submission, detach=True), on_accepted)
+        stream = client.stream("submit", submission=submission, detach=True)
+        return _detached(job, home, stream, on_accepted)
     return _follow(job, home.path, client, submission, on_accepted, home=home)
 
 
 def _peers_index(client: Client) -> str:
-    """Return the fingerprint of the peer's default index, or "" if the peer is too old to tell."""
-    try:
-        return client.ask(PackageIndex, "index").fingerprint
-    except ControlError:
-        return ""
+    """Return the fingerprint of the peer's default index."""
+    return client.ask(PackageIndex, "index").fingerprint
 
 
-def _stock(client: Client, hashes: Path, size: int) -> bytes | None:
-    """Return the hashes of the packs that the peer has, or None if the peer is too old to tell."""
-    try:
-        return b"".join(body for *_, body in client.stream("stock", hashes=str(hashes), size=size))
-    except ControlError as error:
-        if error.code != "unknown-method":
-            raise
-        return None
-
-
-def _request(client: Client, submission: Any, *, detach: bool) -> Stream:
-    """Send the submission to the peer, and return the stream of its answers."""
-    # An old peer would ignore these parts of the submission. As parameters, they make the client
-    # refuse such a peer (see `grid.ipc.release.SINCE`).
-    newer = {name: submission[name] for name in ("needs", "wheels") if submission.get(name)}
-    return client.stream("submit", submission=submission, detach=detach, **newer)
+def _stock(client: Client, hashes: Path, size: int) -> bytes:
+    """Return the hashes of the packs that the peer has."""
+    return b"".join(body for *_, body in client.stream("stock", hashes=str(hashes), size=size))
 
 
 def _detached(job: Job, home: Home, stream: Stream, on_accepted: Callable[[str], None]) -> int:
@@ -428,7 +408,8 @@ def _follow(
         else Follower(path, client, throwaway=throwaway)
     )
     try:
-        outcome = follower.run(_request(client, submission, detach=False), accepted)
+        stream = client.stream("submit", submission=submission, detach=False)
+        outcome = follower.run(stream, accepted)
         status = status_of_outcome(outcome)
         report_end(follower.client, follower.job, outcome)
         _download_files(follower, job, output, status)

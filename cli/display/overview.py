@@ -36,6 +36,7 @@ from cli.display.text import (
     table,
     wrap_line,
 )
+from grid.ipc import release
 from grid.ipc.answers.jobs import Description, JobRow
 from grid.ipc.answers.machines import Machine, Update
 from grid.ipc.answers.status import Status
@@ -126,11 +127,15 @@ def _updates(updates: Sequence[Update], width: int, room: int) -> Lines:
         for each in updates[:UPDATES_MOST]
         for line in wrap_line([(one_line(each.text), "yellow")], width)
     ]
-    return [
-        [],
-        *lines[: room - 1],
-        [(f"To update {plural(len(updates), 'machine')}, see: grid doctor", "dim")],
-    ]
+    advice = [(f"To update {plural(len(updates), 'machine')}, see: grid doctor", "dim")]
+    last = [part for line in floor_lines(updates) or [advice] for part in wrap_line(line, width)]
+    return [[], *lines[: max(0, room - len(last))], *last]
+
+
+def floor_lines(updates: Sequence[Update]) -> Lines:
+    """Return the line with the command that upgrades the machines below the floor, if any."""
+    names = [each.name for each in updates if each.below_floor]
+    return [[(one_line(release.floor_advice(names)), "yellow")]] if names else []
 
 
 def news_line(at_s: float, text: str) -> Line:

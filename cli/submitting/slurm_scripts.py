@@ -11,6 +11,7 @@ from contextlib import suppress
 from cli.submitting import steps
 from cli.submitting.command_jobs import CommandOrScript
 from cli.submitting.submit_options import JobOptions, SubmitFlags
+from grid.ipc import release
 from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client, NoPeer
@@ -20,9 +21,7 @@ from grid.packing.commands.command import Command
 from grid.packing.commands.slurm.directives import Directives
 from grid.packing.commands.slurm.inputs import text_of
 from grid.peer.home import Home
-from grid.protocol import features
 
-FEATURE = features.COMMAND_OPTIONS
 INDEX_VARIABLE = "SLURM_ARRAY_TASK_ID"
 GRID_BY_NAME = re.compile(r"""grid://|(?:backend|scheduler|filesystem)\W+["']grid["']""")
 """Matches the ways to use the grid through joblib, Dask or fsspec, which need no `import grid`."""
@@ -64,13 +63,6 @@ def adapt(
             )
             return found
         machines = [] if flags.dry_run else _machines(flags.local, options.get("tags", ()))
-        if machines is None:
-            lines.warn(
-                "",
-                "runs without Slurm's lines and variables, because the peers are too old for them: "
-                "grid status shows which machines to update",
-            )
-            return found
         if "%" in str(flags.output):
             notes.append(
                 f"warning: --output {flags.output} names a folder for all of the job's files: "
@@ -105,11 +97,8 @@ def _names_grid(program: programs.Program) -> bool:
     return any(map(GRID_BY_NAME.search, [*program.words, *texts]))
 
 
-def _machines(local: int | None, tags: list[str]) -> list[Machine] | None:
-    """Return the running machines that could run the script under Slurm's rules.
-
-    Return None if this machine's peer, or every machine that offers slots, is too old for that.
-    """
+def _machines(local: int | None, tags: list[str]) -> list[Machine]:
+    """Return the running machines that could run the script."""
     with suppress(NoPeer):
         if local is None:
             with Client.open(Home.open().path) as client:
@@ -117,10 +106,7 @@ def _machines(local: int | None, tags: list[str]) -> list[Machine] | None:
             # A machine's `tags` don't include the automatic ones, such as "machine:desk".
             wanted = {tag for tag in tags if not tag.startswith(("peer:", "machine:"))}
             serving = [each for each in peers if each.state == "alive" and each.slots.total]
-            # The features of a machine that isn't connected are unknown.
-            able = [each for each in serving if each.features is None or FEATURE in each.features]
-            if FEATURE not in (peers[0].features or ()) or (serving and not able):
-                return None
+            able = [each for each in serving if not release.is_below_floor(each.version)]
             return [each for each in able if wanted <= {*(each.tags or ())}]
     from grid.packing.commands.slurm.resources import local_peer
 

@@ -28,7 +28,6 @@ Internal parts:
 - `remote_files/` reads and writes files whose contents the peer holds.
 - `commands/` is the script and the task of a job that runs shell commands.
 - `patches.py` is the registry of the library functions that the grid wraps.
-- `needs.py` declares which optional protocol features a peer must support to run the script's job.
 - `bounded_buffer.py` stops a pickle that grows too large.
 - `extension.py` declares the internal names that `grid.data` may use besides the public API.
 - `client.py` keeps an old import path working.

@@ -25,11 +25,8 @@ _HOMES = {
     "current": "grid.api.session.current",
     "is_embedded": "grid.api.session.current",
     "is_session": "grid.api.folders.unsent_messages",
-    # Some tasks can run only on machines that have certain tags, or a feature of a later release.
+    # Some tasks can run only on machines that have certain tags.
     "tagged": "grid.api.calls",
-    "need": "grid.api.needs",
-    "LIBRARIES": "grid.api.needs",
-    "SQL_GUARDS": "grid.api.needs",
     # Dask sends only those of its settings that can be pickled, and the tasks of a shuffle share
     # one copy of each stored object.
     "can_send": "grid.api.pickling.pickler",
@@ -99,9 +96,6 @@ if TYPE_CHECKING:
     from grid.api.folders.sandbox_messages import hides as hides
     from grid.api.folders.sandbox_messages import how_to_share as how_to_share
     from grid.api.folders.unsent_messages import is_session as is_session
-    from grid.api.needs import LIBRARIES as LIBRARIES
-    from grid.api.needs import SQL_GUARDS as SQL_GUARDS
-    from grid.api.needs import need as need
     from grid.api.patches import Call as Call
     from grid.api.patches import observe as observe
     from grid.api.pickling.paths import joined as joined

@@ -14,7 +14,6 @@ from typing import TypeVar
 import cloudpickle
 
 from grid.api.errors import warn
-from grid.api.needs import SETUP, need
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.module_origin import is_installed
 from grid.api.session import current, process_state
@@ -59,7 +58,6 @@ def setup(function: F, /) -> F:
         # The script's classes need repeatable identifiers, and there is no job's id yet.
         set_namespace("setup")
     elif not session.worker and not current.is_forked():
-        need(SETUP)
         _warn_of_running_maps(session)
     process_state.include_setups()
     if top := _importing(session):

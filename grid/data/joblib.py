@@ -26,7 +26,7 @@ import joblib
 from joblib.parallel import TASK_ERROR
 
 import grid
-from grid.api.extension import LIBRARIES, need
+from grid.api.extension import current
 from grid.api.extension import overridden as threads_overridden
 from grid.data.sharing import Sharing, load
 
@@ -120,7 +120,7 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
                 raise ValueError(
                     f"inner_max_num_threads must be a whole number above 0, not {thread_count!r}"
                 )
-            need(LIBRARIES)
+            current().need("libraries")
         parallel._backend = own = _Configured(self.nesting_level, thread_count, **options)
         own._slots, own.limit = self._slots, None if n_jobs == -1 else count
         return count

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 import grid
@@ -32,19 +32,17 @@ FIRST: Final = "0.1.0 (19180a6)"
 """The name that this module uses for the first release. It sorts before every other version."""
 RESTART_HINT: Final = "restart the peer: grid set --restart"
 
-SINCE: Final[dict[str, str]] = {
-    **dict.fromkeys(("submit", "attach", "trust", "revoke"), UNNUMBERED),
-    "submit.needs": "0.3.0",
-    "submit.wheels": "0.5.0",
-}
+FLOOR: Final = "0.10.0"
+"""The oldest release to which this one gives work. See `grid.protocol.features.FLOOR`."""
+
+SINCE: Final = {"submit": FLOOR, "attach": FLOOR, "trust": UNNUMBERED, "revoke": UNNUMBERED}
 """Maps a request to the oldest release that understands it as current clients send it.
 
 A key is a method, or "method.parameter". Add an entry for each new parameter that an older peer
 must not ignore. A new method needs no entry, since an older peer refuses it.
 
-The release `FIRST` accepts the four methods listed here, but would misread them. It would drop a
-job's working folder, locale and network rules. It also identifies machines differently than later
-releases do.
+A peer below the floor would give a job to machines that misread it. The release `FIRST` identifies
+machines differently than later releases do.
 """
 
 
@@ -57,6 +55,26 @@ def order(version: str) -> tuple[int, ...]:
 def is_older(version: str) -> bool:
     """Return whether a version is older than this program."""
     return order(version) < order(grid.__version__)
+
+
+def is_below_floor(version: str) -> bool:
+    """Return True for a release that gets no work. An unknown version gives False."""
+    return bool(version) and order(version) < order(FLOOR)
+
+
+def floor_advice(names: Sequence[str]) -> str:
+    """Return a line about the machines with these names, whose releases are below the floor."""
+    return (
+        f"new jobs don't run on machines with a release before {FLOOR}. "
+        f"To upgrade them, type: {upgrade_command(names)}"
+    )
+
+
+def upgrade_command(names: Sequence[str]) -> str:
+    """Return the command that upgrades these machines, if `ssh` knows them by their names."""
+    import shlex
+
+    return shlex.join(["grid", "add", *names])
 
 
 def would_misread(version: str, method: str, parameters: Iterable[str]) -> bool:

@@ -11,8 +11,7 @@ imported module is one of three kinds:
 
 An import may be allowed to fail, as in a `try` that catches ImportError or under
 `if TYPE_CHECKING`. Its module doesn't count as foreign, because a false error would block a valid
-script. Nor is the import path searched for it, unless the job depends on that path anyway. A script
-that runs without the path thus also runs on peers of earlier releases.
+script. Nor is the import path searched for it, unless the job depends on that path anyway.
 
 Libraries import some packages only inside a function or under an `if`, for a rare feature or for
 another platform. Such an import in any module but the script is called conditional, and so are all

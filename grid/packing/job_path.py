@@ -1,9 +1,7 @@
 """Adds the files to a job's tarball by which its processes find the user's own code.
 
 The code keeps its position relative to the script, so that paths built from `__file__` hold. The
-tarball names the folders to import from (see `grid.worker.child.import_path`). A peer of an earlier
-release would ignore them, and might import a package of the same name. Such a job therefore needs
-the feature `IMPORT_PATH`. A job whose modules all lie beside its script needs nothing.
+tarball names the folders to import from (see `grid.worker.child.import_path`).
 """
 
 from __future__ import annotations
@@ -16,7 +14,6 @@ from typing import Final
 from grid.packing.archive import FolderSnapshot
 from grid.packing.auto_files import FileCollector
 from grid.packing.imports import Imports
-from grid.protocol import features
 from grid.worker.child.import_path import DESCRIPTION
 
 SITE: Final = ".grid/site"
@@ -40,8 +37,8 @@ def add(
     found: Imports,
     staging: Path,
     in_place: bool = False,
-) -> list[str]:
-    """Add the files to `snapshot`, and return the features that the job needs for them.
+) -> None:
+    """Add the files to `snapshot`.
 
     If the job works `in_place`, the names of the user's folders in `snapshot` are absolute paths.
     """
@@ -63,4 +60,3 @@ def add(
         # The same code must give the same tarball.
         file.chmod(0o644)
         os.utime(file, (0, 0))
-    return [features.IMPORT_PATH] if is_needed else []

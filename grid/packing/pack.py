@@ -49,7 +49,6 @@ from grid.packing.submission import (
     with_header,
 )
 from grid.packing.terms import FileSpec, InputPaths, JobOptions, Notes, PeersIndex, Sizes
-from grid.protocol import features
 
 __all__ = ["PackError", "Submission", "pack"]
 
@@ -103,7 +102,7 @@ def pack(
     scan = unsent.Scan(snapshot, collector.bases, [*large, *copies.superseded], oversized=oversized)
     submission.unsent = scan.write(staging)
     notes += sent_line.describe(sent, scan, collector)
-    submission.needs += job_path.add(snapshot, collector, found, staging)
+    job_path.add(snapshot, collector, found, staging)
     snapshot.hide_header_urls(real, staging)
     snapshot.write(staging / TARBALL)
     submission = dataclasses.replace(
@@ -160,11 +159,6 @@ def prepare(
     name = str(merged.get("name") or collector.module or path.name)
     submission = assemble(name, str(real), list(args), merged, shipment, staging)
     submission.notes = [*shipment.notes, *found.notes]
-    submission.needs += shipment.needs
-    # Even `--gpus 0` counts. It is for jobs whose tasks call `grid.options(gpus=1)`, which an
-    # earlier release would reject before the call could declare its need.
-    if "gpus" in merged:
-        submission.needs.append(features.GPUS)
     return Prepared(text, collector, found, code, specs, submission)
 
 

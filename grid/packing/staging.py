@@ -57,8 +57,8 @@ class Recipient:
 
     show: Callable[[str], None] = lambda text: None
     """Receives a line that describes the progress."""
-    stock: Callable[[Path, int], bytes | None] = lambda hashes, size: b""
-    """Makes the request `Submissions.stock`, and returns None if the peer is too old for it."""
+    stock: Callable[[Path, int], bytes] = lambda hashes, size: b""
+    """Makes the request `Submissions.stock`, which returns the hashes of the peer's packs."""
 
 
 class _File(NamedTuple):
@@ -107,24 +107,19 @@ def stage(
             for pack in packs:
                 pack.hashes = cache.get(pack.states) or b""
             index.write_bytes(b"".join(dict.fromkeys(pack.blob for pack in packs)))
-            held = recipient.stock(index, _total(packs))
-            kept = {*names_in(held or b"")}
+            kept = {*names_in(recipient.stock(index, _total(packs)))}
             missing = [pack for pack in packs if pack.blob not in kept]
             _Copier(folder).run(missing, recipient.show)
             for pack in missing:
                 cache.put(pack.states, pack.hashes, pack.began_ns)
-        blobs = dict.fromkeys(pack.blob for pack in packs)
-        index.write_bytes(b"".join(blobs))
+        index.write_bytes(b"".join(dict.fromkeys(pack.blob for pack in packs)))
         _write_manifest(staging / "manifest.json", packs, f"{staging}/")
     except OSError as error:
         raise PackError(
             f"the job's input files can't be packed: {error.filename or folder}: {error.strerror}"
         ) from None
     submission.manifest = str(staging / "manifest.json")
-    if held is None:
-        submission.pack_paths = [str(folder / blob.hex()) for blob in blobs]
-    else:
-        submission.packs = str(index)
+    submission.packs = str(index)
 
 
 def _total(packs: list[_Pack]) -> int:

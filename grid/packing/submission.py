@@ -12,6 +12,7 @@ from grid.packing.imports import Imports
 from grid.packing.packages.choose import Wanted
 from grid.packing.packages.shipment import Shipment
 from grid.packing.terms import FileSpec, JobOptions, Notes
+from grid.protocol import features
 from grid.protocol.job import InPlace, JobKind
 
 TARBALL = "code.tar"
@@ -43,8 +44,6 @@ class Submission:
     """The path of the concatenated hashes of the packs, which hold the input files' contents. The
     packs that the peer lacks are in the same folder, under their hashes in hex.
     """
-    pack_paths: list[str] = field(default_factory=list)
-    """The paths of all packs, in place of `packs`, if the peer runs an earlier release."""
     env: dict[str, str] = field(default_factory=dict)
     options: dict[str, Any] = field(default_factory=dict)
     """The options of `grid submit` by name. Durations are in seconds and sizes are in bytes."""
@@ -62,8 +61,10 @@ class Submission:
     """True if each machine must download all input files before its first task. Otherwise a machine
     downloads only the files that its tasks receive as `grid.File` arguments.
     """
-    needs: list[str] = field(default_factory=list)
-    """The features that a peer must have to take part in the job (see `grid.protocol.features`)."""
+    needs: list[str] = field(default_factory=lambda: [features.FLOOR])
+    """The features that a peer must have to take part in the job (see `grid.protocol.features`).
+    The floor is among them because a running peer of release 0.10.0 would not add it.
+    """
     models: list[str] = field(default_factory=list)
     """The `hf://` URLs among the input files. `models.attach` adds their files afterwards."""
     wheels: list[str] = field(default_factory=list)

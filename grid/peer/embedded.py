@@ -237,10 +237,10 @@ async def _offer_gpus_on_demand(scheduler: Scheduler, slots: Slots, nursery: tri
     def tell(text: str) -> None:
         print(f"grid: {text}", file=sys.stderr)
 
-    async def answer(request: wire.Need, post: Post, nested: bool) -> None:
+    async def answer(request: wire.Need, post: Post) -> None:
         if request.feature == features.GPUS:
             await offer_local_gpus(scheduler, slots, tell)
-        allow_feature(request, post, nested)
+        allow_feature(request, post)
 
     scheduler.hooks = HelperHooks(need=lambda *request: nursery.start_soon(answer, *request))
     if scheduler.defaults.gpus:

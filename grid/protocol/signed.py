@@ -69,7 +69,7 @@ class StageOptions(msgspec.Struct, array_like=True, frozen=True):
     pure: bool = True
     """True if the tasks have no side effects, so that running extra copies of them is harmless."""
     gpus: Gpus = 0.0
-    """Earlier releases ignore this field, so a job that sets it needs the feature `GPUS`."""
+    """Releases without the feature `GPUS` ignore this field."""
     seed: int = 0
     """If not 0, the tasks' seeds are derived from this number instead of from the stage's, which is
     new when a nested stage's parent runs again. Only jobs that need the feature `ACTORS` set it.

@@ -1,7 +1,8 @@
 """Decides which machines of a grid should be updated, and gives the user the reason.
 
-A machine should be updated in three cases:
+A machine should be updated in four cases:
 
+- Its release is below the floor, so that new jobs don't run on it.
 - It lacks a feature that another machine has.
 - Another machine runs a newer version.
 - Its protocol is so old that it can't talk to some other machine.
@@ -12,14 +13,14 @@ to users.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from grid.ipc import release
 from grid.ipc.answers.machines import Update
 from grid.ipc.phrases import series
-from grid.protocol.features import ABILITIES
+from grid.protocol.features import FLOOR
 
 WORD_CHARS_MAX: Final = 64
 """A name, version or feature that another machine reports is cut to this length."""
@@ -70,12 +71,16 @@ def updates(own: Release, others: Sequence[Release]) -> list[Update]:
             if machine.version
             else "it runs an older peergrid"
         )
+        below_floor = FLOOR in missing or release.is_below_floor(machine.version)
+        hint = f"type: {release.upgrade_command([machine.name])}" if below_floor else HINT
         if unreachable:
             reason = f"{runs}, which is too old to talk to {series(unreachable, NAMED_MAX)}"
         elif machine.protocol > own.protocol:
             continue
+        elif below_floor:
+            reason = f"{runs}, and new jobs run only on {release.FLOOR} or later"
         elif missing:
-            reason = f"{runs} and can't {series(map(_ability, missing), NAMED_MAX, 'or')}"
+            reason = f"{runs}, which lacks {series(map(ascii, missing), NAMED_MAX)}"
         elif machine.version and machine.order < newest.order:
             reason = f"{runs}, and {newest.name} runs {newest.version}"
         else:
@@ -90,12 +95,8 @@ def updates(own: Release, others: Sequence[Release]) -> list[Update]:
                 can_talk=not unreachable,
                 reason=reason,
                 text=f"{name} should be updated: {reason}",
-                hint=HINT.replace("there", "here") if machine is own else HINT,
+                hint=HINT.replace("there", "here") if machine is own else hint,
+                below_floor=below_floor,
             )
         )
     return found
-
-
-def _ability(feature: str) -> str:
-    """Return a phrase that describes a feature, or names it if this release doesn't know it."""
-    return ABILITIES.get(feature) or f"use the feature {re.sub(r'[^ -~]', '?', feature)!r}"

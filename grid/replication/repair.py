@@ -26,10 +26,9 @@ Meeting the job's requirements:
   group is full. No voter is removed in exchange, because any voter might hold the only copy of a
   result. The group returns to its normal size over time, because surplus members are not replaced
   when they are lost.
-- A running job may start to use a feature that older releases lack. Such a requirement is called a
-  need. Each member without the feature is then replaced, or is removed if no replacement is found
-  within `REPLACE_S`. Lost members are removed too, because their features are unknown. Only then is
-  the need written to the log.
+- A job of an earlier release may have members below the floor (see `grid.peer.takeover.floor`).
+  Once this leader is about to run the job, it removes them. Lost members are removed too, because
+  their features are unknown. Only then is the floor written to the log.
 
 Confirming and ending:
 
@@ -51,6 +50,7 @@ import trio
 
 from dht.core.callbacks import Clock
 from dht.core.identity import PeerId
+from grid.protocol import features
 from grid.protocol.branches import VOTERS_MAX
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.messages import Enlist
@@ -62,7 +62,6 @@ from grid.replication.raft.limits import ELECTION_S
 from grid.replication.raft.messages import Config, NodeId
 from grid.replication.replica import Replica
 from grid.replication.state.events import Confirmed, Needed
-from grid.replication.survey import RECOVERY_S
 
 SILENT_S: Final = ELECTION_S + 5.0
 """The silence after which a connected member counts as lost. The connection to an unplugged machine
@@ -80,17 +79,6 @@ UPKEEP_S: Final = 0.25
 """The interval between checks of the group."""
 BACKOFF_S: Final = 10.0
 """The time before a peer that refused or failed to join is asked again."""
-REPLACE_S: Final = 15.0
-"""The time for which members that lack a feature stay in the group while the leader looks for
-replacements. The job's script waits meanwhile. This is long enough to ask three peers in turn, even
-if each request times out after 5 s (`client.ENLIST_LATE_S`).
-"""
-RETRY_S: Final = RECOVERY_S + 2.0
-"""During the first `RETRY_S` seconds of a search for a replacement, the leader asks peers again
-even if they have just refused. Such a refusal is often temporary, because a peer needs time to
-accept a new leader. The peer does so once it has verified that leader's announcement (a signed
-report of the job's state), or once the previous leader has been silent for `RECOVERY_S`.
-"""
 FAREWELL_S: Final = 10.0
 """The longest time that the leader waits for members to store the job's outcome before it dissolves
 the group. A member that is unreachable for longer learns the outcome from the leader's
@@ -113,7 +101,6 @@ class GroupRepair:
         self._client = client
         self._detached = DetachedMember(replica)
         self._backoff_until_s: dict[PeerId, float] = {}
-        self._replacing_since_s: float | None = None
         self._dropped: NodeId | None = None
         """A reachable member that is being removed. It is dismissed once that is committed."""
         self._ended_s: float | None = None
@@ -140,13 +127,13 @@ class GroupRepair:
                 self._dissolve()
             elif self._replica.leads() and membership.is_settled(self._replica.raft):
                 is_away = self._detached.is_away(now_s, self._client.ages, self._newcomers)
-                # A need can't wait for the detached machine, which may stay off for days.
-                may_change = membership.is_settled(self._replica.raft)
-                is_busy = may_change and needs and await self._meet(needs)
-                if not (is_away or is_busy):
+                if features.FLOOR in needs and not self._replica.has_floor:
+                    # The script can't wait for the detached machine, which may stay off for days.
+                    await self._raise_floor()
+                elif not is_away:
                     await self._repair_members()
             elif not self._replica.leads():
-                self._replacing_since_s = self._dropped = None
+                self._dropped = None
 
     def _confirm(self) -> None:
         """Note which old voters are missing, and confirm a provisional branch if that is due.
@@ -179,78 +166,33 @@ class GroupRepair:
             if node == self._replica.node or raft.progress[node].match >= raft.log.config_index
         ]
 
-    # ---- needs ----
-
-    async def _meet(self, needs: tuple[str, ...]) -> bool:
-        """Take one step towards a group in which all members have the features in `needs`.
-
-        The last step writes the needs to the log. Returns False if there is nothing to do, so that
-        the ordinary repair can run.
-        """
-        replica = self._replica
-        config = replica.raft.log.config
-        if self._dropped is not None and self._dropped not in config.members:
-            # Tell the removed member that it was removed. Otherwise it would open a branch of its
-            # own if this leader died in the next few seconds.
-            self._client.dismiss(replica.job, replica.branch.name, self._dropped)
-        self._dropped = None
-        if replica.needs.missing(replica.spec, replica.needs.own):
-            # This leader lacks a needed feature itself. It leads only until it finds a successor,
-            # so it leaves the replacement of other members to that successor.
-            return False
-        if unfit := [
-            node for node in config.members if node != replica.node and self._may_lack(node, needs)
-        ]:
-            await self._replace(config, unfit)
-            return True
-        self._replacing_since_s = None
-        if all(name in replica.job_state.needs for name in needs):
-            return False
-        with suppress(NotLeadingError):
-            await replica.committed(replica.propose([Needed(needs)]))
-        return True
-
-    def _may_lack(self, node: NodeId, needs: tuple[str, ...]) -> bool:
-        """Return True unless a member is known to have these features."""
-        offered = self._client.features_of(PeerId(node.peer))
-        # The member is disconnected, so its features can't be checked. We can rely on two kinds of
-        # features only: those that were checked when it joined, and the needs that the log records.
-        if offered is None:
-            offered = (*self._replica.spec.needs, *self._replica.job_state.needs)
-        return any(name not in offered for name in needs)
-
-    async def _replace(self, config: Config, unfit: list[NodeId]) -> None:
-        """Make one change towards removing the `unfit` members, which may lack a needed feature.
+    async def _raise_floor(self) -> None:
+        """Remove one member that may be below the floor, or else write the floor to the log.
 
         Lost members are removed first. If a reachable member were removed first, the smaller group
         might need a lost member's vote for a majority, and no further change could be committed.
         For the same reason, nothing is changed while a member is disconnected but does not count as
         lost yet.
         """
-        replica, now_s = self._replica, self._clock()
-        if self._replacing_since_s is None:
-            self._replacing_since_s = now_s
-        others = [node for node in config.members if node != replica.node]
-        is_oversized = len(config.voters) > self._size
-        is_late = now_s - self._replacing_since_s > REPLACE_S
-        if now_s - self._replacing_since_s < RETRY_S and not self._newcomers():
-            self._backoff_until_s.clear()
-        if lost := [node for node in others if self._is_lost(node)]:
-            replica.change(membership.without(config, lost[0]))
-        elif any(self._client.features_of(PeerId(node.peer)) is None for node in others):
+        replica, config = self._replica, self._replica.raft.log.config
+        if not membership.is_settled(replica.raft):
             return
-        elif learners := [node for node in unfit if node in config.learners]:
-            self._drop(config, learners[0])
-        elif is_late or is_oversized or not (config.learners or self._newcomers()):
-            self._drop(config, unfit[0])
-        elif not config.learners:
-            await self._grow()
-        elif ready := [node for node in config.learners if replica.raft.caught_up(node)]:
-            replica.change(membership.promoted(config, ready[0]))
-
-    def _drop(self, config: Config, node: NodeId) -> None:
-        self._dropped = node
-        self._replica.change(membership.without(config, node))
+        if self._dropped is not None and self._dropped not in config.members:
+            # Tell the removed member that it was removed. Otherwise it would open a branch of its
+            # own if this leader died in the next few seconds.
+            self._client.dismiss(replica.job, replica.branch.name, self._dropped)
+        self._dropped = None
+        others = [node for node in config.members if node != replica.node]
+        offers = {node: self._client.features_of(PeerId(node.peer)) for node in others}
+        older = [node for node in others if features.FLOOR not in (offers[node] or ())]
+        if not older:
+            with suppress(NotLeadingError):
+                await replica.committed(replica.propose([Needed((features.FLOOR,))]))
+        elif lost := [node for node in others if self._is_lost(node)]:
+            replica.change(membership.without(config, lost[0]))
+        elif None not in offers.values():
+            self._dropped = older[0]
+            replica.change(membership.without(config, older[0]))
 
     # ---- members ----
 
@@ -335,9 +277,8 @@ class GroupRepair:
         enlist = Enlist(info.signed, info.branch, info.blobs, replica.key, info.lineage)
         incarnation = await self._client.enlist(peer, enlist)
         if replica.needs.missing(replica.spec, self._client.features_of(peer) or ()):
-            # While the request was under way, the job started to need a feature that the peer
-            # lacks, so the peer is not added. The peer's new replica stays empty, and an empty
-            # replica stops by itself.
+            # The floor was raised while the request was under way, so the peer is not added. Its
+            # new replica stays empty, and an empty replica stops by itself.
             return
         may_change = replica.leads() and membership.is_settled(replica.raft)
         if incarnation is not None and may_change and peer not in replica.members:

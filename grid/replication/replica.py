@@ -33,6 +33,7 @@ from dht.core.callbacks import Clock
 from dht.core.identity import PeerId, peer_id, short_id
 from grid.ipc.phrases import format_size
 from grid.platform.host import BOOT_CLOCK
+from grid.protocol import features
 from grid.protocol.branches import Branch, LeaderProof, Position
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import NotLeadingError, RefusedError
@@ -321,6 +322,11 @@ class Replica:
         if self.resumed_at is not None and self.job_state.provisional is not None:
             return self.resumed_at
         return self.branch.name, *self.final_end
+
+    @property
+    def has_floor(self) -> bool:
+        """True if the job's spec or its log keeps out the releases before 0.10.0."""
+        return features.FLOOR in (*self.spec.needs, *self.job_state.needs)
 
     def leads(self) -> bool:
         """Return whether this member may act as the leader at this moment.

@@ -49,7 +49,7 @@ from grid.protocol.job import (
     first_leader,
 )
 from grid.protocol.signed import StageOptions
-from grid.replication.state.events import Discarded
+from grid.replication.state.events import Discarded, Needed
 from grid.scheduler.driver import killed, serve_driver, start_again, start_driver
 from grid.scheduler.extension import Extension
 from grid.scheduler.extension_list import around_run, start_extensions
@@ -189,10 +189,7 @@ class JobRun:
         self.epoch = epoch
         self.replica = replica
         self.needs = spec.needs
-        """The features that a peer must support to take part in the job, as known at the job's
-        start. The job may need more features later. A job with a log records those in the log, and
-        not here.
-        """
+        """The needs in the job's spec, and those that this run has recorded."""
         self.copies: CopyManager
         """The object that keeps copies of the job's blobs on other peers. The peer sets this
         attribute before it calls `run`.
@@ -513,6 +510,7 @@ class JobRun:
                     key=self.key,
                     inherited=self.inherited,
                 ) as place:
+                    await self._before_start()
                     self._start(scheduler, place, recorded, nursery)
                     self.output.state = RUNNING
                     self.output.changed()
@@ -523,6 +521,9 @@ class JobRun:
                 if self._services.is_throwaway:
                     # The job's next leader will offer the same GPUs.
                     self._services.slots.gpus.devices = ()
+
+    async def _before_start(self) -> None:
+        """Wait for what must precede this run's first event and task. The workspace is open."""
 
     def _start(
         self,
@@ -552,6 +553,12 @@ class JobRun:
         nursery.start_soon(helpers.run)
         nursery.start_soon(self._take_early, helpers)
         nursery.start_soon(self._report_progress)
+
+    def record_need(self, feature: str) -> None:
+        """Note in the log that the job uses a feature, ahead of all events that depend on it."""
+        if feature not in self.needs and self.scheduler is not None:
+            self.needs = *self.needs, feature
+            self.scheduler.recorder.again(Needed((feature,)))
 
     async def find_gpus(self) -> None:
         """Prepare for tasks that ask for GPUs. A throwaway grid offers none before this call."""
@@ -777,11 +784,10 @@ class JobRun:
             refs = [ref for ref in kept.contents if ref.id not in own]
         else:
             refs = list(kept.contents)
-        # Peers of earlier releases keep output files only if they are replicas.
-        if refs and await recorder.allows(features.OUTPUTS):
-            for ref in refs:
-                execution.spread[ref.id] = None
-                self.copies.spread(ref.id, ref.size)
+        for ref in refs:
+            self.record_need(features.OUTPUTS)
+            execution.spread[ref.id] = None
+            self.copies.spread(ref.id, ref.size)
         return kept
 
     async def _find_files(self) -> str:
@@ -829,7 +835,7 @@ class JobRun:
         """Return the job's description. `stages_max` limits it to that many latest stages."""
         known = Description(epoch=self.epoch, leader=self._services.me.hex(), needs=[*self.needs])
         if self.replica is not None:
-            known.needs = [*self.replica.job_state.needs]
+            known.needs += self.replica.job_state.needs
             known.replicas = [peer.hex() for peer in self.replica.voters]
             known.branch = self.replica.branch.name.hex()
             known.uncopied_bytes = self.copies.uncopied_bytes

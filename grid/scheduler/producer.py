@@ -155,7 +155,7 @@ class Producer(StageOwner):
             case wire.Reusable(stage) if self._reuser is not None:
                 self._reuser.expect(stage, payloads.read(body))
             case wire.Need():
-                self._scheduler.hooks.need(message, self._post, self._nested)
+                self._scheduler.hooks.need(message, self._post)
             case wire.Same(number, ranges) if not self._nested:
                 if self._replayer is not None:
                     self._replayer.same(number, ranges)

@@ -36,7 +36,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.ipc.segment_format import MAGIC, MANY, ONE
-from grid.protocol import codec, features, limits
+from grid.protocol import codec, limits
 from grid.protocol.codec import BlobSizes
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.grant_chain import LEADERS_MAX, Leadership
@@ -161,24 +161,6 @@ class Recorder:
 
     keeps = False
     """True if events are really recorded, in which case the caller must hash the segments."""
-
-    gate: Callable[[str, bool], Awaitable[bool]] | None = None
-    """The peer's implementation of `allows`. It is None if no other peer takes part.
-
-    The peer assigns it when it connects the running job to its helpers (see `led_jobs.py`).
-    """
-
-    async def allows(self, feature: str, is_urgent: bool = False) -> bool:
-        """Return True if the job may use a feature that it could also do without.
-
-        That requires the job's peers to have the feature. If `is_urgent` is set, replicas that lack
-        it are replaced or dropped first.
-        """
-        return self.gate is None or await self.gate(feature, is_urgent)
-
-    async def allows_sealing(self, is_urgent: bool) -> bool:
-        """Return True if the log may contain the events that belong to `features.HISTORY`."""
-        return await self.allows(features.HISTORY, is_urgent)
 
     async def flushed(self) -> None:
         """Wait until all events so far are on the disks of a majority of the replicas.

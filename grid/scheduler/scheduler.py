@@ -80,11 +80,6 @@ class Scheduler(Dispatcher):
 
         `JobRun` assigns it once the workspace, which needs this scheduler, is open.
         """
-        self.excuses: Callable[[wire.Failed], bool] = lambda failure: False
-        """A function that returns True if a helper's failure doesn't count. The task runs again.
-
-        The extension in `task_checkpoints.py`, which is built on this scheduler, assigns it.
-        """
         self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
         """The producer of each task that makes calls. See `relay_from` for the keys."""

@@ -21,7 +21,7 @@ from grid.ipc.answers.following import Ending, Problem
 from grid.ipc.answers.jobs import Description, EarlierJob, JobRow, Stage, Tally, Verification
 from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.wire import CommandCounts
-from grid.protocol import answers, codec, listing
+from grid.protocol import answers, codec, features, listing
 from grid.protocol.codec import CodecError
 from grid.protocol.job import JobId, JobSpec, Outcome, Step
 from grid.scheduler.tasks.dispatcher import COMMANDS_NOTE, Dispatcher
@@ -63,7 +63,7 @@ def describe(
         replicas=known.replicas or ([known.leader] if known.leader else []),
         recovered=bool(known.branch or (outcome and outcome.recovered)),
         failed_alone=bool(outcome and outcome.alone_in and outcome.recovered) or UNSET,
-        needs=sorted({*spec.needs, *known.needs}),
+        needs=sorted({*spec.needs, *known.needs} - {features.FLOOR}),
         stages=known.stages,
         peers=known.peers,
         exit_code=outcome.exit_code if outcome else None,

@@ -39,8 +39,7 @@ import trio
 from blake3 import blake3
 
 from dht.core.identity import PeerId
-from grid.ipc import wire
-from grid.protocol import codec, features, limits
+from grid.protocol import codec, limits
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.messages import TaskCheckpoint, TaskResume, TaskSaved
 from grid.protocol.signed import segment_name
@@ -64,8 +63,6 @@ COPY_BYTES_PER_S: Final = 1e6
 """A checkpoint is skipped if its copy takes longer than `COPY_S` + size / `COPY_BYTES_PER_S`."""
 SPARE_COPY_S: Final = 0.5
 """If a copy takes longer than this, a third machine is asked too. The second may be frozen."""
-OLD_RELEASE: Final = "only the script can resume and make checkpoints, not a task"
-"""The start of the error that `grid.resume` raises in a task, in releases without this module."""
 
 Post = Callable[[TaskSaved], object]
 
@@ -130,16 +127,12 @@ class TaskCheckpoints(Extension):
         """Serve this machine's workers, and take over the checkpoints in the log's `notes`."""
         self.tasks = [self._run]
         self.messages = {TaskResume: self._take, TaskCheckpoint: self._take}
-        scheduler.excuses = self._excuses
         self._scheduler = scheduler
         self._data = data
         self._nursery = nursery
         self._copies = copies
         self._entries: dict[Key, _Entry] = {}
-        self._refusal = ""
-        """The reason why the job can't have checkpoints, if there is one."""
         self._is_used = trio.Event()
-        self._allowed: trio.Event | None = None
         courier = scheduler.runner.checkpoints
         courier.connect(data, lambda request: self._take(scheduler.me, request, courier.answer))
         for name, note in notes.items():
@@ -149,28 +142,6 @@ class TaskCheckpoints(Extension):
                     self._entries[saved.key] = _Entry(saved.peer, saved, name)
                     self._track(saved, 2)
                     self._is_used.set()
-
-    def require_feature(self) -> trio.Event:
-        """Restrict the job to machines that know checkpoints. The event is set afterwards."""
-        if self._allowed is None:
-            allowed = self._allowed = trio.Event()
-
-            def answered(reply: wire.ToChild, _: payloads.Payload) -> None:
-                self._refusal = reply.error if isinstance(reply, wire.Reply) else ""
-                allowed.set()
-
-            self._scheduler.hooks.need(wire.Need(0, features.TASK_CHECKPOINTS), answered, True)
-        return self._allowed
-
-    def _excuses(self, failure: wire.Failed) -> bool:
-        """Return True if a task has failed because its machine's release has no checkpoints.
-
-        Such a failure doesn't count. The job stops using the machine, and the task runs elsewhere.
-        """
-        if not failure.message.startswith(OLD_RELEASE):
-            return False
-        self.require_feature()
-        return not self._refusal
 
     def _take(self, peer: PeerId, request: TaskResume | TaskCheckpoint, post: Post) -> None:
         """Handle a request. If it can't be answered yet, it is ignored, and will come again."""
@@ -190,7 +161,6 @@ class TaskCheckpoints(Extension):
         if known is None or known.segments.at(request.index) is None:
             # Either the task is settled, or a replayed script has not made this call again yet.
             return
-        self.require_feature()
         answer = TaskSaved(request.job, request.id, self._call(request))
         key = self._key(peer, request, answer.call)
         self._inherit(key)
@@ -317,8 +287,7 @@ class TaskCheckpoints(Extension):
         assert entry.copying is not None, f"{saved.key} has no checkpoint to copy"
         warning = ""
         with entry.copying[1] as scope:
-            await self.require_feature().wait()
-            warning = self._refusal or await self._copy(saved, offer.refs)
+            warning = await self._copy(saved, offer.refs)
         obsolete: Saved | None = saved
         answer = TaskSaved(offer.job, offer.id, warning=warning)
         if not scope.cancel_called and not warning:

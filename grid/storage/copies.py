@@ -404,12 +404,6 @@ class CopyManager:
         self.inputs[blob] = size
         self.spread(blob, size, filter(None, [self._plan.submitter]))
 
-    def require(self, blobs: Iterable[bytes], peer: PeerId) -> None:
-        """Have `peer` keep these blobs, even if they have enough copies without it."""
-        for blob in filter(self.__contains__, blobs):
-            self._plan.require(blob, [peer])
-        self._wake.unpark_all()
-
     def hurry(self, blobs: Iterable[bytes]) -> None:
         """Note that tasks will read these spread blobs, which are then copied in this order."""
         for blob in blobs:

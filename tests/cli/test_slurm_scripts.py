@@ -25,11 +25,10 @@ from grid.protocol import features
 MIB, GIB = 1 << 20, 1 << 30
 
 
-def machine(memory_bytes: int, gpus: int = 0, known=features.SUPPORTED) -> Machine:
+def machine(memory_bytes: int, gpus: int = 0) -> Machine:
     devices = [Gpu(str(n), "", 0) for n in range(gpus)]
     return Machine(
         "", "", state="alive", slots=SlotUse(8), memory_bytes=memory_bytes, gpus=devices,
-        features=[*known],
     )  # fmt: skip
 
 
@@ -289,20 +288,13 @@ def test_inputs_are_found_behind_computed_names_and_other_programs(line, needed)
         ("--signal R:10", [["10", 60, False]]),
     ],
 )
-def test_only_a_script_with_a_signal_needs_peers_that_know_it(line, notice):
+def test_the_plan_has_a_scripts_signal(line, notice):
     job = submit(f"#SBATCH -t 5 {line}")
     (staging := Path("../staging").resolve()).mkdir()
-    needs = pack_command(job.command, job.options | {"name": "job"}, staging).needs
+    pack_command(job.command, job.options | {"name": "job"}, staging)
     call = Call(*json.loads((staging / "plan").read_text().splitlines()[1]))
-    assert (call.slurm[6:], features.SLURM_SIGNAL in needs) == (notice, bool(notice))
+    assert call.slurm[6:] == notice
     assert slurm.Batch._fields.index("notice") == plan.NOTICE_FIELD
-
-
-def test_signal_is_dropped_if_no_peer_knows_it(peers):
-    peers[:] = [machine(GIB, known=[features.COMMAND_OPTIONS])]
-    job = submit("#SBATCH -t 5 --signal=USR1")
-    assert not job.calls[0].has_notice
-    assert "too old" in job.notes[0]
 
 
 def test_temporary_files_and_earlier_outputs_are_no_inputs():

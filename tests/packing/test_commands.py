@@ -221,16 +221,14 @@ def test_each_line_gets_the_files_that_it_names():
     assert (shared, len(notes)) == ({"ref", "helper.py", "rates.csv"}, 1)
 
 
-def test_only_a_plan_with_a_pace_needs_a_newer_release():
+def test_a_plan_keeps_the_bytes_by_which_earlier_results_are_reused():
     staging, plain = Path("../staging").resolve(), read("echo", array="1-2")
-    assert pack_command(plain, {"name": "a"}, staging).needs == ["commands"]
+    assert pack_command(plain, {"name": "a"}, staging).needs == ["keeping", "commands"]
     assert (
         (staging / "plan")
         .read_text()
         .startswith('[true, false, 0, 0.0]\n["1", ["echo", "1"], {}, []]\n')
     )
-    for paced in (read("echo", array="1-2%1"), plain._replace(fails_fast=True)):
-        assert "command-options" in pack_command(paced, {"name": "a"}, staging).needs
 
 
 def test_dotfiles_and_absolute_paths_are_not_sent():

@@ -15,7 +15,6 @@ from grid.packing import imports
 from grid.packing.auto_files import FileCollector
 from grid.packing.own_code import runnable
 from grid.packing.pack import Submission, pack
-from grid.protocol import features
 from tests.packing.projects import environment, install_editable
 from tests.packing.test_pack import desk, members, packed, refused, told, write
 
@@ -60,7 +59,6 @@ def test_pythonpath_travels_with_its_imports_and_the_files_that_it_names(desk, m
     monkeypatch.setenv("PYTHONPATH", "../lib:../later")
     submission = packed(desk, "import helper")
     assert sent(submission) == ["../lib/helper.py", "../lib/other.py", "../lib/table.csv"]
-    assert submission.needs == [features.IMPORT_PATH]
     first = Path(submission.code).read_bytes()
     assert Path(pack("job.py", [], {}, desk.parent).code).read_bytes() == first
 
@@ -141,9 +139,9 @@ def test_jobs_that_earlier_releases_accepted_keep_their_files_and_needs(desk, si
     monkeypatch.setenv("PYTHONPATH", "lib")
     assert [*walked(desk, "import six", "six>=1").foreign] == ["six"]
     optional = packed(desk, "try:\n    import labtool\nexcept ImportError:\n    pass")
-    assert (sent(optional), optional.needs) == ([], [])
+    assert sent(optional) == []
     by_hand = packed(desk, "import sys\nsys.path.append('lib')\nimport labtool")
-    assert (sent(by_hand), by_hand.needs) == (["lib/labtool.py"], [])
+    assert sent(by_hand) == ["lib/labtool.py"]
 
 
 def test_script_with_its_modules_beside_it_starts_no_interpreter(desk, site, monkeypatch):
@@ -152,7 +150,7 @@ def test_script_with_its_modules_beside_it_starts_no_interpreter(desk, site, mon
     monkeypatch.delattr(subprocess, "run")
     submission = packed(desk, "import os, grid, labtool")
     assert "lab_tool-1.2.dist-info/METADATA" in members(submission)
-    assert submission.needs == []
+    assert ".grid/imports.json" not in members(submission)
 
 
 def test_optional_and_dynamic_imports_of_own_code_are_followed(desk, monkeypatch):
@@ -194,7 +192,6 @@ def test_module_is_packed_with_its_header_and_its_name(desk, name, file):
     assert sent(submission) == ["beside.py", file]
     assert (submission.name, submission.options) == (name, {"retries": 3})
     assert json.loads(generated(submission)[".grid/imports.json"])["module"] == name
-    assert submission.needs == [features.IMPORT_PATH]
 
 
 def test_module_of_an_installed_package_is_a_foreign_import(desk, site):

@@ -116,14 +116,6 @@ def test_pack_that_the_peer_has_evicted_is_staged_again(desk: Desk) -> None:
     assert desk.read == [os.path.abspath("data/large")]
 
 
-def test_peer_of_an_earlier_release_gets_the_path_of_every_pack(desk: Desk) -> None:
-    desk.submit()
-    desk.recipient = staging.Recipient(stock=lambda hashes, size: None)
-    job = desk.submit()
-    assert job.packs is None
-    assert sorted(Path(path).read_bytes() for path in job.pack_paths) == sorted(desk.packs.values())
-
-
 def test_small_settings_and_code_stay_in_the_archive(desk: Desk) -> None:
     Path("data/settings.json").write_text("{}")
     Path("data/module.py").write_text("#" * 2_000_000)

@@ -11,7 +11,7 @@ from grid.protocol import codec, features
 from grid.protocol.updates import Release, updates
 
 
-def machine(name, version="0.2.0", has=features.SUPPORTED, protocol=2):
+def machine(name, version="0.11.0", has=features.SUPPORTED, protocol=2):
     return Release(name, name, version, order(version), protocol, has)
 
 
@@ -28,32 +28,32 @@ def test_nobody_is_named_in_a_grid_of_one_release():
     )
 
 
-def test_a_machine_without_a_feature_is_named_with_what_it_cannot_do():
-    found = reasons(machine("desk", has=(features.PREPARE,)), machine("lap", "0.1.0", ()))
-    assert found == {
-        "lap": "it runs peergrid 0.1.0 and can't prepare a job's packages ahead of a takeover"
-    }
+@pytest.mark.parametrize(("version", "has"), [("0.9.0", None), ("0.1.0", ()), ("", ())])
+def test_a_machine_below_the_floor_is_named_with_the_command_that_upgrades_it(version, has):
+    (entry,) = updates(machine("desk"), [machine("my lap", version, has)])
+    assert (entry.below_floor, entry.hint) == (True, "type: grid add 'my lap'")
+    assert entry.reason.endswith("and new jobs run only on 0.10.0 or later")
 
 
 def test_this_machine_is_named_when_another_has_an_unknown_feature():
-    (entry,) = updates(machine("desk"), [machine("lap", "0.3.0", (*features.SUPPORTED, "warp"))])
+    (entry,) = updates(machine("desk"), [machine("lap", "0.12.0", (*features.SUPPORTED, "warp"))])
     assert (
         entry.text
-        == "desk (this machine) should be updated: it runs peergrid 0.2.0 and can't use the feature 'warp'"
+        == "desk (this machine) should be updated: it runs peergrid 0.11.0, which lacks 'warp'"
     )
     assert entry.missing == ["warp"]
 
 
 def test_versions_are_compared_as_numbers():
-    found = reasons(machine("desk", "0.9.0"), machine("lap", "0.10.0", None))
-    assert found == {"desk": "it runs peergrid 0.9.0, and lap runs 0.10.0"}
+    found = reasons(machine("desk", "0.99.0"), machine("lap", "0.100.0", None))
+    assert found == {"desk": "it runs peergrid 0.99.0, and lap runs 0.100.0"}
 
 
 def test_of_two_machines_that_cannot_talk_the_older_is_named():
     assert reasons(
         machine("desk"), machine("old", "0.1.0", (), 1), machine("new", "", None, 3)
     ) == {
-        "desk": "it runs peergrid 0.2.0, which is too old to talk to new",
+        "desk": "it runs peergrid 0.11.0, which is too old to talk to new",
         "old": "it runs peergrid 0.1.0, which is too old to talk to desk",
     }
 

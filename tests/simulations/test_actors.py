@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import errno
-from dataclasses import replace
 
 import pytest
 import trio
 
-from grid.peer.members.profile import Profile
-from grid.protocol import features
 from grid.protocol.job import JobId
 from grid.replication.state import actors
 from grid.scheduler.actors import archive, keeping, record, volumes
@@ -124,29 +121,6 @@ def test_calls_stay_in_the_table_while_the_leader_cannot_store_a_volume(monkeypa
 
     monkeypatch.setattr(keeping, "_put", put_if_room)
     test_takeover.play(plot, 2)
-
-
-@pytest.mark.usefixtures("long_history")
-@pytest.mark.parametrize("is_urgent", [False, True])
-def test_replica_of_an_earlier_release_stays_until_the_table_is_too_large(monkeypatch, is_urgent):
-    hello = Profile.hello
-
-    def earlier_on_last_host(profile):
-        lacks = features.HISTORY if profile.name == "h2" else ""
-        kept = tuple(name for name in features.SUPPORTED if name != lacks)
-        return replace(hello(profile), features=kept)
-
-    async def plot(story, laptop, one, earlier):
-        await story.detach()
-        table = await answered(one, story, 130)
-        assert bool(table.volumes) == is_urgent
-        assert (earlier.identity.id in replica_on(one, story).members) != is_urgent
-        await story.finishes(one)
-
-    monkeypatch.setattr(Profile, "hello", earlier_on_last_host)
-    if is_urgent:
-        monkeypatch.setattr(record, "URGENT_BYTES", 4000)
-    test_takeover.play(plot, 3)
 
 
 @pytest.mark.parametrize("has_actor", [False, True])

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 import trio
 from blake3 import blake3
 
-from grid.peer.members.profile import Profile
 from grid.peer.takeover import detach_wait, input_copies
-from grid.protocol import features
 from grid.storage.copies import CopyHolder
 from simulations import world
 from simulations.programs import input_of
@@ -214,24 +210,6 @@ def test_detaching_waits_for_slow_copies_while_they_make_progress(monkeypatch):
         await story.finishes(laptop)
 
     play(plot, 3)
-
-
-def test_only_a_replica_of_an_earlier_release_gets_all_inputs(monkeypatch, on_demand):
-    hello, earlier = Profile.hello, (features.PREPARE, features.NEEDS, features.DETACH)
-    monkeypatch.setattr(
-        Profile,
-        "hello",
-        lambda it: replace(hello(it), features=earlier) if it.name == "h1" else hello(it),
-    )
-
-    async def plot(story, laptop, old, *others):
-        packs = with_inputs(story)
-        assert (await story.detach())["can_close"]
-        assert packs_on(old, packs) == len(packs)
-        assert all(packs_on(host, packs) < len(packs) for host in others)
-        await story.finishes(laptop)
-
-    play(plot, 4)
 
 
 def test_packs_too_many_to_list_for_the_replicas_are_found_in_the_manifest(monkeypatch, on_demand):

@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from grid.peer.jobs import hubs
-from grid.peer.members.profile import Profile
-from grid.protocol import features, limits
+from grid.protocol import limits
 from simulations import world
 from simulations.checks import Checks
 from simulations.scenario import Job, Scenario
 
 PEERS = 7
-OLD = "h6"
-"""This machine's release knows nothing of hubs."""
 
 
 @pytest.fixture
 def play(monkeypatch):
     """Return a function that runs a job, and calls `fault` with its only hub in the middle."""
-    hello, carry, carriers = Profile.hello, hubs.Hubs._carry, []
-    older = tuple(name for name in features.SUPPORTED if name != features.HUBS)
+    carry, carriers = hubs.Hubs._carry, []
 
     def watched_carry(self, peer, letter):
         if letter.sender != self.mesh.id:
@@ -32,11 +26,6 @@ def play(monkeypatch):
     monkeypatch.setattr(limits, "CLAIMANTS_MAX", 3)
     monkeypatch.setattr(hubs, "HUBS_MAX", 1)
     monkeypatch.setattr(hubs.Hubs, "_carry", watched_carry)
-    monkeypatch.setattr(
-        Profile,
-        "hello",
-        lambda it: replace(hello(it), features=older) if it.name == OLD else hello(it),
-    )
 
     def run(fault, verify="none"):
         worlds = []
@@ -69,10 +58,8 @@ def play(monkeypatch):
 
 
 @pytest.mark.parametrize("verify", ["none", "quorum:2"])
-def test_results_are_combined_except_those_of_an_older_release(play, verify):
+def test_results_are_combined(play, verify):
     kinds = play(None, verify)
-    assert kinds[OLD, "Completed"] > 0
-    assert kinds[OLD, "UseHub"] == kinds[OLD, "Numbered"] == kinds[OLD, "Bundle"] == 0
     assert kinds["h0", "Bundle"] > kinds["h0", "Numbered"] > 0
 
 

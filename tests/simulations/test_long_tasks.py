@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 import trio
 
-from grid.peer.members.profile import Profile
-from grid.protocol import features
 from grid.protocol.job import JobId
 from grid.scheduler import task_checkpoints as checkpoints
 from grid.scheduler.verify.gate import _VerifyingGate
 from simulations import programs, world
-from simulations.doubles import children, long_tasks
+from simulations.doubles import long_tasks
 from simulations.doubles.session import TaskFailedError
 from simulations.doubles.sources import here
 from simulations.programs import Function
@@ -280,31 +276,3 @@ def test_checker_never_resumes_from_another_owner(play, monkeypatch, is_planted)
         monkeypatch.setattr(_VerifyingGate, "owner_of", lambda self, peer: b"")
     found = play(plot, violations=is_planted)
     assert is_planted == any("checks a task from the state of" in each for each in found)
-
-
-@pytest.mark.long
-def test_task_that_meets_an_earlier_release_runs_elsewhere_without_a_retry(play, monkeypatch):
-    hello, task = Profile.hello, children._Worker._task
-    earlier = tuple(name for name in features.SUPPORTED if name != features.TASK_CHECKPOINTS)
-    refused = []
-
-    async def run_task(worker, function, argument):
-        if here.get().name == "h1":
-            refused.append(argument)
-            raise TaskFailedError(checkpoints.OLD_RELEASE)
-        await worker.child.work(3.0)
-        return await task(worker, function, argument)
-
-    async def plot(story, *hosts):
-        story.pace = lambda step: 0.1
-        await story.detach()
-        await story.finishes(hosts[0])
-        assert refused
-
-    monkeypatch.setattr(children._Worker, "_task", run_task)
-    monkeypatch.setattr(
-        Profile,
-        "hello",
-        lambda it: replace(hello(it), features=earlier) if it.name == "h1" else hello(it),
-    )
-    play(plot)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
@@ -12,7 +11,6 @@ import trio
 from blake3 import blake3
 
 from grid.ipc import wire
-from grid.peer.members.profile import Profile
 from grid.platform import placeholders
 from grid.protocol import features
 from grid.scheduler.output import output_files, pauses
@@ -233,21 +231,3 @@ def test_overwritten_files_make_room_for_new_ones(play, monkeypatch):
         assert await story.fetch(laptop, TASKS - 1) == content(TASKS - 1)
 
     play(plot, 2)
-
-
-@long
-def test_files_travel_inside_results_while_an_earlier_release_takes_part(play, monkeypatch):
-    hello, earlier = Profile.hello, tuple(set(features.SUPPORTED) - {features.OUTPUTS})
-    monkeypatch.setattr(
-        Profile,
-        "hello",
-        lambda it: replace(hello(it), features=earlier) if it.name == "h2" else hello(it),
-    )
-
-    async def plot(story, laptop, desk, old):
-        await story.detach()
-        await story.ends(laptop)
-        shown = await story.ask(laptop, "show")
-        assert (story.refusals, shown["needs"], len(shown["replicas"])) == (TASKS, [], 3)
-
-    play(plot, 3)

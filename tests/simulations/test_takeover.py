@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import random
 from contextlib import suppress
-from dataclasses import replace
 
 import pytest
 import trio
 
 from grid.ipc.control_client import ControlError
-from grid.peer.members.profile import Profile
 from grid.peer.takeover import standby
 from grid.peer.takeover.readiness import Readiness
 from grid.protocol.job import JobId
@@ -21,7 +19,6 @@ from grid.protocol.messages import Prepare, Prepared, decode, encode
 from grid.transport.errors import RemoteError
 from grid.worker.processes.environment import python_minor
 from simulations import world
-from simulations.doubles.sources import here
 from simulations.host import Host, memberships
 from simulations.programs import serial
 from simulations.scenario import Job, Scenario
@@ -291,44 +288,3 @@ def test_only_the_leader_or_the_submitter_has_a_job_prepared():
         )
 
     play(plot, 3)
-
-
-@pytest.fixture
-def earlier(monkeypatch):
-    """Make all hosts but h0 act like an older release, which announces no features.
-
-    The test fails if such a host is asked to prepare a job.
-    """
-    hello, answer = Profile.hello, Readiness.answer
-
-    def told(profile):
-        return hello(profile) if profile.name == "h0" else replace(hello(profile), features=())
-
-    def asked(readiness, peer, request):
-        assert here.get().name == "h0"
-        return answer(readiness, peer, request)
-
-    monkeypatch.setattr(Profile, "hello", told)
-    monkeypatch.setattr(Readiness, "answer", asked)
-
-
-@long
-@pytest.mark.parametrize("helps", [True, False])
-def test_a_peer_without_the_feature_is_judged_by_its_help(earlier, helps):
-    async def plot(story, laptop, old):
-        disable(old, step="" if helps else "workspace")
-        told = await story.detach()
-        assert told["can_close"] == helps
-        await laptop.kill()
-        disable(laptop)
-        await old.kill()
-        laptop.start(story.nursery)
-        await story.waits(laptop)
-        old.start(story.nursery)
-        if helps:
-            assert await story.finishes(laptop) == old.name
-        else:
-            await trio.sleep(20)
-            assert (await story.ask(laptop, "show"))["leader"] == laptop.identity.id.hex()
-
-    play(plot, 2)

@@ -2,7 +2,6 @@
 
 import pytest
 
-from grid.protocol.features import AFTER
 from tests.e2e.grids import Grid
 from tests.upgrade import old_homes
 from tests.upgrade.releases import FIFTH
@@ -15,4 +14,4 @@ def test_waiting_step_starts_with_the_files_of_a_finished_and_a_running_job(tmp_
         peer = grid.home()
         old = old_homes.unpack(FIFTH, peer.home)
         old_homes.check_whole(peer.start(), old)
-        assert AFTER in peer.show(old.waiting)["needs"]
+        assert "after" in peer.show(old.waiting)["needs"]

@@ -54,7 +54,7 @@ def see_each_other(machines):
 
 
 def run_everywhere(submitter, machines, gate):
-    """Run a job that this machine leads, and of which each machine runs tasks."""
+    """Run a job that this machine leads, and of which each of `machines` runs tasks."""
     job = submitter.detached(SPREAD_JOB, *gate.options)
     until(lambda: gate.seen(*(machine.id for machine in machines)), "each machine runs a task")
     gate.open()
@@ -95,7 +95,7 @@ def test_a_running_job_and_stored_files_survive_a_rolling_upgrade(tmp_path, rele
 
         run_part(0)
         upgrade(second)
-        run_everywhere(second, machines, Gate(tmp_path / "new-leads"))
+        run_everywhere(second, [second], Gate(tmp_path / "new-leads"))
         run_everywhere(third, machines, Gate(tmp_path / "old-leads"))
         run_part(1)
         upgrade(leader)

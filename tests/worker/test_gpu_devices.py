@@ -11,15 +11,12 @@ import pytest
 
 import grid
 from cli.peer_process.service import unit_text
-from grid.api import needs
 from grid.ipc import script_header
 from grid.ipc.control_client import ControlError
 from grid.ipc.errors import PackError
-from grid.packing.pack import pack
 from grid.peer.home import Home, JoinOptions
 from grid.peer.policy.shares import gpus_of
 from grid.platform import nvidia
-from grid.protocol import features
 from grid.worker.gpu_devices import card_of, checks, parse_gpus, variables
 from grid.worker.sharing.gpus import Gpus
 
@@ -154,20 +151,3 @@ def test_impossible_amount_is_refused(amount: str) -> None:
         grid.options(gpus=float(amount))
     with pytest.raises(PackError, match="gpus: a task can't have"):
         script_header.read(Path("job.py"), f"# /// script\n# [tool.grid]\n# gpus = {amount}\n# ///")
-
-
-@pytest.mark.parametrize(
-    ("text", "options", "needed"),
-    [
-        ("import grid\ngrid.options(gpus=1)", {}, False),
-        ("", {"gpus": 0.0}, True),
-        ("# /// script\n# [tool.grid]\n# gpus = 0\n# ///", {}, True),
-    ],
-)
-def test_job_needs_the_feature_from_its_start_only_if_an_option_says_so(
-    tmp_path: Path, text: str, options: dict[str, float], needed: bool
-) -> None:
-    (script := tmp_path / "job.py").write_text(text)
-    (staging := tmp_path / "staging").mkdir()
-    assert pack(script, [], options, staging).needs == [features.GPUS] * needed
-    assert needs.GPUS == features.GPUS

@@ -12,7 +12,7 @@ from typing import Any, Final
 from cli.commands.jobs import findings_of
 from cli.commands.results import ending_lines
 from cli.commands.watching.tasks import task_lines, task_name
-from cli.display.overview import LIVE_STATES
+from cli.display.overview import LIVE_STATES, floor_lines
 from cli.display.text import Line, Lines, format_age, listed, one_line, short, unfolded, wrap_line
 from cli.records import NotableTasks, Notified, OfJob, TaskRun
 from grid.ipc.answers.jobs import Description, Explanation
@@ -33,11 +33,12 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
     explained = client.call("explain", job=job)
     findings, remarks, tasks = findings_of(client, job)
     answer = client.call("show", job=job, reach=True)
-    shown = typed(Description, answer)
+    shown, explanation = typed(Description, answer), typed(Explanation, explained)
     if shown.state in LIVE_STATES:
-        lines = [*_live_lines(shown, typed(Explanation, explained)), *_warnings(tasks, shown)]
+        lines = [*_live_lines(shown, explanation), *_warnings(tasks, shown)]
     else:
         lines = ending_lines(client, job, shown)
+    lines += floor_lines(explanation.updates or ())
     # The warnings already name a slow task that is still running.
     if not (tasks.slow_tasks and findings.advice and findings.advice.code == "slow_task"):
         lines += remarks

@@ -14,7 +14,6 @@ from typing import Any, NoReturn
 
 from grid.api.actors import local, parcels, serving
 from grid.api.actors.calls import ActorCalls, ActorFuture, calls_of
-from grid.api.needs import ACTORS, GPUS, need
 from grid.api.pickling import serialize
 from grid.api.session.current import current
 from grid.api.session.function_table import function_name
@@ -111,9 +110,9 @@ def create(
         raise failure.error from None
     if session.in_process is not None:
         return Actor(local.create(factory, parcel), name, methods)
-    need(ACTORS)
+    session.need("actors")
     if options.gpus:
-        need(GPUS)
+        session.need("gpus")
     task = functools.partial(serving.serve, factory)
     vars(task)["__qualname__"] = name
     defined = session.functions.define(task, inline_bytes_max=parcels.ARGUMENT_BYTES_MAX)

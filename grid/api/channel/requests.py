@@ -85,7 +85,12 @@ class Requests:
             self._changed.notify_all()
 
     def need(self, feature: str) -> None:
-        """Declare that the job needs a feature, unless it has done so. See `grid.api.needs`."""
+        """Tell the leader, once, that this process is about to use a feature of a release up to
+        0.10.0. Later features are declared when a job is submitted.
+
+        A leader of this release agrees at once. One of an earlier release first takes the machines
+        that lack the feature out of its job. Raises GridError if the leader refuses.
+        """
         if feature not in self._granted:
             self.ask(lambda number: wire.Need(number, feature))
             self._granted.add(feature)

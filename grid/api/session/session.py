@@ -131,6 +131,11 @@ class Session:
 
     # ---- threads ----
 
+    def need(self, feature: str) -> None:
+        """Call `Requests.need`, unless the tasks run in this process."""
+        if self.in_process is None:
+            self.requests.need(feature)
+
     def start_threads(self) -> None:
         """Start the reader thread and the callback thread, unless they run already."""
         self.callbacks.start()

@@ -33,7 +33,6 @@ from typing import Any
 from grid.api.channel import open_stages
 from grid.api.channel.condition import Condition
 from grid.api.errors import GridError
-from grid.api.needs import GPUS, need
 from grid.api.pickling import serialize
 from grid.api.pickling.class_table import ClassTable
 from grid.api.session.session import Session
@@ -87,7 +86,7 @@ class Stage(open_stages.Stage):
         stage's `ClassTable`.
         """
         if options.gpus:
-            need(GPUS)
+            session.need("gpus")
         defined = session.functions.define(function, given)
         self._lease, self._function_refs, script, _, described = defined
         self.session = session

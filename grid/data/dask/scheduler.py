@@ -29,7 +29,7 @@ from dask.local import get_async
 from dask.sizeof import sizeof
 
 import grid
-from grid.api.extension import LIBRARIES, need, warn
+from grid.api.extension import current, warn
 from grid.data.dask import settings
 from grid.data.dask.nodes import KeyNumbers, anonymize, function_name
 from grid.data.dask.results import Results
@@ -122,7 +122,7 @@ class _Run:
         self._sharing = Sharing()
         self._settings = Parts(map_values(self._sharing.share, settings.changed()))
         if self._settings.items:
-            need(LIBRARIES)
+            current().need("libraries")
         self._number = KeyNumbers()
         for key in wanted:
             self._number(key)

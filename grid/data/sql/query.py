@@ -26,7 +26,7 @@ from dataclasses import replace
 from typing import Any
 
 import grid
-from grid.api.extension import SQL_GUARDS, current, is_embedded, need
+from grid.api.extension import current, is_embedded
 from grid.data.sql import (
     DATAFUSION,
     PARTITIONS_VARIABLE,
@@ -206,7 +206,7 @@ def _tables(text: str, given: Mapping[str, Any], read: bool = True) -> dict[str,
     """Check the query and return its tables. Unless `read` is true, fetch no database rows."""
     _check_installed()
     _check_supported(text, given)
-    need(SQL_GUARDS)
+    current().need("sql-guards")
     return gather(text, given, read)
 
 

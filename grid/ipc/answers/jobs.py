@@ -131,8 +131,8 @@ class Description(Struct):
     recovered: bool = False
     """True if the job continued on a branch, after most of its replicas were lost."""
     needs: list[Name] = []
-    """The features that a machine must have to work on the job. A long job needs `history`, but
-    only of its replicas.
+    """The features that a machine must have to work on the job, apart from most of those that
+    [every job needs](releases.md#the-floor).
     """
     stages: list[Stage] = []
     """The job's stages. In a long job, the first entry sums up the old finished stages. Its name

@@ -126,6 +126,8 @@ class Update(Named):
     """The name and the reason as one sentence."""
     hint: str
     """The instructions for updating it."""
+    below_floor: bool = False
+    """True if its release is before 0.10.0, so that new jobs don't run on it."""
 
 
 class Check(Struct):

@@ -105,7 +105,7 @@ def pack_command(
     scripts = _collect(command, collector, varies)
     if command.lines_file:
         scripts += [row[0] for row in command.items or ()]
-    notes += _about_conda("\n".join(scripts), features.CONDA in shipment.needs)
+    notes += _about_conda("\n".join(scripts), shipment.has_conda)
     if code:
         misplaced = [word for word in program.words if word in option_names]
         checks.check_misplaced(misplaced, code, notes)
@@ -132,7 +132,7 @@ def pack_command(
                 del call.files[path]
     if merged.get("stdin") and (size := os.path.getsize(merged["stdin"])):
         sent.append(f"stdin ({format_size(size)})")
-    generated, needs = write_plan(command, calls, merged, staging)
+    generated = write_plan(command, calls, merged, staging)
     notes += _about_absolute(own.absolute, program.words[1:])
 
     snapshot = _snapshot(collector, found, own, in_tarball, "after" in merged)
@@ -145,7 +145,7 @@ def pack_command(
     add_script(snapshot, staging)
     if program.file in in_tarball and (runnable := runnable_copy(program, staging, notes)):
         snapshot.substitutes[snapshot.name(script)] = runnable
-    needs += job_path.add(snapshot, collector, found, staging)
+    job_path.add(snapshot, collector, found, staging)
     if program.is_python:
         snapshot.hide_header_urls(collector.script, staging)
     snapshot.write(staging / TARBALL)
@@ -160,19 +160,19 @@ def pack_command(
         models=inputs.models(specs),
         lay_out=True,
         unsent=unsent_list,
-        needs=[*needs, *shipment.needs],
         kind=JobKind.COMMANDS,
     )
+    submission.needs.append(features.COMMANDS)
     add_inputs(submission, copies.among_inputs(names), staging, recipient)
     return submission
 
 
 def write_plan(
     command: Command, calls: list[plan.Call], options: dict[str, Any], staging: Path
-) -> tuple[dict[str, str], list[str]]:
+) -> dict[str, str]:
     """Write the plan, and take the commands' stdin out of `options`.
 
-    Return those files by their names in the manifest, and the features that the plan needs.
+    Return those files by their names in the manifest.
     """
     has_items, files = command.items is not None, {plan.PLAN: str(staging / "plan")}
     if stdin := options.pop("stdin", None):
@@ -182,12 +182,7 @@ def write_plan(
     pace = plan.Pace(command.limit, command.fails_fast) if has_items else plan.Pace()
     lines = [plan.first_line(settings, pace), *map(plan.line_of, calls)]
     borders.write_aligned(staging / "plan", lines, lines)
-    needs = [features.COMMANDS]
-    if any(pace) or any(call.slurm for call in calls):
-        needs.append(features.COMMAND_OPTIONS)
-    if any(call.has_notice for call in calls):
-        needs.append(features.SLURM_SIGNAL)
-    return files, needs
+    return files
 
 
 def add_script(snapshot: archive.FolderSnapshot, staging: Path) -> None:

@@ -74,13 +74,13 @@ class InPlacePacker:
                 call.argv[len(program.interpreter)] = name
         elif program.file:
             notes += _outside([Path(program.file), *found.files])
-        generated, needs = commands.write_plan(command, calls, merged, staging)
+        generated = commands.write_plan(command, calls, merged, staging)
         snapshot = _Folders()
         commands.add_script(snapshot, staging)
         argv = commands.required_by(command)
         submission = assemble(str(merged["name"]), commands.SCRIPT, argv, merged, shipment, staging)
-        submission.notes, submission.needs = notes, [*needs, *shipment.needs]
-        submission.kind = JobKind.COMMANDS
+        submission.notes, submission.kind = notes, JobKind.COMMANDS
+        submission.needs.append(features.COMMANDS)
         return self._finish(submission, snapshot, collector, found, specs, files | generated)
 
     def _finish(
@@ -98,8 +98,7 @@ class InPlacePacker:
                 "--verify runs tasks twice, and in place both runs would write the same files",
                 "leave out --verify or --in-place",
             )
-        submission.needs += job_path.add(snapshot, collector, found, self.staging, in_place=True)
-        submission.needs.append(features.IN_PLACE)
+        job_path.add(snapshot, collector, found, self.staging, in_place=True)
         snapshot.write(self.staging / TARBALL)
         submission.in_place = InPlace(os.getcwd(), os.stat(os.curdir).st_ino)
         submission.models = inputs.models(specs)

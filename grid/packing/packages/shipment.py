@@ -31,8 +31,7 @@ from grid.packing.packages.choose import Choice, Wanted, choose
 from grid.packing.packages.pinned import Package
 from grid.packing.packages.resolver import Resolver
 from grid.packing.terms import Notes, PeersIndex
-from grid.protocol import features
-from grid.worker.processes.indexes import PYPI, without_credentials
+from grid.worker.processes.indexes import PYPI
 
 COMMON_PLATFORM: Final = "x86_64-manylinux_2_28"
 """Most machines that do a grid's work are of this platform. A submitter of another platform, such
@@ -51,7 +50,7 @@ class Shipment:
     lock: str | None = None
     wheels: list[str] = field(default_factory=list)
     notes: Notes = field(default_factory=list)
-    needs: list[str] = field(default_factory=list)
+    has_conda: bool = False
     env: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -82,7 +81,7 @@ def ship(choice: Choice, staging: Path, peers_index: PeersIndex = None) -> Shipm
     shipment = _ship_python_packages(choice, staging, peers_index)
     if (conda := choice.conda) is not None:
         shipment.lock = conda.lock.line + (shipment.lock or "")
-        shipment.needs.append(features.CONDA)
+        shipment.has_conda = True
         shipment.env = choice.variables
         if conda.python and not conda.lock.runs_job:
             # The processes that start the commands don't use conda's Python.
@@ -125,11 +124,6 @@ def _ship_python_packages(choice: Choice, staging: Path, peers_index: PeersIndex
         shipment.notes.append(
             f"{shown} {travel} with the job, so all members of the grid can read {them}"
         )
-    # Peers of earlier releases may have this machine's indexes too, and can then take part.
-    machines = (resolver.machine.default, *resolver.machine.extra)
-    known = {without_credentials(url).rstrip("/") for url in machines if url}
-    if any(each.index not in known for each in private):
-        shipment.needs.append(features.WHEELS)
     return shipment
 
 

@@ -25,7 +25,6 @@ from grid.peer.takeover.detach_wait import until_durable
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.standby import until_standby
 from grid.peer.takeover.successors import PAUSE_S_MIN, REASONS_MAX, Candidates
-from grid.protocol import features
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.job import JobId, JobSpec
 from grid.replication.absence import DETACHED
@@ -82,7 +81,7 @@ class Detaching:
                 return "leave this machine on: no other machine will run the job's tasks", idle
             if pair := self._pair(job):
                 await self._hand_over(*pair)
-            return "", self._remarks_on_release(job)
+            return "", []
 
     def _pair(self, job: JobId) -> tuple[ReplicatedRun, PeerId] | None:
         """Return the job's run here and its only other voter, if that can continue alone."""
@@ -90,17 +89,7 @@ class Detaching:
         if not isinstance(run, ReplicatedRun) or run.spec.options.strict:
             return None
         others = self.hosted.copies(job)
-        return (run, others[0]) if len(others) == 1 and self._is_recent(others[0]) else None
-
-    def _is_recent(self, peer: PeerId) -> bool:
-        return self.candidates.mesh.supports(peer, features.DETACH)
-
-    def _remarks_on_release(self, job: JobId) -> list[str]:
-        others = self.hosted.copies(job)
-        if len(others) != 1 or self._is_recent(others[0]):
-            return []
-        name = self.candidates.jobs.names(others)
-        return [f"while this machine is off, {name} shows the output late: upgrade peergrid there"]
+        return (run, others[0]) if len(others) == 1 else None
 
     async def _why_all_idle(self, spec: JobSpec) -> list[str]:
         """Return why the other machines run no tasks, or [] if one of them does or may do so."""

@@ -9,8 +9,7 @@ The life of a job:
 - `hosted_jobs.py` watches the replicas that this peer stores. It starts a job's script when this
   peer becomes the leader.
 - `led_jobs.py` handles the communication with other peers for each job that this peer leads. It
-  uses `verification.py` for `--verify`, and `need_gate.py` when a job needs a feature that older
-  peers lack.
+  uses `verification.py` for `--verify`.
 - `hubs.py` combines the messages between a leader and its helpers, once the helpers are many.
 - `gossip.py` spreads announcements of jobs through the grid, and `leader_check.py` checks a peer's
   claim to be a job's leader.

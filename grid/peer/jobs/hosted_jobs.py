@@ -46,7 +46,7 @@ from grid.peer.jobs.held_files import HeldFiles
 from grid.peer.jobs.queries import HOLDERS_ASKED
 from grid.peer.takeover import in_place, input_copies
 from grid.platform.memory import release_freed_memory
-from grid.protocol import codec, features, limits
+from grid.protocol import codec, limits
 from grid.protocol.branches import outlives
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
@@ -709,11 +709,6 @@ class HostedJobs:
                 else:
                     self.led.announce_state(replica.info.signed, term, held.output, replica)
 
-    def _is_earlier(self, peer: PeerId) -> bool:
-        """Return True for a connected peer whose release keeps a job's files only on replicas."""
-        known = self.led.access.features_of(peer)
-        return known is not None and features.OUTPUTS not in known
-
     async def _lead_now(self, held: HostedJob, replica: Replica, term: int) -> None:
         job = replica.job
         # This peer may have been running tasks for the previous leader. Pass their results to the
@@ -731,7 +726,7 @@ class HostedJobs:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(run.copies.run)
-                await nursery.start(input_copies.keep_inputs, replica, run.copies, self._is_earlier)
+                await nursery.start(input_copies.keep_inputs, replica, run.copies)
                 run.copies.recorded(replica.job_state.blobs())
                 for file in (each for each in replica.job_state.blobs() if each.is_file):
                     run.copies.spread(file.blob, file.size, map(PeerId, file.peers))

@@ -92,9 +92,9 @@ class Hubs:
     def offer(self, peer: PeerId, helpers: Callable[[], Iterable[PeerId]]) -> None:
         """Offer `peer` a hub if that is due. `helpers` lists the longest-serving ones first."""
         detour, now_s = self._detours.get(peer), trio.current_time()
-        if (detour and now_s < detour.offered_s + OFFER_S) or not self._takes_part(peer):
+        if detour and now_s < detour.offered_s + OFFER_S:
             return
-        hubs = list(islice(filter(self._takes_part, helpers()), HUBS_MAX))
+        hubs = list(islice(helpers(), HUBS_MAX))
         if not hubs or peer in hubs:
             return
         # With rendezvous hashing, the loss of one hub moves no other hub's helpers.

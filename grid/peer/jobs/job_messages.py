@@ -110,10 +110,6 @@ class JobMessages:
         If the job needs optional protocol features, the tasks are wrapped in a `Needs` message that
         lists those features.
         """
-        # A job's needs are the optional protocol features that it requires. `Access.check` has just
-        # confirmed that the peer meets all current needs. The job may gain another need before the
-        # answer is ready. We read the needs before choosing tasks, so that the answer lists only
-        # needs that were checked.
         job = JobId(message.job)
         known = self.jobs.led.get(job) or self.jobs.board.get(job)
         if known is None and job in self.helper.jobs:

@@ -17,20 +17,22 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec.structs import replace
 
 from dht.core.identity import Identity, PeerId
 from dht.supervision import Nursery
+from grid.ipc import wire
 from grid.peer.asking import request
 from grid.peer.home import parse_address
-from grid.peer.jobs.need_gate import NeedGate
 from grid.peer.takeover.replicated_run import ReplicatedRun
+from grid.protocol import features
 from grid.protocol.gossip.announcements import sign_announcement
+from grid.protocol.gossip.needs import in_words
 from grid.protocol.job import JobId, SignedSpec, first_leader, job_id
-from grid.protocol.messages import Announcement, LoneFailure
+from grid.protocol.messages import Announcement, LoneFailure, Needs
 from grid.scheduler.helpers.helpers import HelperPolicy, Helpers
 from grid.scheduler.job_run import JobRun
 from grid.scheduler.recorder import recorded_leaders
@@ -47,11 +49,15 @@ if TYPE_CHECKING:
     from grid.peer.takeover.successors import Candidates
     from grid.peer.wiring import Wiring
     from grid.replication.replica import Replica
+    from grid.scheduler.producer import Post
     from grid.storage.job_output import JobOutput
     from grid.transport.hello import Hello
     from grid.transport.mesh import Mesh
     from grid.transport.outgoing import OutgoingQueue
     from grid.worker.workspace import Services, Workspace
+
+RECORDED: Final = features.ACTORS, features.FUTURES, features.OUTPUTS
+"""The features whose use becomes a need of the job, because other machines act on that."""
 
 
 @dataclass
@@ -154,16 +160,13 @@ class LedJobs:
     def connect(self, run: JobRun, workspace: Workspace, nursery: trio.Nursery) -> Helpers:
         """Return the object through which the run hands out tasks to other peers."""
         assert run.scheduler is not None
-
-        needs = NeedGate(run, self.access, self.outgoing, nursery)
-        run.scheduler.recorder.gate = needs.allows
         members = self.verification.members(run.spec)
         may_lead = run.replica.leads if run.replica is not None else (lambda: True)
         policy = HelperPolicy(
             may_lead=may_lead,
             is_barred=members.is_barred,
-            lacks_feature=needs.lacks,
-            need=needs.ask,
+            lacks_feature=lambda peer: bool(self.access.missing(peer, run.spec)),
+            need=lambda *request: nursery.start_soon(self._note_use, run, *request),
             on_blocked=run.report_blocked,
             name_of=lambda peer: members.names([peer]),
             open_gate=partial(open_gate, run, members),
@@ -179,6 +182,26 @@ class LedJobs:
             policy,
             run.copies,
         )
+
+    async def _note_use(self, run: JobRun, request: wire.Need, post: Post) -> None:
+        """Answer a process that is about to use a feature of release 0.10.0 or before.
+
+        All of the job's machines have those features, so nobody has to leave the job.
+        """
+        feature, needs, error = request.feature, self.jobs.board.needs, ""
+        if feature not in needs.own:
+            leader = self.jobs.names([self.jobs.me])
+            error = f"{leader} leads the job and lacks {in_words([feature])}: update peergrid there"
+        elif feature == features.OUTPUTS and run.replica is None:
+            error = "a job without a log can't compute a lost file again"
+        elif feature == features.GPUS:
+            await run.find_gpus()
+        elif feature in RECORDED and feature not in run.needs and run.scheduler is not None:
+            run.record_need(feature)
+            needs.add(run.spec, [feature])
+            for peer in self.access.runners(run.scheduler.claims.peers(), run.spec):
+                self.outgoing.post(peer, Needs(run.job, needs.of_helpers(run.spec)))
+        post(wire.Reply(request.id, error), b"")
 
     # ---- announcements ----
 

@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from dht.core.membership import Membership, Role
-from grid.ipc import script_header
+from grid.ipc import release, script_header
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import format_size
 from grid.ipc.units import checked_gpus
@@ -209,6 +209,9 @@ class Submissions:
     def notes(self, spec: JobSpec) -> list[str]:
         """Return notes for the submitter about machines that refuse the job or lack a sandbox."""
         notes = [reason.text for reason in self.access.explain(spec)]
+        hellos = filter(None, map(self.mesh.hello, self.mesh.connected()))
+        if older := sorted(each.name for each in hellos if features.FLOOR not in each.features):
+            notes.append(release.floor_advice(older))
         if not self.access.trust.policy.sandbox and not self.access.refusal(spec):
             notes.append(
                 "this machine has no sandbox: here the job has all your user's rights. See: grid "
@@ -222,7 +225,7 @@ class Submissions:
         Raises ControlError if no peer may run the job. If `here` is true, the job has to run on
         this machine, so ControlError is also raised if this peer refuses it.
         """
-        if spec.needs and (lacking := self.access.missing(self.membership.identity.id, spec)):
+        if lacking := self.access.missing(self.membership.identity.id, spec):
             text = f"the job needs {in_words(lacking)}, which this machine's running peer lacks"
             raise ControlError(
                 Refusal.FEATURE.value,
@@ -289,9 +292,7 @@ class Submissions:
         store.leave_free(limits.FREE_BYTES_MIN)
         options = submission.get("options") or {}
         gpus, priority = _checked_demands(options)
-        needs = set(msgspec.convert(submission.get("needs") or (), features.Names))
-        if gpus:
-            needs.add(features.GPUS)
+        needs = {features.FLOOR, *msgspec.convert(submission.get("needs") or (), features.Names)}
         blobs: list[BlobRef] = []
 
         def needed(ref: BlobRef) -> BlobRef:

@@ -26,7 +26,7 @@ from grid.filesystem.group import CATALOGUE
 from grid.filesystem.peers import NoAnswer
 from grid.ipc.answers.jobs import Reason
 from grid.ipc.control_client import ControlError
-from grid.protocol import codec, limits, messages, policy
+from grid.protocol import codec, features, limits, messages, policy
 from grid.protocol.errors import RefusedError
 from grid.protocol.gossip.needs import in_words
 from grid.protocol.grant_chain import was_granted
@@ -238,11 +238,15 @@ class Access:
         return [Reason(why.value, text) for why, text in texts.items()] + self._left_out(spec)
 
     def _left_out(self, spec: JobSpec) -> list[Reason]:
-        """Return the lines of `grid explain` about machines that lack a feature the job needs."""
+        """Return the lines of `grid explain` about machines that lack a feature the job needs.
+
+        The machines below the floor lack one for every job, so they are named among the updates.
+        """
         lacking: dict[tuple[str, ...], list[PeerId]] = {}
         for peer in (self.jobs.me, *sorted(self.mesh.connected())):
             if (
                 (missing := self.missing(peer, spec))
+                and features.FLOOR not in missing
                 and (known := self._of(peer))
                 and policy.has_role(known[0], spec)
             ):

@@ -22,7 +22,7 @@ import trio
 from dht.core.identity import PeerId
 from dht.supervision import Nursery
 from grid.peer.rest.neighbours import Neighbours
-from grid.peer.takeover.replicated_run import ReplicatedRun, observed
+from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.successors import Search
 from grid.protocol.job import JobId, JobSpec
 
@@ -80,7 +80,7 @@ class Scripts:
         """
         neighbours = self.neighbours
         candidates = replace(run.candidates, may_run=partial(self._is_better, run))
-        search = Search(candidates, run.replica, partial(observed, run.replica))
+        search = Search(candidates, run.replica)
         while not (run.abandoned or run.is_ending or run.output.outcome):
             await search.ask()
             if search.is_exhausted or (

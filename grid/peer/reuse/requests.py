@@ -125,7 +125,7 @@ class ReuseRequests:
             known = replace(known, changed=changed or book.NOT_KEPT)
         data = codec.encode(known)
         ref = BlobRef(bytes(await self.store.put(data, owner=pins, durable=True)), len(data))
-        needs = {*spec.needs, features.REUSE}
+        needs = {*spec.needs}
         if any(part.is_file for stage in earlier.stages for _, part in stage.blobs):
             needs.add(features.OUTPUTS)
         return replace(spec, reuse=ref, needs=tuple(sorted(needs))), ref

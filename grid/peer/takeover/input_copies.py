@@ -4,9 +4,6 @@ Every replica keeps the blobs that the job's spec names, such as its code, lock 
 also keeps the packs, which are the blobs with the input files, if they are small. Larger inputs are
 spread over the machines (see `grid.storage.copy_plan`), and a leader fetches only those that its
 script opens.
-
-An earlier release looks for a pack only on the replicas. A replica of such a release may become the
-leader, so it is asked to keep all packs.
 """
 
 from __future__ import annotations
@@ -18,8 +15,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec.structs import astuple
 
-from dht.core.callbacks import PeerPredicate
-from dht.core.identity import PeerId, short_id
+from dht.core.identity import short_id
 from grid.ipc.patterns import SMALL_INPUTS_BYTES_MAX
 from grid.protocol.codec import BlobSizes, SizedBlob
 from grid.protocol.job import BlobRef, JobSpec, Stored
@@ -54,10 +50,9 @@ def listed(spec: JobSpec, blobs: Iterable[BlobRef]) -> list[SizedBlob]:
 async def keep_inputs(
     replica: Replica,
     copies: CopyManager,
-    is_earlier: PeerPredicate,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Give the job's blobs to `copies`, and then watch for replicas of earlier releases.
+    """Give the job's blobs to `copies`.
 
     The task counts as started once the listed blobs are tracked.
     """
@@ -74,13 +69,6 @@ async def keep_inputs(
         for blob, size in await _packs_in(replica.spec.inputs, copies):
             copies.spread_input(blob, size)
     copies.has_all_inputs.set()
-    asked: set[PeerId] = set()
-    while copies.inputs:
-        for peer in replica.voters:
-            if peer not in asked and is_earlier(peer):
-                asked.add(peer)
-                copies.require(copies.inputs, peer)
-        await replica.progress.park()
 
 
 async def _packs_in(manifest: BlobRef, copies: CopyManager) -> list[SizedBlob]:

@@ -39,9 +39,9 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Description, Reason
-from grid.peer.takeover import in_place
+from grid.peer.takeover import floor, in_place
 from grid.peer.takeover.detach_wait import DURABLE_S
-from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX, Readiness, unable
+from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX, Readiness
 from grid.peer.takeover.successors import Candidates, Search
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of
 from grid.protocol.job import CANCELLED, FAILED, RUNNING, Outcome, Step
@@ -97,23 +97,6 @@ def note_startable(replica: Replica) -> None:
     if replica.job_state.notes.get(STARTABLE) != YES:
         with suppress(NotLeadingError):
             replica.propose([Noted(STARTABLE, YES)], patient=True)
-
-
-def observed(replica: Replica, peer: PeerId) -> Prepared | None:
-    """Infer from the job's log whether a peer is able to run the job.
-
-    This is for peers of an older release, which can't be asked directly. A peer that has finished
-    tasks is ready, and a peer that has reported a problem is unable. For any other peer, return
-    None.
-    """
-    if peer in replica.job_state.tallies:
-        return READY
-    reason = replica.job_state.notes.get(_complaint_key(peer))
-    return unable(reason.decode(errors="replace")) if reason else None
-
-
-def _complaint_key(peer: PeerId) -> str:
-    return f"unable:{peer.hex()}"
 
 
 class ReplicatedRun(JobRun):
@@ -237,6 +220,11 @@ class ReplicatedRun(JobRun):
             self._tell_stopped(reason)
         self._execution = Execution()
         return None
+
+    async def _before_start(self) -> None:
+        lines = await floor.raise_floor(self.replica, self.copies, self.candidates)
+        if events := self.notice("floor", lines):
+            await self.commit(events)
 
     async def _await_folder(self) -> None:
         """Leave the folder of a job with `--in-place` to its leader, if this history is cut off."""
@@ -396,9 +384,7 @@ class ReplicatedRun(JobRun):
         If another machine takes over, the run is abandoned, which cancels this call.
         """
         replica = self.replica
-        search = self.search = Search(
-            self.candidates, replica, lambda peer: observed(replica, peer)
-        )
+        search = self.search = Search(self.candidates, replica)
         while True:
             own = self.readiness.check(self.job, self.spec, self.key)
             self._own = None if self._services.refusal(self.spec) else own
@@ -481,29 +467,10 @@ class ReplicatedRun(JobRun):
         """Queue a helper's message until the job's workspace (its folder, packages and processes on
         this machine) is ready.
         """
-        if isinstance(message, Claims) and message.blocked:
-            self._note_complaint(peer, message.blocked)
         # A helper's heartbeats (`Claims`) and results (`Completed`) are dropped while the job
         # waits. Helpers keep resending them, so they would pile up in the queue.
         if self.search is None or not isinstance(message, Claims | Completed):
             super().hold(peer, message)
-
-    def report_blocked(self, peer: PeerId, reason: str) -> None:
-        self._note_complaint(peer, reason)
-        super().report_blocked(peer, reason)
-
-    def _note_complaint(self, peer: PeerId, reason: str) -> None:
-        """Record in the log that a helper can't run the job.
-
-        This is done only if the helper runs an older release. Later leaders can't ask such a helper
-        directly.
-        """
-        key = _complaint_key(peer)
-        if not self.candidates.can_be_asked(peer) and key not in self.replica.job_state.notes:
-            with suppress(NotLeadingError):
-                self.replica.propose(
-                    [Noted(key, reason[:REASON_CHARS_MAX].encode(errors="replace"))], patient=True
-                )
 
     # ---- reporting ----
 

@@ -17,12 +17,9 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from dht.core.identity import PeerId
-from grid.peer.takeover.readiness import READY
-from grid.peer.takeover.replicated_run import note_startable, observed
+from grid.peer.takeover.replicated_run import note_startable
 from grid.peer.takeover.successors import Candidates, Search
 from grid.protocol.job import RUNNING, JobId
-from grid.protocol.messages import Prepared
 from grid.replication.placement import Tenure, tenure
 
 if TYPE_CHECKING:
@@ -43,7 +40,7 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
     held = candidates.jobs.hosted.get(job)
     if held is None or (replica := held.replica) is None:
         return "", []
-    search = Search(candidates, replica, lambda peer: _observed(candidates, replica, peer))
+    search = Search(candidates, replica)
     with trio.move_on_after(STANDBY_S):
         while held.output.outcome is None:
             await search.ask()
@@ -58,12 +55,6 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
     if held.output.outcome is not None:
         return "", []
     reasons = [reason.text for reason in search.explain()]
-    if untested := search.untested_voters:
-        names = candidates.jobs.names(untested)
-        reasons.append(
-            "machines with an earlier release can't be asked whether they can run the job: "
-            f"upgrade peergrid on {names}"
-        )
     return "leave this machine on: no other machine has shown that it can run the job", reasons
 
 
@@ -73,19 +64,3 @@ def _warning_if_all_borrowed(candidates: Candidates, replica: Replica) -> str:
     if any(hello and tenure(hello.info) != Tenure.BORROWED for hello in hellos):
         return ""
     return "leave this machine on: the other machines with a copy are borrowed, and will leave"
-
-
-def _observed(candidates: Candidates, replica: Replica, peer: PeerId) -> Prepared | None:
-    """Infer whether a peer is ready, or return None if that is unknown.
-
-    This is for peers of an older release, which can't be asked.
-
-    A peer that is running the job's script or its tasks is ready. For any other peer, the answer is
-    inferred from the job's log.
-    """
-    run, entry = candidates.jobs.running(replica.job), candidates.jobs.board.get(replica.job)
-    if entry is not None and (entry.leader, entry.announcement.state) == (peer, RUNNING):
-        return READY
-    if run is not None and run.helpers is not None and run.helpers.is_set_up(peer):
-        return READY
-    return observed(replica, peer)

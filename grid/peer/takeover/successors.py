@@ -9,9 +9,8 @@ A *voter* is a voting member of the job's Raft group. Only a voter can become th
 voters are asked first. If none of them can run the job, the other connected peers (the *outsiders*)
 are asked too. An outsider that is ready is then recruited as a voter.
 
-A peer of an older release lacks the feature `PREPARE`, so it can't be asked. It counts as ready if
-it has run tasks of the job. It counts as unable if it has reported that it can't run them. If it
-has done neither, it counts as *untested*.
+A peer of release 871222d lacks the feature `PREPARE`, so it can't be asked about a job of its own
+release. It counts as ready if it has run tasks of the job, and as *untested* otherwise.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Reason
 from grid.peer.asking import for_each, try_request
 from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX
-from grid.protocol import features, limits
+from grid.protocol import features
 from grid.protocol.job import JobSpec
 from grid.protocol.messages import Prepare, Prepared
 from grid.scheduler.waiting import some
@@ -50,13 +49,6 @@ prepares the job in the background.
 SILENT_S: Final = 10.0
 """If a connected peer doesn't answer, we assume for this long that it is preparing the job. The
 peer may be busy, or may not have heard of the job yet.
-"""
-OBSERVE_S: Final = limits.LEASE_S
-"""The delay before we infer the readiness of a peer that can't be asked. If such a peer can't run
-the job, it will have told the leader within this time.
-
-A peer that is leaving the grid gives up the job, but may still look ready because it has run tasks.
-It will have disconnected by the end of the delay.
 """
 VOTERS_FIRST_S: Final = 10.0
 """The time at the start of a search during which only voters are asked. Outsiders are asked sooner
@@ -96,22 +88,11 @@ class Search:
     The caller runs a loop in which it calls `ask`, inspects the answers, and calls `pause`.
     """
 
-    def __init__(
-        self,
-        candidates: Candidates,
-        replica: Replica,
-        observed: Callable[[PeerId], Prepared | None],
-    ) -> None:
-        """Start a search for the job of `replica`.
-
-        `observed` returns the inferred readiness of a peer that can't be asked, or None if nothing
-        is known about that peer.
-        """
+    def __init__(self, candidates: Candidates, replica: Replica) -> None:
         self.answers: dict[PeerId, Prepared | None] = {}
         """The latest answer of each peer that was asked, or None if it is silent or untested."""
         self._candidates = candidates
         self._replica = replica
-        self._observed = observed
         self._began_s = trio.current_time()
         self._widened_s = -math.inf
         self._asked_s: dict[PeerId, float] = {}
@@ -227,8 +208,7 @@ class Search:
         self._heard_s.setdefault(peer, trio.current_time())
         self.answers.setdefault(peer, PREPARING)
         if not self._candidates.can_be_asked(peer):
-            if trio.current_time() >= self._heard_s[peer] + OBSERVE_S:
-                self.answers[peer] = self._observed(peer)
+            self.answers[peer] = READY if peer in self._replica.job_state.tallies else None
             return
         request = Prepare(self._replica.job, self._replica.key)
         answer = await try_request(self._candidates.mesh, peer, request, ANSWER_S, Prepared)

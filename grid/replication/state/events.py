@@ -275,10 +275,7 @@ class Needed(Event, tag=31, frozen=True):
 
 
 class Sealed(Event, tag=42, frozen=True):
-    """Finished work has moved from the state into a volume (see `grid.scheduler.history`).
-
-    The log may contain this event and `Unsealed` only if the job needs `features.HISTORY`.
-    """
+    """Finished work has moved from the state into a volume (see `grid.scheduler.history`)."""
 
     blob: bytes
     size: int
@@ -388,10 +385,7 @@ VolumeKey: TypeAlias = tuple[bytes, int]
 
 
 class ActorsArchived(Event, tag=44, frozen=True):
-    """Answered calls have moved from the actors' table into a blob, which is called a volume.
-
-    The log may contain this event only if the job needs `features.HISTORY`.
-    """
+    """Answered calls have moved from the actors' table into a blob, which is called a volume."""
 
     blob: bytes
     size: int

@@ -34,8 +34,6 @@ from grid.storage.stored_blobs import Task
 if TYPE_CHECKING:
     from grid.scheduler.tasks.dispatcher import Dispatcher
 
-URGENT_BYTES: Final = 20 << 20
-"""Beyond this size of the table, replicas that can't read volumes have to leave the job."""
 TABLE_BYTES_MAX: Final = 28 << 20
 """The table is a part of each snapshot of the log, which has 32 MiB. At this size the actors wait
 for the next volume, and the leader gives up if it can't store one.
@@ -208,7 +206,7 @@ class ActorRecord:
         """Move the answered calls into volumes. If that fails, they stay until the next try."""
         recorder = self._scheduler.recorder
         try:
-            while await recorder.allows_sealing(self.table.size > URGENT_BYTES):
+            while True:
                 await recorder.flushed()
                 draft = Draft(self.committed(), self._open_work())
                 if draft.callers or draft.lists:

@@ -310,8 +310,6 @@ class Completions:
                 raise RefusedError(
                     "a failure from an earlier epoch must identify its task's arguments"
                 )
-            if self._scheduler.excuses(failed):
-                return
             self._scheduler.gate.failure(
                 peer, failure.stage, failure.function, failed, failure.exception
             )

@@ -23,10 +23,6 @@ if TYPE_CHECKING:
 
 SEAL_EVENTS: Final = 8_000
 """Finished work is sealed after this many events. A short job never gets that far."""
-URGENT_EVENTS: Final = 200_000
-"""After this many events without a volume, replicas of a release that can't read volumes are
-dropped. They would otherwise make every replica's memory and snapshots grow without limit.
-"""
 MERGED_BYTES_MAX: Final = 16 << 20
 """Volumes are merged only if they take at most this much together."""
 LOOK_S: Final = 0.25
@@ -76,7 +72,7 @@ class Sealer(Extension):
                     events >= SEAL_EVENTS
                     or state.inline_bytes - inline_bytes >= INLINE_JOB_BYTES // 2
                 )
-                if is_due and await recorder.allows_sealing(events >= URGENT_EVENTS):
+                if is_due:
                     since = self._progress
                     try:
                         while await self._seal():

@@ -147,14 +147,11 @@ class Reuser(Protocol):
     def summary(self) -> str: ...
 
 
-NeedHandler = Callable[[wire.Need, Callable[[wire.ToChild, Payload], None], bool], None]
-"""Answers a process that is about to use a feature which other peers may lack. The arguments are
-the request, a function that sends the reply, and whether the process is a task."""
+NeedHandler = Callable[[wire.Need, Callable[[wire.ToChild, Payload], None]], None]
+"""Answers a process that is about to use a feature, through the function that it is given."""
 
 
-def allow_feature(
-    request: wire.Need, post: Callable[[wire.ToChild, Payload], None], nested: bool
-) -> None:
+def allow_feature(request: wire.Need, post: Callable[[wire.ToChild, Payload], None]) -> None:
     """Allow a feature at once. This `NeedHandler` suits a job that runs on one peer only."""
     post(wire.Reply(request.id), b"")
 

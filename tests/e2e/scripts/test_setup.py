@@ -406,7 +406,6 @@ def test_setup_runs_once_in_each_worker_across_a_takeover(grid: Grid, tmp_path: 
     gate = Gate(tmp_path / "gate")
     job = leader.detached(TAKEOVER, *gate.options)
     until(lambda: gate.seen(leader.id), "the script has saved a checkpoint")
-    assert leader.show(job)["needs"] == ["setup"]
     leader.kill()
     gate.open()
     assert others[0]("wait", job).status == 0

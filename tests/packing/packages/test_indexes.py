@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from grid.packing.packages.resolver import Resolver
-from grid.protocol import features
 from tests.doubles.packages import USER, pin, project, sdist, serve, wheel
 
 ACME = 'dependencies = ["acme"]\n'
@@ -35,12 +34,12 @@ def test_public_packages_are_locked_and_the_choice_is_remembered(desk):
         found = desk.packages("import acme, tool", header, with_=["Tool"])
         assert found == {"acme": "public 1.0", "tool": "public 2.0"}
         assert bool(desk.public.requests) == is_first
-    assert (desk.last.wheels, desk.last.needs, desk.last.notes) == ([], [], [])
+    assert (desk.last.wheels, desk.last.notes) == ([], [])
 
 
 def test_header_pins_a_package_to_a_company_index(desk, company):
     assert desk.packages("import acme", ACME + pinned_to(company.url)) == {"acme": "company"}
-    assert (desk.last.notes, desk.last.needs) == ([READABLE], [features.WHEELS])
+    assert desk.last.notes == [READABLE]
     assert "127.0.0.1" not in repr(desk.last)
     assert not desk.public.requests
 
@@ -91,7 +90,6 @@ def test_changed_machine_settings_are_noticed(desk, company, home, monkeypatch):
     assert "index-url" not in desk.last.lock
     settings.write_text(f'[[index]]\nurl = "{company.url}"\n' + settings.read_text())
     assert desk.packages("import acme", ACME) == {"acme": "company"}
-    assert desk.last.needs == []  # Older peers may have this index too.
 
 
 def test_default_index_that_the_peer_lacks_is_not_public(desk):
@@ -175,7 +173,7 @@ def test_git_dependency_stays_at_the_locked_commit(desk, tmp_path):
 def test_public_package_without_a_wheel_is_built_here(desk):
     sdist(desk.public.folder, "source", "built")
     assert desk.packages("import source", with_=["source"]) == {"source": "built"}
-    assert (desk.last.notes, desk.last.needs) == ([], [])
+    assert desk.last.notes == []
 
 
 def test_private_package_for_another_platform_never_becomes_its_namesake(desk, company):

@@ -27,6 +27,12 @@ def diary(tmp_path):
     return Diary(tmp_path / "diary")
 
 
+@pytest.fixture
+def old_and_new(grid, old):
+    """A machine with `old` that submits jobs, and one with today's code that helps it."""
+    return start(grid, old, None, same_owner=True)
+
+
 @pytest.fixture(params=["old-leads", "new-leads"])
 def pair(request, grid, old):
     """A machine that submits jobs and one that helps it. One of the two runs `old`."""

@@ -1,6 +1,6 @@
 """Scripts that make so many calls that their history moves into volumes on disk."""
 
-from grid.scheduler.actors.record import URGENT_BYTES
+from grid.scheduler.actors.volumes import VOLUME_BYTES
 from grid.scheduler.recorder import INLINE_JOB_BYTES
 from tests.e2e.gates import GATE
 from tests.e2e.grids import runs
@@ -12,8 +12,8 @@ RESULT_BYTES, ANSWER_BYTES = 1500, 15_000
 """Values of these sizes lie in the log itself, so a few calls make a history that must move."""
 MAPS = INLINE_JOB_BYTES // RESULT_BYTES // 12
 """The maps in each part. The results of three parts are enough for a volume."""
-CALLS = URGENT_BYTES // ANSWER_BYTES + 300
-"""The answers to this many calls are more than the log keeps for the sake of an old replica."""
+CALLS = 2 * VOLUME_BYTES // ANSWER_BYTES
+"""The answers to this many calls are enough for a volume."""
 LONG_SCRIPT = f"""{NOTE}
 import random
 

@@ -68,11 +68,9 @@ grid.submit(cube, "typo").result()
 """
 
 
-@pytest.fixture(
-    params=[THIRD, *(pytest.param(each, marks=pytest.mark.full) for each in (FOURTH, FIFTH))]
-)
+@pytest.fixture(params=[THIRD, FOURTH, pytest.param(FIFTH, marks=pytest.mark.essential)])
 def python(request, release):
-    """The Python of an earlier release. CI has time for only one of them."""
+    """The Python of an earlier release."""
     return release(request.param)
 
 

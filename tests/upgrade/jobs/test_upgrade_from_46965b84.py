@@ -5,7 +5,6 @@ Peers of an earlier release run with all their clocks, so an election may happen
 
 import pytest
 
-from grid.protocol.features import AFTER, IN_PLACE
 from tests.e2e.grids import runs
 from tests.e2e.lab.labs import queue
 from tests.e2e.survival.jobs import NOTE, can_come_back, see_each_other
@@ -13,7 +12,7 @@ from tests.program import until
 from tests.upgrade.jobs.machines import WAIT, has_printed, peers_of, start, upgrade
 from tests.upgrade.releases import FIFTH
 
-pytestmark = [pytest.mark.real, pytest.mark.full, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
 
 
 @pytest.fixture
@@ -22,7 +21,7 @@ def old(release):
     return release(FIFTH)
 
 
-@pytest.fixture(params=[1, 3], ids=["alone", "rolling"])
+@pytest.fixture(params=[1, pytest.param(3, marks=pytest.mark.essential)], ids=["alone", "rolling"])
 def machines(request, grid, old):
     """A grid of one or three machines, all of which run 46965b84."""
     started = start(grid, *[old] * request.param)
@@ -90,7 +89,7 @@ def test_waiting_steps_start_after_the_upgrade_with_the_files_of_earlier_ones(
             )
             shown = submitter.show(job)
             assert shown["state"] == "pending"
-            assert AFTER in shown["needs"]
+            assert "after" in shown["needs"]
 
     check_waiting()
     upgrade_each(machines)
@@ -150,7 +149,7 @@ def ends_in_place(machine, job, out, files):
     """Check that the job leaves exactly these files in the machine's folder, and stores none."""
     runs(machine("result", job), out)
     shown = machine.show(job)
-    assert IN_PLACE in shown["needs"]
+    assert shown["in_place"]
     assert shown["files"] == 0
     until(lambda: not list(machine.folder.glob(".grid-*")), "the marker is removed")
     assert files_in(machine.folder) == files

@@ -2,19 +2,18 @@
 
 import pytest
 
-from grid.protocol.features import HISTORY
 from tests.e2e.gates import Gate
 from tests.e2e.grids import Grid, runs
 from tests.e2e.survival.jobs import Diary, Watched, can_come_back, see_each_other
 from tests.program import until
 from tests.upgrade.jobs.long_job import LONG_SCRIPT, LONG_TYPO, check_typo_is_reused, long_output
-from tests.upgrade.jobs.machines import replicas, sealed_tasks, start, upgrade
+from tests.upgrade.jobs.machines import peers_of, replicas, sealed_tasks, start, upgrade
 from tests.upgrade.releases import THIRD, Machine
 
 pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
 
 
-def test_long_job_survives_a_rolling_upgrade_and_old_peers_still_help_it(tmp_path, release):
+def test_long_job_survives_a_rolling_upgrade_and_leaves_the_old_peer_out(tmp_path, release):
     with Grid(tmp_path) as grid:
         first, second, old = machines = start(grid, *[release(THIRD)] * 3)
         can_come_back(machines)
@@ -26,26 +25,19 @@ def test_long_job_survives_a_rolling_upgrade_and_old_peers_still_help_it(tmp_pat
             gate.open(part)
             until(lambda: f"part {part}" in watched.stdout() or watched.over, f"part {part} ends")
             assert not watched.over, watched.output()
-            return first.show(job)
-
-        def all_keep_the_log():
-            see_each_other(machines)
-            until(lambda: all(replicas(each, job) == 3 for each in machines), "all keep the log")
 
         run_part(0)
         upgrade(second)
-        all_keep_the_log()
+        see_each_other(machines)
+        until(lambda: all(replicas(each, job) == 3 for each in machines), "all keep the log")
         run_part(1)
         upgrade(first)
-        all_keep_the_log()
+        see_each_other(machines)
         old.stop()
         assert watched.leader() in (first, second)
         old.start()
-        all_keep_the_log()
-
-        # The old peer keeps the log for as long as the history fits into memory.
-        shown = run_part(2)
-        assert (HISTORY in shown["needs"], old.id in shown["replicas"]) == (False, True)
+        see_each_other(machines)
+        run_part(2)
         run_part(3)
         for machine in (first, second):
             until(lambda machine=machine: sealed_tasks(machine.home), "the history moves")
@@ -56,14 +48,15 @@ def test_long_job_survives_a_rolling_upgrade_and_old_peers_still_help_it(tmp_pat
         leader.start()
         gate.open(4)
         until(
-            lambda: len({note.peer for note in diary.notes() if note.task == "4"}) == 3,
-            "the old peer runs tasks beside the new ones",
+            lambda: {first.id, second.id} <= set(peers_of(diary, "4")),
+            "both upgraded peers run tasks",
         )
         gate.open()
         for machine in machines:
             runs(machine("result", job), long_output())
             assert machine("tasks", job, "--json").status == 0
             assert "Traceback" not in machine.log.read_text()
+        assert old.id not in peers_of(diary, "4")
         parts = [int(note.task) for note in diary.notes()]
         assert parts == sorted(parts), "a task of a finished part ran again"
 

@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from grid.platform import open_filter
-from grid.protocol.features import COMMAND_OPTIONS, CONDA, HISTORY, OUTPUTS
+from grid.protocol.features import OUTPUTS
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import runs
 from tests.e2e.survival.jobs import can_come_back, see_each_other
@@ -33,7 +33,7 @@ from tests.upgrade.jobs.machines import (
 )
 from tests.upgrade.releases import FOURTH
 
-pytestmark = [pytest.mark.real, pytest.mark.full, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
 with_large_files = pytest.mark.skipif(
     bool(probe().why) or not open_filter.is_supported(), reason="the kernel can't report opens"
 )
@@ -47,7 +47,6 @@ def old(release):
 
 def check_long_job(machine, job, diary):
     runs(machine("result", job), long_output())
-    assert HISTORY in machine.show(job)["needs"]
     parts = [int(note.task) for note in diary.notes()]
     assert parts == sorted(parts), "a task of a finished part ran again"
 
@@ -66,8 +65,8 @@ def test_long_job_is_replayed_from_the_volumes_that_the_old_release_wrote(grid, 
     check_long_job(machine, job, diary)
 
 
-def test_other_release_takes_over_a_job_with_volumes(pair, gate, diary):
-    leader, helper = pair
+def test_other_release_takes_over_a_job_with_volumes(old_and_new, gate, diary):
+    leader, helper = old_and_new
     options = *gate.options, *diary.options, "--alone-after=1s"
     # The command stays attached, because detaching would hand the job to the other machine.
     submit = leader.begin("submit", *options, leader.script(LONG_SCRIPT))
@@ -92,8 +91,8 @@ def test_results_in_the_volumes_of_an_ended_job_are_reused(grid, old, gate):
     check_typo_is_reused(machine, job, gate)
 
 
-def test_other_release_reuses_the_results_of_a_job_with_volumes(pair, gate):
-    leader, helper = pair
+def test_other_release_reuses_the_results_of_a_job_with_volumes(old_and_new, gate):
+    leader, helper = old_and_new
     leader.begin("submit", *gate.options, leader.script(LONG_TYPO))
     # A replica reuses only the volumes on its own disk.
     until(lambda: sealed_tasks(helper.home), "the helper has a volume")
@@ -105,8 +104,8 @@ def test_other_release_reuses_the_results_of_a_job_with_volumes(pair, gate):
 
 
 @with_large_files
-def test_both_releases_read_and_write_the_large_files_of_one_job(pair, gate, diary):
-    leader, helper = pair
+def test_both_releases_read_and_write_the_large_files_of_one_job(old_and_new, gate, diary):
+    leader, helper = old_and_new
     options = *gate.options, *diary.options, "--output", "out"
     submit = leader.begin("submit", *options, *large_files.prepare(leader))
     for task, number in (("first", 2), ("second", 3)):
@@ -190,7 +189,7 @@ def test_slurm_array_that_the_old_release_began_is_finished(grid, old, gate, dia
     done = machine("submit", "-d", *gate.options, *diary.options, machine.script(ARRAY, "job.sh"))
     job = done.out.strip()
     has_printed(machine, job, texts[3])
-    assert COMMAND_OPTIONS in machine.show(job)["needs"]
+    assert "command-options" in machine.show(job)["needs"]
     upgrade(machine)
     gate.open()
 
@@ -210,12 +209,13 @@ def test_slurm_array_that_the_old_release_began_is_finished(grid, old, gate, dia
 ENVIRONMENT = "channels: [conda-forge, nodefaults]\ndependencies: [hyperfine]\nvariables: {A: set}"
 
 
+@pytest.mark.full
 def test_both_releases_install_a_jobs_conda_packages_and_it_survives_the_upgrade(
-    pair, gate, diary, tmp_path
+    old_and_new, gate, diary, tmp_path
 ):
     assert not shutil.which("hyperfine")
-    leader, _ = pair
-    can_come_back(pair)
+    leader, _ = old_and_new
+    can_come_back(old_and_new)
     script = f"""command -v hyperfine >> "$DIARY"; {WAIT}; hyperfine -r 1 true >&2; echo $A $1"""
     options = "-d", *gate.options, *diary.options, "-r", leader.script(ENVIRONMENT, "conda.yml")
     words = "--array", "1-6", "--", "bash", "-ec", script, "_", "{}"
@@ -224,23 +224,13 @@ def test_both_releases_install_a_jobs_conda_packages_and_it_survives_the_upgrade
     job = done.out.strip()
     diary.path.touch()
     until(
-        lambda: all(f"{each.home}/" in diary.path.read_text() for each in pair),
+        lambda: all(f"{each.home}/" in diary.path.read_text() for each in old_and_new),
         "each machine finds the program in its own home",
     )
-    assert CONDA in leader.show(job)["needs"]
-    for machine in pair:
+    assert "conda" in leader.show(job)["needs"]
+    for machine in old_and_new:
         if machine.python:
             upgrade(machine)
-    see_each_other(pair)
+    see_each_other(old_and_new)
     gate.open()
     runs(leader("result", job), "".join(f"set {index}\n" for index in range(1, 7)))
-
-
-@pytest.mark.parametrize("option", ["--in-place", "--after"])
-def test_earlier_release_takes_no_part_in_a_job_in_place_or_with_steps(grid, old, option):
-    new, earlier = start(grid, None, old, same_owner=True)
-    assert new("submit", "--name", "first", "--", "true").status == 0
-    options = [option, "first"] if option == "--after" else [option]
-    runs(new("submit", *options, "--array", "1-20", "--", "true"), "")
-    shown = new.show(last_job(new))
-    assert earlier.id not in {*shown["replicas"], *shown["peers"]}

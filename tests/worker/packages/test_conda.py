@@ -25,7 +25,6 @@ from grid.packing.commands.pack import _about_conda
 from grid.packing.packages import conda
 from grid.packing.packages.choose import Wanted
 from grid.packing.packages.shipment import Shipment, pack_packages
-from grid.protocol import features
 from grid.worker.processes import environment
 from grid.worker.processes.conda import lock
 from grid.worker.processes.conda.channels import Channels
@@ -298,7 +297,7 @@ def test_programs_are_active_and_are_downloaded_once(lab: Lab, server: Server) -
     server.add("extra", channel="lab")
     text = "dependencies: [tool=1.0=0]\nvariables: {A: 1}\nprefix: /opt/lab"
     shipment = lab.pack(text)
-    assert (shipment.needs, shipment.env) == ([features.CONDA], {"A": "1"})
+    assert (shipment.has_conda, shipment.env) == (True, {"A": "1"})
     built = lab.install(shipment)
     script = """eval "$(conda shell.bash hook)"; source $(conda info --base)/etc/profile.d/conda.sh
         conda activate lab; source activate lab; sort; echo $TOOL_HOME; conda run -n lab library"""

@@ -25,7 +25,6 @@ from grid.packing.commands.slurm import inputs, resources
 from grid.packing.commands.slurm.directives import Directives
 from grid.packing.commands.slurm.inputs import INDEX
 from grid.packing.path_literals import UNKNOWN
-from grid.protocol import features
 
 LOADS_MODULE: Final = re.compile(r"^[^#\n]*\b(module\s+(load|add|restore)|ml)\s+\w", re.MULTILINE)
 NUMBERED_FOLDER: Final = re.compile(rf"\w[^/.]*{UNKNOWN}[^.]*")
@@ -83,12 +82,8 @@ def as_batch(
     if has_files:
         batch = _with_files(batch, lines, bool(array), in_place)
     if "signal" in asked:
-        # The peers of a throwaway grid are of this release, and list no features.
-        offers = [each.features for each in machines if each.features]
         if not (header | options).get("task-timeout"):
             lines.warn("signal", "is ignored, because the script has no time limit: add --time")
-        elif offers and not any(features.SLURM_SIGNAL in offer for offer in offers):
-            lines.warn("signal", "is ignored, because the peers are too old for it: update them")
         else:
             batch = batch._replace(notice=asked["signal"])
     # The run reads its stdin and the files that it appends to, so these are inputs too.
