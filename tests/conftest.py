@@ -11,6 +11,7 @@ import sys
 
 import hypothesis
 import pytest
+from hypothesis.internal.conjecture import providers
 
 from tests import clocks
 
@@ -37,6 +38,9 @@ hypothesis.settings.register_profile(
     "grid", hypothesis.settings.get_profile("random"), derandomize=True
 )
 hypothesis.settings.load_profile("grid")
+# Hypothesis parses every imported module of the project, to use its constants in examples, and has
+# no setting against that. It takes seconds, and makes the examples depend on which tests have run.
+providers.is_local_module_file = lambda path: False
 
 
 @pytest.fixture(scope="session", autouse=True)

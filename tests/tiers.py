@@ -1,48 +1,33 @@
-"""A pytest plugin that divides the tests into three tiers by their cost.
+"""A pytest plugin that divides the tests into three tiers, and selects those that CI runs.
 
-| Tier    | Command          | Tests                                                      |
-| ------- | ---------------- | ---------------------------------------------------------- |
-| `quick` | `pytest`         | The journeys, and the cheap tests without real processes.  |
-| `slow`  | `pytest -m slow` | All tests that are in neither of the other tiers.          |
-| `full`  | `pytest -m full` | The tests with that mark. CI runs only the first two tiers. |
+| Tier    | Command          | Tests                                                              |
+| ------- | ---------------- | ------------------------------------------------------------------ |
+| `quick` | `pytest`         | The journeys, and the cheapest other tests up to a fixed budget.   |
+| `slow`  | `pytest -m slow` | All tests that are in neither of the other tiers.                  |
+| `full`  | `pytest -m full` | The tests with that mark, which need much time or a special host.  |
 
-`deferred.txt` lists the tests that are in the full tier only to keep CI within its time.
-
-Naming a folder or a file runs all its tests that are not marked `long`, whatever they cost.
-
-`costs.json` holds the measurements. For each file, it has the seconds that the file's tests take,
-and the processor time of each test function that is too costly for the quick tier. A new test is
-quick until it is measured, unless it is `real` or `long`. `pytest --record-costs` runs both of CI's
-tiers and rewrites the table. With paths, it rewrites only the entries of those files.
+`pytest -m slow --share` runs the slow tests that are marked `essential`, and a share of the others
+that depends on the commit (see `budgets.py`). Naming a folder or a file runs all its tests that are
+not marked `long`, whatever they cost. A new test is slow until it is measured (see `costs.py`).
 """
 
 from __future__ import annotations
 
-import json
+import fcntl
 import os
-import resource
-import time
-from collections import Counter, defaultdict
-from collections.abc import Generator
+from collections import Counter
+from collections.abc import Generator, Iterable, Sequence
 from pathlib import Path
-from statistics import mean
-from typing import Any
 
 import pytest
 
-TABLE = Path(__file__).with_name("costs.json")
-COSTS: dict[str, dict[str, Any]] = json.loads(TABLE.read_text())
-DEFERRED = {
-    line
-    for line in TABLE.with_name("deferred.txt").read_text().splitlines()
-    if line and not line.startswith("#")
-}
+from tests import budgets, costs
+from tests.costs import Row
+
 TIERS = ("quick", "slow", "full")
-QUICK_CASE_S_MAX = 0.1
-QUICK_FUNCTION_S_MAX = 1.0
-"""A quick test function takes at most this much processor time for its average case, and for all
-its cases together. The limits keep the README's command under two minutes on two slow cores.
-"""
+COSTS = costs.load()
+QUICK = budgets.quick_rows(COSTS)
+QUICK_FILES = {row.file for row in QUICK}
 PROCESSES_PER_CORE = {"quick": 1.0, "slow": 1.5}
 """Tests on real processes spend a third of their time waiting, while the quick tests hardly wait.
 More processes would only make each test last longer, and its peers' heartbeats cost more.
@@ -50,9 +35,10 @@ More processes would only make each test last longer, and its peers' heartbeats 
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--record-costs", action="store_true", help="measure the tests, and update tests/costs.json"
-    )
+    add = parser.addoption
+    add("--record-costs", action="store_true", help="measure the tests, and update costs.json")
+    add("--share", action="store_true", help="run only the share that CI runs for this commit")
+    add("--part", metavar="K/N", help="run only one of N parts of about equal cost")
 
 
 def _names_paths(config: pytest.Config) -> bool:
@@ -70,8 +56,10 @@ def _selection(config: pytest.Config) -> str:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.option.markexpr = _selection(config)
-    if config.option.record_costs and not hasattr(config, "workerinput"):
-        config.pluginmanager.register(Recorder())
+    if config.option.record_costs:
+        config.pluginmanager.register(costs.Meter())
+        if not hasattr(config, "workerinput"):
+            config.pluginmanager.register(costs.Recorder())
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
@@ -88,19 +76,34 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
     This saves time, and lets the journeys run without the packages that only other tests need.
     """
-    if config.option.markexpr == "journey" and collection_path.match("test_*.py"):
+    if not collection_path.match("test_*.py"):
+        return None
+    if config.option.markexpr == "journey":
         return None if "mark.journey" in collection_path.read_text("utf-8") else True
     file = os.path.relpath(collection_path, config.rootpath)
-    return True if config.option.markexpr == "quick" and not _has_quick_tests(file) else None
+    return True if config.option.markexpr == "quick" and file not in QUICK_FILES else None
 
 
-def _has_quick_tests(file: str) -> bool:
-    return bool(COSTS.get(file, {}).get("has_quick_tests", True))
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Let only one test process at a time import a file.
+
+    All processes import the same modules in the same order. In a fresh clone, each would compile
+    all of them, whereas the one that has waited finds their bytecode.
+    """
+    descriptor = os.open(collector.path, os.O_RDONLY)
+    try:
+        if hasattr(collector.config, "workerinput"):
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        return (yield)
+    finally:
+        # A process that was forked by an import may still have the descriptor.
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        os.close(descriptor)
 
 
-def _file_and_function(node_id: str) -> tuple[str, str]:
-    file, _, name = node_id.partition("::")
-    return file, name.partition("[")[0]
+def _row_of(item: pytest.Item) -> Row:
+    return costs.row_of(item.nodeid, {mark.name for mark in item.iter_markers()})
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -108,83 +111,60 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     fixtures = item._fixtureinfo.name2fixturedefs.values()  # type: ignore[attr-defined]
     if any(each[-1].func.__module__.startswith("tests.e2e.") for each in fixtures):
         item.add_marker("real")
-    if item.nodeid in DEFERRED or item.nodeid.partition("[")[0] in DEFERRED:
-        item.add_marker("deferred")
-        item.add_marker("full")
     # Hypothesis calls the test of a state machine `runTest`. It takes seconds, and ordinary tests
     # cover the same behaviour with examples.
     if item.name == "runTest" or item.get_closest_marker("full"):
         item.add_marker("long")
-    marks = {mark.name for mark in item.iter_markers()}
-    if "full" in marks:
-        return
-    file, function = _file_and_function(item.nodeid)
-    is_costly = function in COSTS.get(file, {}).get("costly", ())
-    is_quick = "journey" in marks or not (is_costly or marks & {"real", "long"})
-    item.add_marker("quick" if is_quick and _has_quick_tests(file) else "slow")
+    if not item.get_closest_marker("full"):
+        item.add_marker("quick" if _row_of(item) in QUICK else "slow")
 
 
+def _costs_of(items: Sequence[pytest.Item]) -> dict[pytest.Item, float]:
+    """Return the cost of each test. The cases of one row count as equal."""
+    rows = {item: _row_of(item) for item in items}
+    cases = Counter(rows.values())
+    return {
+        item: COSTS[row] / cases[row] if row in COSTS else budgets.UNMEASURED_S
+        for item, row in rows.items()
+    }
+
+
+def _file_of(node_id: str) -> str:
+    return node_id.partition("::")[0]
+
+
+def _by_file(items: Iterable[pytest.Item], seconds: dict[pytest.Item, float]) -> dict[str, float]:
+    totals: dict[str, float] = Counter()
+    for item in items:
+        totals[_file_of(item.nodeid)] += seconds[item]
+    return totals
+
+
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Begin with the longest files, so that no process is left with one of them at the end."""
+    """Apply `--share` and `--part` to the tests that the marks have selected, and order them."""
+    seconds = _costs_of(items)
+    if config.option.share:
+        essential = {item for item in items if item.get_closest_marker("essential")}
+        others = _by_file((item for item in items if item not in essential), seconds)
+        free_s = budgets.CI_S - sum(seconds[item] for item in items if item in essential)
+        files = budgets.share(others, free_s, *budgets.history(config.rootpath))
+        items[:] = [item for item in items if item in essential or _file_of(item.nodeid) in files]
+    if config.option.part:
+        part, parts = map(int, config.option.part.split("/"))
+        files = {*budgets.in_part(_by_file(items, seconds), part, parts)}
+        items[:] = [item for item in items if _file_of(item.nodeid) in files]
     if hasattr(config, "workerinput"):
-        items.sort(
-            key=lambda item: -COSTS.get(item.nodeid.partition("::")[0], {}).get("seconds", 0)
-        )
+        # The longest files come first, so that no process is left with one of them at the end.
+        totals = _by_file(items, seconds)
+        items.sort(key=lambda item: -totals[_file_of(item.nodeid)])
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    item.stash[_BEGAN_S] = _processor_s()
-    return (yield)
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> None:
-    """Attach the test's processor time to its last report, which reaches the main process."""
-    if call.when == "teardown":
-        item.user_properties.append(("processor_s", _processor_s() - item.stash[_BEGAN_S]))
-
-
-_BEGAN_S = pytest.StashKey[float]()
-
-
-def _processor_s() -> float:
-    children = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return time.process_time() + children.ru_utime + children.ru_stime
-
-
-class Recorder:
-    """Collects the tests' costs in the main process, and writes the table at the end."""
-
-    def __init__(self) -> None:
-        self._seconds: Counter[str] = Counter()
-        self._with_journeys: set[str] = set()
-        self._candidates: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
-        """The processor time of each test that would be quick if it were cheap, by file and
-        function.
-        """
-
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        file, function = _file_and_function(report.nodeid)
-        self._seconds[file] += report.duration  # type: ignore[assignment]
-        if "journey" in report.keywords:
-            self._with_journeys.add(file)
-        elif report.when == "teardown" and not {"real", "long"} & report.keywords.keys():
-            self._candidates[file][function].append(dict(report.user_properties)["processor_s"])
-
-    def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        table = {
-            file: row for file, row in COSTS.items() if (session.config.rootpath / file).exists()
-        }
-        for file, seconds in self._seconds.items():
-            costly = {
-                function: round(sum(cases), 1)
-                for function, cases in self._candidates[file].items()
-                if mean(cases) > QUICK_CASE_S_MAX or sum(cases) > QUICK_FUNCTION_S_MAX
-            }
-            table[file] = {"seconds": round(seconds)}
-            if file not in self._with_journeys and len(costly) == len(self._candidates[file]):
-                table[file]["has_quick_tests"] = False
-            elif costly:
-                table[file]["costly"] = costly
-        TABLE.write_text(json.dumps(table, indent=1, sort_keys=True) + "\n")
+def pytest_xdist_node_collection_finished(node: object, ids: Sequence[str]) -> None:
+    """Print the files of a share, as soon as the first test process knows them."""
+    config = node.config  # type: ignore[attr-defined]
+    if config.option.share and node.gateway.id == "gw0":  # type: ignore[attr-defined]
+        write = config.pluginmanager.get_plugin("terminalreporter").write_line
+        write(f"The share of commit {budgets.history(config.rootpath)[0]}:")
+        for file, count in sorted(Counter(map(_file_of, ids)).items()):
+            write(f"{count:6} {file}")

@@ -1,4 +1,5 @@
 # All checks are in .ci/run, so that they are the same here and on a contributor's machine.
+# Together these jobs run every test. Shared runners are too noisy for the benchmarks.
 name: CI
 
 on:
@@ -16,7 +17,20 @@ concurrency:
 jobs:
   checks:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        parts:
+          - checks readme
+          - oldest fallbacks
+          - lowest highest conda
+          - tests:1/6
+          - tests:2/6
+          - tests:3/6
+          - tests:4/6
+          - tests:5/6
+          - tests:6/6
     steps:
       - uses: actions/checkout@v4
         with:
@@ -24,7 +38,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: |
+            3.14
+            3.11
+      - uses: mamba-org/setup-micromamba@v2
       - name: Allow the user namespaces that the sandbox needs
         run: sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.parts }}

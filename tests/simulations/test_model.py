@@ -6,6 +6,7 @@ from simulations.model import spin
 
 pytestmark = [
     pytest.mark.long,
+    pytest.mark.essential,
     pytest.mark.skipif(not spin.is_available(), reason="Spin or a C compiler is missing"),
 ]
 

@@ -103,10 +103,16 @@ QUICK = ("pair", "strict")
 """The scenarios that always run. The others are slow, so they are long tests."""
 
 
+def marks_of(name: str) -> list[pytest.MarkDecorator]:
+    if name in QUICK:
+        return []
+    return [pytest.mark.long, pytest.mark.essential] if name in SEEDS else [pytest.mark.long]
+
+
 @pytest.mark.parametrize(
     ("name", "seed"),
     [
-        pytest.param(name, seed, marks=[] if name in QUICK else pytest.mark.long)
+        pytest.param(name, seed, marks=marks_of(name))
         for name in scenario.names(swarm=True)
         for seed in seeds_of(name)
     ],
