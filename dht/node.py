@@ -258,15 +258,14 @@ class Node:
         held = protocol.router.get(target)
         if held is not None and not protocol.is_missing(held):
             return held
-        crawl = ContactCrawl(protocol, target, protocol.router.find_neighbors(target), 1)
+        crawl = ContactCrawl(protocol, target, 1)
         found = await crawl.locate()
         if found or peer in crawl.nearest.contacted or len(protocol.router) <= REPLICAS:
             return found
         # No peer reported the target. Its nearest neighbours may be hiding it, so ask more peers.
         wider = min(len(protocol.router) // 3, WIDER_MAX)
-        return await ContactCrawl(
-            protocol, target, protocol.router.find_neighbors(target, wider), wider
-        ).locate()
+        nearest = protocol.router.find_neighbors(target, wider)
+        return await ContactCrawl(protocol, target, wider, nearest).locate()
 
     async def crawl(self) -> list[Contact]:
         """Contact every reachable member and return those that answer, excluding this peer."""
@@ -349,14 +348,7 @@ class Node:
 
         async def collect(place: Target) -> None:
             for _ in range(LOOKUP_TRIES):
-                crawl = ValueCrawl(
-                    protocol,
-                    place,
-                    protocol.router.find_neighbors(place),
-                    REPLICAS,
-                    key,
-                    kind,
-                )
+                crawl = ValueCrawl(protocol, place, REPLICAS, key, kind)
                 crawls.append(crawl)
                 if await crawl.collect():
                     nursery.cancel_scope.deadline = trio.current_time() + OTHER_PLACE_S
@@ -408,7 +400,7 @@ class Node:
         """
         protocol = self._protocol
         known = protocol.router.find_neighbors(target)
-        crawl = Crawl(protocol, target, known, REPLICAS)
+        crawl = Crawl(protocol, target, REPLICAS, known)
         await crawl.find()
         candidates = iter({contact.id: contact for contact in (*crawl.in_order(), *known)}.values())
         acknowledged = 0

@@ -62,13 +62,11 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
     """A lookup of the `want` responsive contacts nearest to `node`, starting from `peers`."""
 
     def __init__(
-        self,
-        protocol: Protocol,
-        node: KademliaNode,
-        peers: Iterable[Contact],
-        want: int,
+        self, protocol: Protocol, node: KademliaNode, want: int, peers: list[Contact] | None = None
     ) -> None:
-        super().__init__(protocol, node, list(peers), max(want, protocol.router.ksize), ALPHA)
+        """Prepare a lookup that starts at `peers`, or else at the contacts nearest to `node`."""
+        peers = peers or protocol.router.find_neighbors(node)
+        super().__init__(protocol, node, peers, max(want, protocol.router.ksize), ALPHA)
         self.want = want
         self.answered: dict[bytes, Contact] = {}
         self.failed: dict[bytes, None] = {}
@@ -194,16 +192,8 @@ class ValueCrawl(Crawl):
     near the complement (see `dht.core.records.antipode`).
     """
 
-    def __init__(
-        self,
-        protocol: Protocol,
-        node: Target,
-        peers: Iterable[Contact],
-        want: int,
-        key: bytes,
-        kind: str,
-    ) -> None:
-        super().__init__(protocol, node, peers, want)
+    def __init__(self, protocol: Protocol, node: Target, want: int, key: bytes, kind: str) -> None:
+        super().__init__(protocol, node, want)
         self.key = key
         self.kind = kind
         self.records: dict[bytes, Record] = {}

@@ -53,6 +53,10 @@ class Introductions:
         self._clock = clock
         self._going_on: dict[bytes, _Introduction] = {}
 
+    def is_member(self, key: bytes) -> bool:
+        """Return whether this peer has learned a certificate of `key` that is still valid."""
+        return self._trust.member(key, self._clock()) is not None
+
     def chain_of(self, key: bytes) -> Chain | None:
         """Return the valid certificate chain of `key`, or None if there is none.
 
@@ -76,7 +80,7 @@ class Introductions:
             await going_on.over.wait()
             if going_on.failed:
                 raise Unanswered("a concurrent introduction to the same peer has just failed")
-            if self._trust.member(contact.key, self._clock()) is not None:
+            if self.is_member(contact.key):
                 return
         introduction = self._going_on[contact.id] = _Introduction()
         try:
@@ -124,13 +128,10 @@ class Introductions:
         Raises `Unanswered` if the contact doesn't supply a valid chain.
         """
         offset = 0
-        while self._trust.member(key, self._clock()) is None:
+        while not self.is_member(key):
             packet = await self._rpc.ask(contact, Kind.HELLO, encode(Hello((), key, offset)))
             if packet.kind != Kind.ANSWER:
                 raise Unanswered("the remote peer does not accept this peer as a member")
             offset += CERTIFICATES_MAX
-            if (
-                self._learn(packet.body) <= offset
-                and self._trust.member(key, self._clock()) is None
-            ):
+            if self._learn(packet.body) <= offset and not self.is_member(key):
                 raise Unanswered("the peer sent no valid certificate chain for the requested key")

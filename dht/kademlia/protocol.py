@@ -204,7 +204,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         """Remove a contact from the routing table, and schedule a ping for its replacement."""
         self.suspects.pop(contact.id, None)
         self._remember_gone(contact)
-        bucket = self.router.buckets[self.router.get_bucket_for(contact)]
+        bucket = self.router.bucket_of(contact)
         before = set(bucket.nodes)
         self.router.remove_contact(contact)
         self.rpc.states.pop(contact.id, None)
@@ -222,7 +222,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
 
         `is_fresh` says that the contact has just connected, so an earlier failure doesn't count.
         """
-        bucket = self.router.buckets[self.router.get_bucket_for(contact)]
+        bucket = self.router.bucket_of(contact)
         gone_s = float("-inf") if is_fresh else self._gone_s.get(contact.id, float("-inf"))
         if (len(bucket) < self.router.ksize or bucket.has_in_range(self.source_node)) and (
             len(self.named) < NAMED_MAX and trio.current_time() > gone_s + GONE_S
@@ -250,7 +250,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         """
         if kind is Kind.HELLO:
             return self.rpc_hello(sender, decode(packet.body, Hello))
-        if self.trust.member(sender.key, self.clock()) is None:
+        if not self.introductions.is_member(sender.key):
             self.rpc.counters["not_a_member"] += 1
             return Kind.WHO, b""
         is_repeated = self.rpc.is_repeated(sender, packet)
@@ -286,7 +286,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             self.trust.learn(hello.certificates, self.clock())
         except MembershipError:
             self.rpc.counters["bad_certificate"] += 1
-        if self.trust.member(sender.key, self.clock()) is None:
+        if not self.introductions.is_member(sender.key):
             return Kind.WHO, b""
         chain = self.chain_of(hello.want) or ()
         return Kind.ANSWER, encode(
@@ -375,7 +375,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
     async def _call(self, contact: Contact, kind: Kind, body: bytes) -> bytes:
         if contact.id == self.source_node.id:
             raise Unanswered("the contact is this peer itself")
-        if self.trust.member(contact.key, self.clock()) is None:
+        if not self.introductions.is_member(contact.key):
             await self.introductions.introduce(contact)
         for _ in range(INTRODUCTIONS_MAX):
             packet = await self.rpc.ask(contact, kind, body)

@@ -79,6 +79,10 @@ class Table(RoutingTable):  # type: ignore[misc]
         """Return the index of the bucket whose range contains `node`."""
         return bisect.bisect_left(self.buckets, node.long_id, key=lambda bucket: bucket.range[1])
 
+    def bucket_of(self, node: KademliaNode) -> Bucket:
+        """Return the bucket whose range contains `node`."""
+        return self.buckets[self.get_bucket_for(node)]
+
     def get(self, node: KademliaNode) -> Contact | None:
         """Return the contact that has `node`'s id, or None if it is not in the table."""
         contact: Contact | None = self.buckets[self.get_bucket_for(node)].nodes.get(node.id)

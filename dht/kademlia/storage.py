@@ -90,7 +90,9 @@ class Storage:
         self._keys.setdefault(record.key, {})[record.slot] = record
         size = len(encode(record))
         share = self._shares.setdefault(record.issuer, _Share(0, 0, chain))
-        share.records, share.bytes, share.chain = share.records + 1, share.bytes + size, chain
+        share.records += 1
+        share.bytes += size
+        share.chain = chain
         self.bytes_held += size
         return True
 
@@ -141,7 +143,8 @@ class Storage:
         size = len(encode(record))
         self.bytes_held -= size
         share = self._shares[record.issuer]
-        share.records, share.bytes = share.records - 1, share.bytes - size
+        share.records -= 1
+        share.bytes -= size
         if not share.records:
             del self._shares[record.issuer]
 

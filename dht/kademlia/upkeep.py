@@ -271,11 +271,7 @@ class Upkeep:
             await self._protocol.call_find_node(contact, Target(target.to_bytes(20, "big")))
 
     async def _crawl(self, target: bytes) -> None:
-        protocol = self._protocol
-        node = Target(target)
-        await Crawl(
-            protocol, node, protocol.router.find_neighbors(node), protocol.router.ksize
-        ).find()
+        await Crawl(self._protocol, Target(target), self._protocol.router.ksize).find()
 
     async def _discover(self) -> None:
         backoff = Backoff(1.0, self._tuning.discover_s_max)
@@ -342,15 +338,13 @@ class Upkeep:
         closer = [c for c in nearest if target.distance_to(c) < target.distance_to(me)]
         holders: dict[bytes, None] = {c.id: None for c in nearest}
         placed = self._placed.setdefault(key, _Placed(holders, now_s))
+        before, placed.holders = placed.holders, holders
         if len(closer) >= REPLICAS:
-            placed.holders = holders
             return []
         if now_s - placed.offered_s > self._tuning.reoffer_s:
-            placed.holders, placed.offered_s = {}, now_s
-        before = placed.holders
+            before, placed.offered_s = {}, now_s
         nearer = sum(c.id in before for c in closer)
         new = [c for c in nearest if c.id not in before]
-        placed.holders = holders
         return new if nearer < RESPONSIBLE else []
 
     async def _hand_over(self, key: bytes, records: Sequence[Record], contact: Contact) -> None:
