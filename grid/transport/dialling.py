@@ -97,6 +97,12 @@ async def open_stream(
         raise OSError(f"the address is invalid: {error}") from error
 
 
+async def connect_to(network: Network, address: Address) -> tuple[HalfCloseableStream, Path]:
+    """Open a plain TCP connection, and return it with its path. Raises OSError."""
+    stream = await open_stream(network, address)
+    return stream, Path(Way.DIALLED, address, local_address(stream)[0])
+
+
 class AddressBook:
     """The recent addresses of other peers.
 
@@ -242,11 +248,6 @@ class Dialler:
         self._locate = locate
         self._book = book
 
-    async def connect(self, address: Address) -> tuple[HalfCloseableStream, Path]:
-        """Open a plain TCP connection. Raises OSError."""
-        stream = await open_stream(self._network, address)
-        return stream, Path(Way.DIALLED, address, local_address(stream)[0])
-
     async def open(
         self,
         address: Address,
@@ -256,7 +257,7 @@ class Dialler:
         ticket: bytes = b"",
     ) -> SecureChannel:
         """Connect to one address and run the handshake. Raises OSError or HandshakeError."""
-        stream, path = await self.connect(address)
+        stream, path = await connect_to(self._network, address)
         channel, _ = await initiate(
             stream,
             self._credentials,
@@ -304,7 +305,7 @@ class Dialler:
             for address in (*given, *self._book.get(peer)):
                 if address not in tried:
                     tried.add(address)
-                    return format_address(address), partial(self.connect, address)
+                    return format_address(address), partial(connect_to, self._network, address)
             head_start_s = RELAY_AFTER_BUSY_S if race.handshakes else RELAY_AFTER_S
             if relays and (not race.running or trio.current_time() >= relayed_s + head_start_s):
                 for relay in relays.relays_to(peer):

@@ -12,9 +12,8 @@ from typing import Final
 import trio
 
 from dht.address import format_address
-from dht.network import Address, Network, local_address
-from grid.transport.channel import Path, Way
-from grid.transport.dialling import open_stream
+from dht.network import Address, Network
+from grid.transport.dialling import connect_to
 from grid.transport.errors import (
     BrokenOff,
     HandshakeError,
@@ -45,8 +44,8 @@ async def admit(mesh: Mesh, network: Network, address: Address) -> Hello:
     until_s = trio.current_time() + APPEAR_S
     while True:
         try:
-            stream = await open_stream(network, address)
-            return await mesh.admit(stream, Path(Way.DIALLED, address, local_address(stream)[0]))
+            stream, path = await connect_to(network, address)
+            return await mesh.admit(stream, path)
         except Refused as error:
             if error.code != Code.FULL or trio.current_time() >= until_s:
                 text = f"the machine at {where} was not admitted: {error.text}"
