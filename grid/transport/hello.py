@@ -187,22 +187,15 @@ class Credentials:
                 invite_signature=proof,
             )
         else:
-            mine = self.describe()
             hello = Hello(
                 self.identity.public,
                 self.signature,
                 self.chain(),
                 purpose,
-                mine.address,
-                mine.name,
-                mine.version,
-                mine.info,
                 started_s=self.started_s,
-                features=mine.features,
-                addresses=mine.addresses,
                 seen=seen,
-                relays=mine.relays,
                 ticket=ticket,
+                **vars(self.describe()),
             )
         data = codec.encode(hello)
         if len(data) > HELLO_BYTES_MAX:

@@ -154,7 +154,7 @@ class Remotes(dict[PeerId, Remote]):
         return {peer: remote.link for peer, remote in self.items() if remote.link is not None}
 
     def connected(self) -> list[PeerId]:
-        return [peer for peer, remote in self.items() if remote.link is not None]
+        return list(self.links())
 
     def channels(self) -> list[SecureChannel]:
         """Return the channel of each control connection."""
