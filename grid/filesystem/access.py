@@ -108,7 +108,7 @@ class FileAccess:
                     if self.group.replica is not None
                     else ()
                 )
-                known = self.peers.may_submit(peer) or any(node.peer == peer for node in members)
+                known = self.peers.may_submit(peer) or peer in asked.peers_of(members)
                 return known or await self.catalogue.is_leader(peer)
         return who is Who.MEMBER
 

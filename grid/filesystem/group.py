@@ -57,6 +57,7 @@ from grid.filesystem.messages import (
     Standing,
     Statuses,
     masked,
+    peers_of,
 )
 from grid.filesystem.peers import NoAnswer, Peers
 from grid.filesystem.replica import CatalogueReplica, open_journal
@@ -411,9 +412,7 @@ class Group:
         )
         await replica.stop()
         state = replica.latest()
-        state.awaited = state.awaited or tuple(
-            PeerId(node.peer) for node in replica.raft.log.config.voters
-        )
+        state.awaited = state.awaited or peers_of(replica.raft.log.config.voters)
         await self._create(state)
 
     async def _confirm(self, replica: CatalogueReplica, statuses: Statuses) -> None:
@@ -491,7 +490,7 @@ def _is_to_branch(replica: CatalogueReplica, standings: list[Standing]) -> bool:
 
 def _resign_to_better_connected(replica: CatalogueReplica, statuses: Statuses, me: PeerId) -> None:
     """Hand the leadership to the voter with the most connections, if that has more than `me`."""
-    voters = (PeerId(node.peer) for node in replica.raft.log.config.voters)
+    voters = peers_of(replica.raft.log.config.voters)
     counts = {peer: statuses[peer].connections for peer in voters if peer in statuses}
     best = max(counts, key=counts.__getitem__, default=me)
     if statuses[best].connections > statuses[me].connections and not statuses[best].leaving:
@@ -513,7 +512,7 @@ async def _repair_members(replica: CatalogueReplica, peers: Peers, statuses: Sta
         and (hello := peers.mesh.hello(peer)) is not None
         and (peers.knows_packs(peer) or not replica.state.has_packs)
     }
-    spare = placement.newcomers(ranks, (PeerId(node.peer) for node in config.members))
+    spare = placement.newcomers(ranks, peers_of(config.members))
     lost = _member_to_remove(replica, statuses, bool(spare))
     if changed := membership.next_config(raft, VOTERS, lost):
         replica.loop.push(fx.Change(changed))

@@ -13,6 +13,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Final, TypeAlias
 
 import msgspec
@@ -43,6 +44,11 @@ class _Value(msgspec.Struct, array_like=True, frozen=True):
     """The base class of the encoded values. Fields are encoded by position, so a new field must
     come last and have a default.
     """
+
+
+def peers_of(nodes: Iterable[NodeId]) -> tuple[PeerId, ...]:
+    """Return the peers on which these Raft nodes run."""
+    return tuple(PeerId(node.peer) for node in nodes)
 
 
 def masked(node: NodeId) -> NodeId:

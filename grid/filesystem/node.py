@@ -237,7 +237,7 @@ class FileNode:
         A peer of an earlier release could not list them. If it has a replica, it could not even
         read the log, so the replicas that are not connected count too.
         """
-        replicas = (PeerId(node.peer) for node in replica.raft.log.config.members)
+        replicas = asked.peers_of(replica.raft.log.config.members)
         peers = {*replicas, *replica.state.awaited, *self.peers.mesh.connected()}
         return {
             peer for peer in peers if not (replica.state.has_packs or self.peers.knows_packs(peer))

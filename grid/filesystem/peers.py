@@ -173,8 +173,7 @@ class Peers:
 
     def knows_packs(self, peer: PeerId) -> bool:
         """Return whether `peer` is connected, and runs a release that can handle packed files."""
-        hello = None if peer == self.me else self.mesh.hello(peer)
-        return peer == self.me or (hello is not None and features.PACKS in hello.features)
+        return peer == self.me or self.mesh.supports(peer, features.PACKS)
 
     def names(self, peers: Iterable[PeerId]) -> str:
         """Return the names of some machines as a phrase, such as "desk, lap and old"."""

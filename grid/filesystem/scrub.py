@@ -29,7 +29,8 @@ from grid.filesystem.holdings import FETCHES_AT_ONCE, TRUST_S, Holdings
 from grid.filesystem.messages import Chunk, Locate
 from grid.filesystem.peers import NoAnswer, Peers, each
 from grid.replication.replica import boot_time_s
-from grid.storage.blobs.blob import BLOB_ERRORS, BLOB_ID_BYTES, CHUNK_BYTES, BlobId, blob_id
+from grid.storage.blobs.blob import BLOB_ERRORS, CHUNK_BYTES, BlobId, blob_id
+from grid.storage.blobs.manifest import names_in
 
 SWEEP_S: Final = 10.0
 """The interval between checks of the copies' ctimes. Checking 20,000 copies takes 50 ms."""
@@ -145,11 +146,11 @@ class Scrubber:
         sources = [me, *(peer for peer in await self._peers.survey() if peer != me)]
         try:
             with await disk.run(temp.open, "wb") as file:
-                for index, at in enumerate(range(0, len(sums), BLOB_ID_BYTES)):
+                for index, expected in enumerate(names_in(sums)):
                     for peer in sources:
                         with suppress(NoAnswer):
                             data = await self._peers.ask(peer, Chunk(blob, index), bytes)
-                            if blob_id(data) == sums[at : at + BLOB_ID_BYTES]:
+                            if blob_id(data) == expected:
                                 await disk.run(file.write, data)
                                 break
                     else:

@@ -27,7 +27,7 @@ from grid.filesystem import views
 from grid.filesystem.client import IF_LOST
 from grid.filesystem.contents import Contents
 from grid.filesystem.events import Confirmed, Operation, Outcome, Remove, Rename
-from grid.filesystem.messages import Check, Count, Health, List, Page, Row
+from grid.filesystem.messages import Check, Count, Health, List, Page, Row, peers_of
 from grid.filesystem.node import FileNode
 from grid.filesystem.peers import each
 from grid.ipc import file_requests
@@ -266,9 +266,7 @@ class FileService:
                 for status in others
                 if status.standing is not None and status.standing.leader
             ]
-            votes = not standings or any(
-                node.peer == peers.me for each in standings for node in each.members
-            )
+            votes = not standings or any(peers.me in peers_of(each.members) for each in standings)
             if before is None and votes and standings:
                 await note(
                     "handing over the catalogue of grid://. If the other machines can't reach "

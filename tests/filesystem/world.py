@@ -117,6 +117,10 @@ class Host:
         reached = other is not self and self.running and other.running and other.side == self.side
         return SimpleNamespace(info=b"", features=other.features) if reached else None
 
+    def supports(self, peer: bytes, feature: str) -> bool:
+        hello = self.hello(peer)
+        return hello is not None and feature in hello.features
+
     def post(self, peer: bytes, data: bytes, urgent: bool = False) -> None:
         self.world.messages += 1
         if self.hello(peer):
