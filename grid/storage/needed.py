@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from grid.storage.blobs.manifest import names_in
+
 PREFIX_BYTES: Final = 6
 """The number of bytes that are kept of each blob's name. If two names share a prefix, the only harm
 is that an unneeded blob is not deleted.
@@ -28,9 +30,7 @@ class Needed:
 
     def __init__(self, blobs: Iterable[bytes], packed: bytes = b"") -> None:
         self._prefixes = {blob[:PREFIX_BYTES] for blob in blobs}
-        self._prefixes.update(
-            packed[at : at + PREFIX_BYTES] for at in range(0, len(packed), PREFIX_BYTES)
-        )
+        self._prefixes.update(names_in(packed, PREFIX_BYTES))
 
     def __contains__(self, blob: object) -> bool:
         return isinstance(blob, bytes) and blob[:PREFIX_BYTES] in self._prefixes

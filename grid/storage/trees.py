@@ -28,7 +28,8 @@ DEPTH_MAX: Final = 128
 """The limit on the nesting of open folders. Each level takes two file descriptors and a stack
 frame.
 """
-_FOLDER: Final = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+FOLDER_FLAGS: Final = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+"""The flags that open a folder for reading, and fail if its name is a symbolic link."""
 
 
 class TooDeepError(Exception):
@@ -55,7 +56,7 @@ def opened(base: Path | int, name: str, needed: int = stat.S_IRUSR | stat.S_IXUS
 def _enter(folder: int, name: str, needed: int) -> int:
     """Open a subfolder of an open folder, after restoring the owner permissions in `needed`."""
     grant_rights(folder, name, stat.S_IFDIR, needed)
-    return os.open(name, _FOLDER, dir_fd=folder)
+    return os.open(name, FOLDER_FLAGS, dir_fd=folder)
 
 
 def make_readable(folder: int, name: str) -> None:

@@ -40,6 +40,8 @@ WRITE_BYTES_MAX = 64 << 20
 
 
 BLOCK_BYTES = 4096
+CREATE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+"""The flags that open a new file for writing, and fail if its name is taken."""
 
 
 def allocated(size: int) -> int:
@@ -147,7 +149,7 @@ def write_file(
 
     If `sync` is true, the content is flushed to the disk. If writing fails, the file is removed.
     """
-    fd = disk.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    fd = disk.open(path, CREATE_FLAGS, mode)
     try:
         try:
             offset = 0
@@ -279,7 +281,7 @@ def _copy_hashed(disk: Disk, path: Path, temp: Path, size: int) -> BlobId:
     hasher = blake3()
     with (
         opened(disk, path, os.O_RDONLY | os.O_NONBLOCK) as source,
-        opened(disk, temp, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as target,
+        opened(disk, temp, CREATE_FLAGS) as target,
     ):
         offset = 0
         while offset < size and (

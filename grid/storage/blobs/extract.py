@@ -22,8 +22,9 @@ from pathlib import Path
 from grid.ipc import patterns
 from grid.platform import placeholders
 from grid.platform.files import copy_some
-from grid.storage.blobs.disk import FILE_MODE
+from grid.storage.blobs.disk import CREATE_FLAGS, FILE_MODE
 from grid.storage.blobs.manifest import InputFile
+from grid.storage.trees import FOLDER_FLAGS
 
 _numbers = count(1)
 
@@ -35,7 +36,7 @@ class Extractor:
     """
 
     def __init__(self, folder: Path) -> None:
-        self._root = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        self._root = os.open(folder, FOLDER_FLAGS)
         self._parent_name = ""
         self._parent = os.dup(self._root)
 
@@ -83,7 +84,7 @@ class Extractor:
     @contextmanager
     def _creating(self, file: InputFile) -> Iterator[int]:
         """Yield the descriptor of a new file, which then gets the file's mode, time and name."""
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW
+        flags = CREATE_FLAGS | os.O_CLOEXEC | os.O_NOFOLLOW
         with self._replacing(file) as temp:
             target = os.open(temp, flags, 0o600, dir_fd=self._root)
             try:
@@ -162,8 +163,6 @@ def _step(folder: int, part: str) -> int:
     """
     with suppress(FileExistsError):
         os.mkdir(part, 0o755, dir_fd=folder)
-    inner = os.open(
-        part, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=folder
-    )
+    inner = os.open(part, FOLDER_FLAGS, dir_fd=folder)
     os.close(folder)
     return inner

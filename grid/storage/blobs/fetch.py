@@ -11,7 +11,6 @@ coordinates the callers, and `transfer.py` performs each download.
 
 from __future__ import annotations
 
-import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
@@ -25,7 +24,7 @@ from dht.core.callbacks import NameOf, PeerPredicate
 from dht.core.identity import PeerId, short_id
 from grid.protocol.messages import Chunks, Fetching, decode, encode
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId, BlobUnavailable
-from grid.storage.blobs.disk import opened, unlink_quietly, write_all
+from grid.storage.blobs.disk import CREATE_FLAGS, opened, unlink_quietly, write_all
 from grid.storage.blobs.export import Export
 from grid.storage.blobs.store import BlobStore
 from grid.storage.blobs.transfer import Read, Transfer
@@ -234,7 +233,7 @@ class Fetcher:
             )
         transfer = self._new_transfer(blob, size, holders, more_holders, owner="")
         disk = self.store.disk
-        with opened(disk, into, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as fd:
+        with opened(disk, into, CREATE_FLAGS) as fd:
             try:
                 await transfer.read_part(
                     offset, length, lambda data, at: disk.run(write_all, disk, fd, data, at)

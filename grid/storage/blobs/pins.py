@@ -7,6 +7,8 @@ is protected from the moment it arrives.
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 from grid.storage.blobs.blob import BlobId
 
 OWNER_SHARE = 0.9
@@ -23,9 +25,9 @@ class Pins:
 
     def __init__(self) -> None:
         self._owners: dict[str, dict[BlobId, int]] = {}
-        self._counts: dict[BlobId, int] = {}
+        self._counts = defaultdict[BlobId, int](int)
         self._sizes: dict[BlobId, int] = {}
-        self.bytes_of: dict[str, int] = {}
+        self.bytes_of = defaultdict[str, int](int)
         """The number of bytes that each owner has pinned. A blob counts only if it was in the store
         when the owner last pinned it.
         """
@@ -61,8 +63,8 @@ class Pins:
         """
         pins = self._owners.setdefault(owner, {})
         if blob not in pins:
-            self._counts[blob] = self._counts.get(blob, 0) + 1
-        self.bytes_of[owner] = self.bytes_of.get(owner, 0) + size - pins.get(blob, 0)
+            self._counts[blob] += 1
+        self.bytes_of[owner] += size - pins.get(blob, 0)
         self.total_bytes += size - self._sizes.get(blob, 0)
         pins[blob] = self._sizes[blob] = size
 

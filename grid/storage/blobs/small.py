@@ -16,6 +16,7 @@ disk bytes that they have used or freed.
 
 from __future__ import annotations
 
+import itertools
 from collections import OrderedDict
 from collections.abc import KeysView
 from pathlib import Path
@@ -57,8 +58,8 @@ class SmallBlobs:
         self._memory_bytes_max = memory_bytes_max
         self._memory: OrderedDict[BlobId, bytes] = OrderedDict()
         self._spilled: dict[BlobId, _SpillFile] = {}
-        self._files: dict[int, _SpillFile] = {}
-        self._next_number = 0
+        self._files: dict[Path, _SpillFile] = {}
+        self._numbers = itertools.count()
         self.memory_bytes = 0
 
     def put(self, blob: BlobId, data: bytes) -> None:
@@ -141,16 +142,14 @@ class SmallBlobs:
         return sum(self._unlink(p) for p in sparse) - taken
 
     def _write(self, batch: list[tuple[BlobId, bytes]]) -> _SpillFile:
-        number = self._next_number
-        self._next_number += 1
-        file = _SpillFile(self._folder / str(number))
+        file = _SpillFile(self._folder / str(next(self._numbers)))
         write_file(self._disk, file.path, (b"".join(data for _, data in batch),), sync=False)
         for blob, data in batch:
             file.live[blob] = (file.size, len(data))
             file.size += len(data)
             self._spilled[blob] = file
         file.live_bytes = file.size
-        self._files[number] = file
+        self._files[file.path] = file
         return file
 
     def _read(self, file: _SpillFile, blob: BlobId) -> bytes | None:
@@ -163,6 +162,6 @@ class SmallBlobs:
         return data if blob_id(data) == blob else None
 
     def _unlink(self, file: _SpillFile) -> int:
-        del self._files[int(file.path.name)]
+        del self._files[file.path]
         unlink_quietly(self._disk, file.path)
         return allocated(file.size)

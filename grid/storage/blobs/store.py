@@ -147,11 +147,7 @@ class BlobStore:
             blob = blob_id(*buffers)
         synced = False
         if not await self.intact(blob):
-            temp = self._layout.temp()
-            await self._room.write(
-                self.disk, size, lambda: files.write_file(self.disk, temp, buffers, sync=durable)
-            )
-            synced = self._publish(temp, blob, size) and durable
+            synced = await self._write(blob, buffers, sync=durable) and durable
         return await self._pin_and_sync(blob, durable=durable, synced=synced, owner=owner)
 
     def put_now(self, buffers: Sequence[Buffer], owner: str = "") -> BlobId:
@@ -478,6 +474,14 @@ class BlobStore:
 
     # ---- files ----
 
+    async def _write(self, blob: BlobId, buffers: tuple[Buffer, ...], *, sync: bool) -> bool:
+        """Write the blob's file. Return False if it already had a verified file, which stays."""
+        size, temp = total_bytes(buffers), self._layout.temp()
+        await self._room.write(
+            self.disk, size, lambda: files.write_file(self.disk, temp, buffers, sync=sync)
+        )
+        return self._publish(temp, blob, size)
+
     def _publish(self, temp: Path, blob: BlobId, size: int) -> bool:
         """Rename the complete file `temp` to the blob's path. Return True if it was renamed.
 
@@ -546,11 +550,7 @@ class BlobStore:
         data = self.read_now(blob)
         if data is None:
             return False
-        temp = self._layout.temp()
-        await self._room.write(
-            self.disk, len(data), lambda: files.write_file(self.disk, temp, (data,), sync=False)
-        )
-        self._publish(temp, blob, len(data))
+        await self._write(blob, (data,), sync=False)
         return True
 
     async def from_file(self, blob: BlobId, read: Callable[..., bytes], *args: int) -> bytes:

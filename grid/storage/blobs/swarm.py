@@ -32,8 +32,8 @@ import trio
 from dht.core.identity import PeerId
 from grid.ipc.ranges import RangeSet
 from grid.protocol.messages import Chunks
-from grid.storage.blobs.blob import BLOB_ID_BYTES, chunk_span
-from grid.storage.blobs.writer import Writer
+from grid.storage.blobs.blob import chunk_span
+from grid.storage.blobs.writer import Writer, hash_at
 
 SOURCES_AT_ONCE = 6
 """The number of holders that are used at the start. Using more holders rarely speeds up a download,
@@ -382,7 +382,6 @@ class Swarm:
 
     async def _chunk(self, source: Source, index: int) -> None:
         offset, length = chunk_span(self._writer.size, index)
-        at = index * BLOB_ID_BYTES
         async with self._chunk_slots:
             asked_s = trio.current_time()
             data = await self._ask(source, self._writer.blob, offset, length)
@@ -391,7 +390,7 @@ class Swarm:
             took_s = trio.current_time() - asked_s
             source.at_once = CHUNKS_PER_SOURCE if took_s < SLOW_S else 2
             self._chunk_s += (took_s - self._chunk_s) / CHUNKS_PER_SOURCE
-            if not await self._writer.write(index, data, self._hashes[at : at + BLOB_ID_BYTES]):
+            if not await self._writer.write(index, data, hash_at(self._hashes, index)):
                 source.doubt = f"sent data that does not match the hash of chunk {index}"
 
     def _finish_request(self, index: int, ask: _Ask) -> None:

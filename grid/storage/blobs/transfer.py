@@ -96,8 +96,8 @@ class Transfer:
         more_holders: Callable[[BlobId], Awaitable[Sequence[PeerId]]] | None,
         owner: str,
         look: Look,
-        first: int = 0,
-        is_connected: PeerPredicate = lambda peer: False,
+        first: int,
+        is_connected: PeerPredicate,
     ) -> None:
         """Prepare a download from `holders`. If all of them fail, `more_holders` is called to find
         others.

@@ -57,7 +57,7 @@ class KnownChunks:
     def add(self, blob: BlobId, size: int, hashes: bytes) -> None:
         """Remember the chunks of a stored blob, whose concatenated hashes are `hashes`."""
         for index in range(min(chunk_count(size), KNOWN_CHUNKS_MAX)):
-            self._places.renew(_hash_at(hashes, index), (blob, *chunk_span(size, index)))
+            self._places.renew(hash_at(hashes, index), (blob, *chunk_span(size, index)))
 
     async def get(self, digest: bytes) -> bytes:
         """Return the chunk with this hash, or no bytes if it is unknown or has been evicted."""
@@ -66,7 +66,8 @@ class KnownChunks:
         return b""
 
 
-def _hash_at(hashes: bytes, index: int) -> bytes:
+def hash_at(hashes: bytes, index: int) -> bytes:
+    """Return the hash of chunk `index` from a list of concatenated chunk hashes."""
     return hashes[index * BLOB_ID_BYTES : (index + 1) * BLOB_ID_BYTES]
 
 
@@ -124,7 +125,7 @@ class Writer:
             self.have.update(await self._disk.run(self._matching, hashes))
         self._hashes = hashes
         for index in range(self.chunks):
-            digest = _hash_at(hashes, index)
+            digest = hash_at(hashes, index)
             if self._known and index not in self.have and (data := await self._known.get(digest)):
                 await self.write(index, data, digest)
 
@@ -216,6 +217,6 @@ class Writer:
         for index in range(self.chunks):
             offset, length = chunk_span(self.size, index)
             data = self._disk.pread(self._fd, length, offset)
-            if len(data) == length and blake3(data).digest() == _hash_at(hashes, index):
+            if len(data) == length and blake3(data).digest() == hash_at(hashes, index):
                 found.append((index, index + 1))
         return found
