@@ -80,7 +80,12 @@ class ForkServer:
     """
 
     def __init__(
-        self, process: subprocess.Popen[bytes], connection: socket.socket, stderr: int
+        self,
+        process: subprocess.Popen[bytes],
+        connection: socket.socket,
+        stderr: int,
+        sandbox_spec: SandboxSpec | None,
+        sandbox_info: wire.SandboxInfo | None,
     ) -> None:
         connection.setblocking(False)
         self._process = process
@@ -106,8 +111,8 @@ class ForkServer:
         that creates the sandbox. The child of bubblewrap is the sandbox's process 1, whose child is
         the zygote.
         """
-        self.sandbox_spec: SandboxSpec | None = None
-        self.sandbox_info: wire.SandboxInfo | None = None
+        self.sandbox_spec = sandbox_spec
+        self.sandbox_info = sandbox_info
         self.on_fill: Callable[[orders.Fill], None] = lambda report: None
         """Called when a child waits for a stub's content. Answer with `send`.
 
@@ -147,9 +152,7 @@ class ForkServer:
         finally:
             starting.close()
             theirs.close()
-        server = cls(process, ours, stderr)
-        server.sandbox_spec, server.sandbox_info = sandbox_spec, sandbox_info
-        return server
+        return cls(process, ours, stderr, sandbox_spec, sandbox_info)
 
     async def run(self) -> None:
         """Handle the zygote's reports until it exits. On cancellation, kill it and wait for it."""
