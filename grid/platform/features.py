@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 from types import ModuleType
 from typing import Any, Final
 
@@ -17,6 +18,8 @@ VARIABLE: Final = "GRID_FORCE_FALLBACKS"
 FORCED: Final = os.environ.get(VARIABLE, "") not in ("", "0")
 HAS_PROC: Final = not FORCED and os.access("/proc/self/status", os.R_OK)
 """True if Linux's /proc is mounted. In that case we assume that /sys is mounted too."""
+KERNEL_VERSION: Final = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
+"""The kernel's major and minor version, such as (6, 14)."""
 
 
 def variables() -> dict[str, str]:

@@ -37,7 +37,6 @@ import errno
 import functools
 import json
 import os
-import re
 import socket
 import struct
 import sys
@@ -46,7 +45,7 @@ from os import open as os_open  # This is the function without the grid's patche
 from typing import Final, NamedTuple, TypeAlias
 
 from grid.platform import signals
-from grid.platform.features import HAS_PROC, libc, read_kernel_file
+from grid.platform.features import HAS_PROC, KERNEL_VERSION, libc, read_kernel_file
 from grid.platform.paused_call import ABI, LINK, OPEN, USE, Abi, Call
 
 KERNEL_MIN: Final = (5, 9)
@@ -71,8 +70,7 @@ _ALLOW, _NOTIFY = (_RETURN, 0, 0, 0x7FFF0000), (_RETURN, 0, 0, 0x7FC00000)
 _SET_MODE_FILTER, _SPEC_ALLOW, _NEW_LISTENER, _ALL_THREADS, _WAIT_KILLABLE = 1, 4, 8, 17, 32
 _SET_NO_NEW_PRIVILEGES: Final = 38
 _WORD: Final = 1 << 32
-_VERSION: Final = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
-WAITS_KILLABLY: Final = _VERSION >= (5, 19)
+WAITS_KILLABLY: Final = KERNEL_VERSION >= (5, 19)
 """True if signals can't interrupt a call any more once the fork server has received it."""
 _WRITING: Final = os.O_ACCMODE | os.O_CREAT
 _NOT_KEEPING: Final = os.O_TRUNC | os.O_EXCL | os.O_DIRECTORY
@@ -104,7 +102,7 @@ class Watched(NamedTuple):
 def _may_work() -> bool:
     # From level 2 on, Yama keeps even an ancestor from reading a process's memory.
     can_read = read_kernel_file("/proc/sys/kernel/yama/ptrace_scope") < b"2"
-    is_known = ABI is not None and sys.maxsize > _WORD and _VERSION >= KERNEL_MIN
+    is_known = ABI is not None and sys.maxsize > _WORD and KERNEL_VERSION >= KERNEL_MIN
     return HAS_PROC and can_read and is_known
 
 

@@ -31,6 +31,7 @@ import trio
 
 from grid.ipc.phrases import format_limit
 from grid.platform import capacity, memory, resources
+from grid.platform.features import KERNEL_VERSION
 from grid.platform.notifications import MEASURING
 from grid.protocol.errors import PeerError
 from grid.storage import trees
@@ -142,7 +143,7 @@ class Limits:
         """
         return (
             0
-            if os.getuid() or self.cgroup or kernel.LINUX < (6, 14)
+            if os.getuid() or self.cgroup or KERNEL_VERSION < (6, 14)
             else min(1024 + 3 * self.threads_max, 1 << 22)
         )
 

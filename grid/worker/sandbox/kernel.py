@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from grid.platform.features import read_kernel_file
+from grid.platform.features import KERNEL_VERSION, read_kernel_file
 from grid.worker.sandbox.usage import read, total
 
 CGROUPS: Final = Path("/sys/fs/cgroup")
@@ -27,7 +27,6 @@ processor, however many processes a job starts.
 """
 JOB_CPU_WEIGHT: Final = 10
 """A job's share. The daemon has the default of 100, so that its heartbeats stay prompt."""
-LINUX: Final = tuple(int(part) for part in re.findall(r"\d+", os.uname().release)[:2])
 
 
 def own_cgroup() -> Path | None:
@@ -135,7 +134,7 @@ def restrict(pid: int, file_bytes: int, threads: int) -> None:
     limits = {resource.RLIMIT_FSIZE: file_bytes}
     # Before Linux 5.14, RLIMIT_NPROC also counted the user's processes outside the sandbox, so it
     # is not set on those kernels.
-    if LINUX >= (5, 14):
+    if KERNEL_VERSION >= (5, 14):
         limits[resource.RLIMIT_NPROC] = threads
     for kind, limit in limits.items():
         with suppress(OSError, ValueError):

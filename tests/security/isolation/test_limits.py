@@ -17,13 +17,14 @@ import trio.testing
 
 from grid.ipc import wire
 from grid.platform import processes, resources
+from grid.platform.features import KERNEL_VERSION
 from grid.storage.blobs.store import BlobStore
 from grid.storage.job_blobs import REQUESTS_MAX, JobData, Quota
 from grid.worker.processes import fork_server, watch
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.pool import _open_child
 from grid.worker.processes.sandbox_spec import SandboxSpec
-from grid.worker.sandbox import kernel, usage
+from grid.worker.sandbox import usage
 from grid.worker.sandbox.probe import probe
 from grid.worker.sandbox.sandbox import Sandbox
 from tests import PATIENCE_S
@@ -125,7 +126,7 @@ def watch_of(process: subprocess.Popen[str], folder: Path) -> watch.Watch:
 
 
 async def test_kernel_stops_a_fork_bomb_between_two_looks(tmp_path: Path) -> None:
-    if ((5, 14) if os.getuid() else (6, 14)) > kernel.LINUX:
+    if ((5, 14) if os.getuid() else (6, 14)) > KERNEL_VERSION:
         pytest.skip("it takes a cgroup here")
     code = """
 _thread.stack_size(1 << 18)
