@@ -100,13 +100,13 @@ class ReplicaInfo(codec.Struct, frozen=True):
     """The chain of signatures which proves that this peer was asked to hold a replica."""
 
 
-class _Format(codec.Struct, array_like=True, frozen=True):
+class _Format(codec.Struct, frozen=True):
     """The start of the first frame: the format's version. It is encoded alike in all versions."""
 
     format: int
 
 
-class _First(codec.Struct, array_like=True, frozen=True):
+class _First(codec.Struct, frozen=True):
     """The payload of the first frame. `generation` grows each time that the file is rewritten."""
 
     format: int

@@ -37,11 +37,15 @@ from grid.replication.raft.limits import (
 
 Index: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=INDEX_MAX)]
 Term: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=INDEX_MAX)]
+EntryIndex: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=INDEX_MAX)]
+EntryTerm: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=INDEX_MAX)]
+"""The index and the term of an entry that exists. Elsewhere, 0 stands for an empty log."""
+SnapshotBytes: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=SNAPSHOT_BYTES_MAX)]
 Microseconds: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 GraceMs: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=int(GRACE_S_MAX * 1000))]
 
 
-class NodeId(codec.Struct, array_like=True, frozen=True, order=True, gc=False):
+class NodeId(codec.Struct, frozen=True, order=True):
     """The id of a member: a peer and the incarnation of its stored log.
 
     A member may lose part of its stored log, and so forget its votes and acknowledgements. It then
@@ -57,7 +61,7 @@ class NodeId(codec.Struct, array_like=True, frozen=True, order=True, gc=False):
 Members: TypeAlias = Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
 
 
-class Config(codec.Struct, array_like=True, frozen=True, gc=False):
+class Config(codec.Struct, frozen=True):
     """The members of a group. Learners receive the log, but only voters count towards a majority.
 
     In a valid configuration, both tuples are sorted and no peer appears twice.
@@ -107,15 +111,15 @@ class Kind(enum.IntEnum):
     CONFIG = 2
 
 
-class Entry(codec.Struct, array_like=True, frozen=True, gc=False):
+class Entry(codec.Struct, frozen=True):
     """One entry of the log.
 
     `term` is the term in which a leader created the entry. In a `CONFIG` entry, `data` is an
     encoded `Config`.
     """
 
-    index: Annotated[int, msgspec.Meta(ge=1, le=INDEX_MAX)]
-    term: Annotated[int, msgspec.Meta(ge=1, le=INDEX_MAX)]
+    index: EntryIndex
+    term: EntryTerm
     kind: Kind = Kind.DATA
     data: Annotated[bytes, msgspec.Meta(max_length=ENTRY_BYTES_MAX)] = b""
 
@@ -133,20 +137,20 @@ class Entry(codec.Struct, array_like=True, frozen=True, gc=False):
 # ---- records on disk ----
 
 
-class HardState(codec.Struct, array_like=True, frozen=True, gc=False, tag=1):
+class HardState(codec.Struct, frozen=True, tag=1):
     """The member's current term, and the candidate that it voted for in that term."""
 
     term: Term = 0
     vote: NodeId | None = None
 
 
-class Appended(codec.Struct, array_like=True, frozen=True, gc=False, tag=2):
+class Appended(codec.Struct, frozen=True, tag=2):
     """Consecutive entries. They replace all stored entries at or after `entries[0].index`."""
 
     entries: tuple[Entry, ...]
 
 
-class Snapshot(codec.Struct, array_like=True, frozen=True, gc=False, tag=3):
+class Snapshot(codec.Struct, frozen=True, tag=3):
     """The application's state and the configuration after entry `index`.
 
     A snapshot replaces the log up to and including that entry.
@@ -165,7 +169,7 @@ Record: TypeAlias = HardState | Appended | Snapshot
 # ---- messages ----
 
 
-class RequestVote(codec.Struct, array_like=True, frozen=True, gc=False, tag=1):
+class RequestVote(codec.Struct, frozen=True, tag=1):
     """A candidate's request for a vote in `term`.
 
     If `pre` is set, the candidate only asks whether it would get the vote (section 9.6). If `force`
@@ -180,7 +184,7 @@ class RequestVote(codec.Struct, array_like=True, frozen=True, gc=False, tag=1):
     force: bool = False
 
 
-class VoteReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=2):
+class VoteReply(codec.Struct, frozen=True, tag=2):
     """The reply to a `RequestVote`.
 
     `term` is the voter's current term, except that a granted pre-vote repeats the requested term.
@@ -191,7 +195,7 @@ class VoteReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=2):
     pre: bool = False
 
 
-class AppendEntries(codec.Struct, array_like=True, frozen=True, gc=False, tag=3):
+class AppendEntries(codec.Struct, frozen=True, tag=3):
     """The leader's entries that follow entry `prev_index`. Without entries, it is a heartbeat.
 
     `sent_us` is the leader's time of sending. The reply echoes this time, so the leader can tell
@@ -211,7 +215,7 @@ class AppendEntries(codec.Struct, array_like=True, frozen=True, gc=False, tag=3)
     grace_ms: GraceMs = 0
 
 
-class AppendReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=4):
+class AppendReply(codec.Struct, frozen=True, tag=4):
     """The reply to an `AppendEntries`, or to the last chunk of a snapshot.
 
     If `ok` is set, the follower has the leader's log up to `index` on disk. If `ok` is not set:
@@ -233,23 +237,23 @@ class AppendReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=4):
     grace_ms: GraceMs = 0
 
 
-class InstallSnapshot(codec.Struct, array_like=True, frozen=True, gc=False, tag=5):
+class InstallSnapshot(codec.Struct, frozen=True, tag=5):
     """One chunk of the leader's snapshot.
 
     Chunks are sent in order, and the last one ends at `total_bytes`.
     """
 
     term: Term
-    index: Annotated[int, msgspec.Meta(ge=1, le=INDEX_MAX)]
-    last_term: Annotated[int, msgspec.Meta(ge=1, le=INDEX_MAX)]
+    index: EntryIndex
+    last_term: EntryTerm
     config: Config
-    offset: Annotated[int, msgspec.Meta(ge=0, le=SNAPSHOT_BYTES_MAX)]
-    total_bytes: Annotated[int, msgspec.Meta(ge=0, le=SNAPSHOT_BYTES_MAX)]
+    offset: SnapshotBytes
+    total_bytes: SnapshotBytes
     data: Annotated[bytes, msgspec.Meta(max_length=SNAPSHOT_CHUNK_BYTES)]
     sent_us: Microseconds = 0
 
 
-class SnapshotReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=6):
+class SnapshotReply(codec.Struct, frozen=True, tag=6):
     """The follower has the first `offset` bytes of the snapshot at `index`, and waits for more.
 
     When the snapshot is complete, the follower sends an `AppendReply` instead.
@@ -257,11 +261,11 @@ class SnapshotReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=6)
 
     term: Term
     index: Index
-    offset: Annotated[int, msgspec.Meta(ge=0, le=SNAPSHOT_BYTES_MAX)]
+    offset: SnapshotBytes
     sent_us: Microseconds = 0
 
 
-class TimeoutNow(codec.Struct, array_like=True, frozen=True, gc=False, tag=7):
+class TimeoutNow(codec.Struct, frozen=True, tag=7):
     """A resigning leader's request that the receiver start an election at once (section 3.10)."""
 
     term: Term
