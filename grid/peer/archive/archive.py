@@ -243,14 +243,22 @@ class Archive(Mapping[JobId, ArchivedJob]):
         output_blobs = len(blobs)
         blobs |= reusable or {}
         entry = Entry(
-            job, spec.owner, name_hash(row.name), spec.created_s, since_s, folders.stamp(path)
+            job,
+            spec.owner,
+            name_hash(row.name),
+            spec.created_s,
+            since_s,
+            stamp=folders.stamp(path),
+            folder_bytes=folders.disk_bytes(path),
+            blob_bytes=min(sum(blobs.values()), 1 << 62),
+            fetched=os.access(f"{path}/{folders.FETCHED}", os.F_OK),
+            blobs=tuple(blobs),
+            is_reusable=reusable is not None,
+            is_spread=held is not None,
+            output_blobs=output_blobs,
+            has_record=folders.has_record(path, spec, outcome, self._me),
+            inputs=inputs_of(spec),
         )
-        entry.is_reusable, entry.is_spread = reusable is not None, held is not None
-        entry.output_blobs, entry.inputs = output_blobs, inputs_of(spec)
-        entry.has_record = folders.has_record(path, spec, outcome, self._me)
-        entry.folder_bytes = folders.disk_bytes(path)
-        entry.fetched = os.access(f"{path}/{folders.FETCHED}", os.F_OK)
-        entry.blobs, entry.blob_bytes = tuple(blobs), min(sum(blobs.values()), 1 << 62)
         # The row contains values from other peers, so it is stored only if it is well formed.
         return entry, {"row": answers.valid_row(row)}
 
@@ -394,7 +402,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
         return (
             len(self)
             + len(self._tombstones.entries)
-            + sum(job not in self and not self.was_removed(job) for job in ids)
+            + sum(self.entry_of(job) is None for job in ids)
         )
 
     def newest(self, count: int) -> list[JobId]:

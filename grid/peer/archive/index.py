@@ -87,7 +87,7 @@ class Index:
         with contextlib.suppress(OSError), self._path.open("rb") as file:
             for line in file:
                 with contextlib.suppress(ValueError, msgspec.MsgspecError):
-                    entry = _decoder.decode(_fields(line)[0])
+                    entry = _entry_in(line)
                     job = JobId(entry.job)
                     self.entries[job], self._lines[job] = entry, offset
                 offset += len(line)
@@ -159,20 +159,20 @@ class Index:
                         file = file or stack.enter_context(self._path.open("rb"))
                         file.seek(line)
                         line = file.readline()
-                    if _decoder.decode(_fields(line)[0]).job != job:
+                    if _entry_in(line).job != job:
                         continue
                 except (OSError, ValueError, msgspec.MsgspecError):
                     continue
                 yield job, line
 
 
-def _fields(line: bytes) -> tuple[bytes, bytes]:
-    """Return the entry and the details in a line. Raises ValueError if it is damaged."""
+def _entry_in(line: bytes) -> Entry:
+    """Return the entry in a line. Raises ValueError or MsgspecError if the line is damaged."""
     checksum, text = line.split(b"\t", 1)
     if int(checksum, 16) != zlib.crc32(text):
         raise ValueError(
             f"the line's checksum is {zlib.crc32(text):08x}, "
             f"but the stored checksum is {checksum!r}"
         )
-    entry, details = text.split(b"\t", 1)
-    return entry, details
+    entry, _ = text.split(b"\t", 1)
+    return _decoder.decode(entry)

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import heapq
 import time
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import TYPE_CHECKING, Final
@@ -77,7 +77,7 @@ class Retention:
         and is never removed.
         """
         self._archive, self._is_open, self._store = archive, is_open, store
-        entries = self._archive.entries.values()
+        entries = archive.entries.values()
         spread = {blob: None for entry in entries if entry.is_spread for blob in entry.blobs}
         for blob in map(BlobId, spread):
             store.exempt(blob, store.size(blob) or 0)
@@ -136,16 +136,15 @@ class Retention:
         ):
             # Even this cheap overestimate fits, so the exact sum is not needed.
             return []
-        total, by_owner = _Usage(self._store, least), dict[bytes, _Usage]()
-        queues: dict[bytes, deque[Entry]] = {}
+        total = _Usage(self._store, least)
+        by_owner: dict[bytes, _Usage] = defaultdict(lambda: _Usage(self._store, least))
+        queues: dict[bytes, deque[Entry]] = defaultdict(deque)
         # The newest job is kept until it has been fetched. Otherwise a result that is larger than
         # the whole share could never be downloaded.
         latest = max(entries, key=lambda entry: entry.since_s)
         for entry in sorted(
             entries, key=lambda entry: (not entry.fetched, entry.since_s, entry.submitted_s)
         ):
-            if entry.owner not in by_owner:
-                by_owner[entry.owner], queues[entry.owner] = _Usage(self._store, least), deque()
             total.count(entry, 1)
             by_owner[entry.owner].count(entry, 1)
             if (entry.fetched or entry is not latest) and not self._is_open(JobId(entry.job)):
