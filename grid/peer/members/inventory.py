@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -74,33 +75,27 @@ AUTOMATIC_TAGS: Final = ("peer:", "machine:")
 """The beginnings of the tags that every machine has, and that `grid status` leaves out."""
 
 
+@dataclass
 class Inventory:
     """The resources of the grid's machines, as far as this peer knows them."""
 
-    def __init__(
-        self,
-        node: Node,
-        mesh: Mesh,
-        profile: Profile,
-        nursery: Nursery,
-        alone: Callable[[], str],
-        load: Callable[[], Load],
-        name: NameOf,
-    ) -> None:
-        """`alone` returns the reason why this peer reaches none of the other members, or ""."""
-        self.name = name
-        """A function that returns a member's name, even if it has never been connected."""
-        self._node = node
-        self._mesh = mesh
-        self._profile = profile
-        self._alone = alone
-        self._load = load
+    node: Node
+    mesh: Mesh
+    profile: Profile
+    nursery: Nursery
+    alone: Callable[[], str]
+    """A function that returns the reason why this peer reaches none of the other members, or ""."""
+    load: Callable[[], Load]
+    name: NameOf
+    """A function that returns a member's name, even if it has never been connected."""
+
+    def __post_init__(self) -> None:
         self._devices: tuple[Device, ...] = ()
         self._far: dict[PeerId, Contact] = {}
         """The members that the last crawl found, but that are not in the routing table."""
-        self._crawls: Poll[bool] = Poll(self._crawl, nursery)
-        self._accounts: Poll[Occupancy] = Poll(self._connect_and_ask, nursery)
-        self._counts: Poll[Occupancy] = Poll(self._ask, nursery)
+        self._crawls: Poll[bool] = Poll(self._crawl, self.nursery)
+        self._accounts: Poll[Occupancy] = Poll(self._connect_and_ask, self.nursery)
+        self._counts: Poll[Occupancy] = Poll(self._ask, self.nursery)
 
     def declare(self, wiring: Wiring) -> None:
         """Answer other peers' questions about this machine."""
@@ -113,7 +108,7 @@ class Inventory:
         return Described(await self._own())
 
     async def _own(self) -> Occupancy:
-        slots = self._profile.slots
+        slots = self.profile.slots
         if tuple(each.id for each in self._devices) != slots.gpus.devices:
             # The first question to the GPUs' driver may take seconds.
             self._devices = await trio.to_thread.run_sync(
@@ -123,7 +118,7 @@ class Inventory:
         holders = [_holder(runner, slots) for runner in slots.runners]
         holders = [each for each in holders if each.slots or each.gpus or each.queued]
         holders.sort(key=lambda each: (-each.gpus, -each.slots, -each.awaited_slots))
-        rests_because = "leaving" if self._profile.leaving else slots.rests_because
+        rests_because = "leaving" if self.profile.leaving else slots.rests_because
         return Occupancy(
             slots.total,
             slots.busy,
@@ -132,10 +127,10 @@ class Inventory:
             tuple(tags),
             tuple(holders[:HOLDERS_MAX]),
             rests_because[:TEXT_CHARS_MAX],
-            is_shared=self._profile.runs() != "own",
+            is_shared=self.profile.runs() != "own",
             is_whole=len(tags) == len(slots.tags),
-            until_s=self._profile.options.until_s,
-            load=self._load(),
+            until_s=self.profile.options.until_s,
+            load=self.load(),
         )
 
     # ---- the whole grid ----
@@ -148,7 +143,7 @@ class Inventory:
         """
         with trio.move_on_after(SURVEY_S):
             await self._refresh(self._accounts, rate, SURVEY_S)
-        found: dict[PeerId, Occupancy | None] = {self._mesh.id: await self._own()}
+        found: dict[PeerId, Occupancy | None] = {self.mesh.id: await self._own()}
         for peer in self._members():
             found[peer] = account = self._accounts.get(peer)
             if account is not None:
@@ -169,9 +164,9 @@ class Inventory:
             accounts,
             lambda peer: runs(peer, run.spec) and peer not in unfit,
             self.name,
-            self._profile.jobs.board.spec,
-            self._node.clock(),
-            self._profile.jobs.owners.label,
+            self.profile.jobs.board.spec,
+            self.node.clock(),
+            self.profile.jobs.owners.label,
         )
 
     async def count_slots(self) -> tuple[int, str]:
@@ -182,30 +177,30 @@ class Inventory:
         """
         asked = self._members()
         await self._refresh(self._counts, REQUESTS_PER_S, COUNT_S)
-        total, silent, members = self._profile.slots.working, [], self._members()
+        total, silent, members = self.profile.slots.working, [], self._members()
         # A machine may have been dropped from the members during the wait, for being too slow.
         for peer in dict.fromkeys([*asked, *members]):
             account = self._counts.get(peer) or self._accounts.get(peer)
-            if account is None and not self._node.has_left(peer):
+            if account is None and not self.node.has_left(peer):
                 silent.append(peer)
             elif account and peer in members and account.is_shared and not account.rests_because:
                 total += account.slots
         if silent:
             why = f"{some(silent, lambda few: series(map(self.name, few)))} did not answer"
-        elif not self._crawls.get(self._mesh.id):
+        elif not self._crawls.get(self.mesh.id):
             why = "the search for the grid's machines has not ended"
         else:
-            why = self._alone()
+            why = self.alone()
         return max(1, total), why and f"grid.slots() may be too low: {why}. See: grid status"
 
     def _members(self) -> dict[PeerId, None]:
         """Return the other members that seem to be running, and that this peer can talk to."""
-        contacts = [each.id for each in self._node.contacts()]
-        others = {self._mesh.id, *self._mesh.incompatible()}
+        contacts = [each.id for each in self.node.contacts()]
+        others = {self.mesh.id, *self.mesh.incompatible()}
         return {
             peer: None
-            for peer in (*self._mesh.connected(), *contacts, *self._far)
-            if peer not in others and not self._node.has_left(peer)
+            for peer in (*self.mesh.connected(), *contacts, *self._far)
+            if peer not in others and not self.node.has_left(peer)
         }
 
     async def _refresh(self, poll: Poll[Occupancy], rate: float, first_s: float) -> None:
@@ -214,15 +209,15 @@ class Inventory:
         age_s = len(members) / rate
         # The known members are asked during the crawl, which one dead machine can hold up.
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._crawls.refresh, [self._mesh.id], CRAWL_AGE_S, first_s)
+            nursery.start_soon(self._crawls.refresh, [self.mesh.id], CRAWL_AGE_S, first_s)
             await poll.refresh(members, age_s, first_s)
         if any(peer not in members for peer in self._members()):
             await poll.refresh(members | self._members(), max(age_s, first_s), first_s)
 
     async def _crawl(self, me: PeerId) -> bool:
-        await self._node.ready.wait()
-        found = await self._node.crawl()
-        near = {me, *(each.id for each in self._node.contacts())}
+        await self.node.ready.wait()
+        found = await self.node.crawl()
+        near = {me, *(each.id for each in self.node.contacts())}
         self._far = {each.id: each for each in found if each.id not in near}
         return True
 
@@ -236,7 +231,7 @@ class Inventory:
 
     async def _connect_and_ask(self, peer: PeerId) -> Occupancy | None:
         with suppress(TransportError):
-            await self._mesh.connect(peer, [self._far[peer].address] if peer in self._far else ())
+            await self.mesh.connect(peer, [self._far[peer].address] if peer in self._far else ())
             return await self._ask(peer)
         return None
 
@@ -255,12 +250,12 @@ class Inventory:
             await trio.sleep(ASK_AGAIN_S)
 
     async def _ask_once(self, peer: PeerId) -> Occupancy | None:
-        if self._mesh.supports(peer, features.DESCRIBE):
-            answer = await request(self._mesh, peer, Describe(), ANSWER_S)
+        if self.mesh.supports(peer, features.DESCRIBE):
+            answer = await request(self.mesh, peer, Describe(), ANSWER_S)
             return answer.occupancy if isinstance(answer, Described) else None
-        if (contact := self._far.get(peer) or await self._node.locate(peer)) is None:
+        if (contact := self._far.get(peer) or await self.node.locate(peer)) is None:
             raise Unanswered(f"peer {short_id(peer)} was not found in the DHT")
-        row = read_any_info(await self._node.ask_info(contact))
+        row = read_any_info(await self.node.ask_info(contact))
         return Occupancy(
             row.slots.total, row.slots.busy, is_shared=row.runs != "own", is_whole=False
         )

@@ -8,6 +8,7 @@ therefore saved, and dialled whenever the grid has lost sight of the machine.
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -42,20 +43,20 @@ WAIT_HINT: Final = (
 )
 
 
+@dataclass
 class Newcomers:
     """The machines that this peer has admitted by dialling them."""
 
-    def __init__(
-        self, home: Home, membership: Membership, network: Network, node: Node, mesh: Mesh
-    ) -> None:
-        self._home = home
-        self._membership = membership
-        self._network = network
-        self._node = node
-        self._mesh = mesh
+    home: Home
+    membership: Membership
+    network: Network
+    node: Node
+    mesh: Mesh
+
+    def __post_init__(self) -> None:
         saved = aside.read(
-            home.path,
-            home.admitted,
+            self.home.path,
+            self.home.admitted,
             lambda data: codec.decode(data, list[tuple[codec.Bytes32, Address]]),
         )
         self._addresses: dict[bytes, Address] = dict(saved or ())
@@ -73,7 +74,7 @@ class Newcomers:
         """
         address = parse_remote(str(call.params["address"]))
         where = format_address(address)
-        if not self._membership.roles & Role.INVITE:
+        if not self.membership.roles & Role.INVITE:
             raise ControlError(
                 "refused",
                 "this machine may not admit other machines",
@@ -81,13 +82,13 @@ class Newcomers:
             )
         await call.note(f"Dialling {where}")
         try:
-            hello = await admitting.admit(self._mesh, self._network, address)
+            hello = await admitting.admit(self.mesh, self.network, address)
         except JoinError as error:
             hint = WAIT_HINT if error.code == "unreachable" else ""
             raise ControlError(error.code, error.text, hint) from None
         self._remember(hello.public, address)
         name = hello.claim.name if hello.claim is not None else hello.name
-        if not await admitting.connect_when_started(self._mesh, hello, address):
+        if not await admitting.connect_when_started(self.mesh, hello, address):
             raise ControlError(
                 "peer-failed",
                 f"{name} was admitted, but its peer has not started at {where}",
@@ -102,14 +103,14 @@ class Newcomers:
         ]
         self._addresses = dict([*others, (key, address)][-REMEMBERED_MAX:])
         with suppress(OSError):
-            write_file(self._home.admitted, codec.encode(list(self._addresses.items())))
+            write_file(self.home.admitted, codec.encode(list(self._addresses.items())))
 
     async def run(self) -> None:
         """Keep dialling the admitted machines that are missing. The mesh spaces out the dials."""
         while True:
             if self._addresses:
-                present = {contact.key for contact in self._node.contacts()}
+                present = {contact.key for contact in self.node.contacts()}
                 for key, address in self._addresses.items():
-                    if key not in present and key not in self._membership.amendments.revoked:
-                        self._mesh.connect_soon(peer_id(key), [address])
+                    if key not in present and key not in self.membership.amendments.revoked:
+                        self.mesh.connect_soon(peer_id(key), [address])
             await trio.sleep(CHECK_S)

@@ -66,15 +66,17 @@ class _Failure:
     reported_by: PeerId | None = None
 
 
+@dataclass
 class Links:
     """This peer's verdicts on its links to the other members."""
 
-    def __init__(self, mesh: Mesh, node: Node, name: NameOf, tell: Callable[[str], None]) -> None:
-        self.name = name
-        """A function that returns a member's name, even if it has never been connected."""
-        self._tell = tell
-        self._mesh = mesh
-        self._node = node
+    mesh: Mesh
+    node: Node
+    name: NameOf
+    """A function that returns a member's name, even if it has never been connected."""
+    tell: Callable[[str], None]
+
+    def __post_init__(self) -> None:
         self._failures: dict[PeerId, _Failure] = {}
         self._tested_s: dict[PeerId, float] = {}
 
@@ -93,11 +95,11 @@ class Links:
         found: dict[Obstacle, list[PeerId]] = {}
         if not self._failures:
             return found
-        beyond, contacts = self._mesh.paths.routes.beyond(), self._contacts()
+        beyond, contacts = self.mesh.paths.routes.beyond(), self._contacts()
         for peer, failure in self._failures.items():
             answers = failure.has_answered and peer in contacts
             common = beyond[peer][0] if peer in beyond else failure.reported_by
-            if self._mesh.path(peer) is None and (answers or common):
+            if self.mesh.path(peer) is None and (answers or common):
                 obstacle = self._obstacle(peer, answers, common, peer in beyond)
                 found.setdefault(obstacle, []).append(peer)
         return found
@@ -110,16 +112,16 @@ class Links:
         `answers` is true if it answers in the DHT. `common` is a member that has seen it, and
         `is_joined` is true if that member has a connection to it that could be relayed.
         """
-        if relays := self._mesh.paths.relays_to(peer):
+        if relays := self.mesh.paths.relays_to(peer):
             relay = self.name(relays[0])
             why = f"no connection gets through, not even with {relay} as a relay"
             return Obstacle(why, f"grid doctor on {relay}")
         start = (
             "UDP gets through, but TCP does not"
-            if answers and not self._node.is_tunnelled(peer)
+            if answers and not self.node.is_tunnelled(peer)
             else "neither machine can dial the other"
         )
-        if common is not None and (hello := self._mesh.hello(common)) is not None:
+        if common is not None and (hello := self.mesh.hello(common)) is not None:
             name = self.name(common)
             if is_joined:
                 remedy = f"on {name}, type: grid set --relay. Or {OPEN_PORT}"
@@ -147,7 +149,7 @@ class Links:
 
     def explain(self) -> list[Reason]:
         """Return the lines of `grid explain` for a job that this peer leads."""
-        here = self.name(self._mesh.id)
+        here = self.name(self.mesh.id)
         return [
             Reason(
                 "unreachable",
@@ -160,7 +162,7 @@ class Links:
     # ---- testing ----
 
     def _contacts(self) -> dict[PeerId, Contact]:
-        return {each.id: each for each in self._node.contacts()}
+        return {each.id: each for each in self.node.contacts()}
 
     def unconnected(self) -> list[PeerId]:
         """Return the members that seem to run but aren't connected. The doubtful come first."""
@@ -169,10 +171,10 @@ class Links:
 
     def _doubts(self) -> dict[PeerId, bool]:
         """Return the unconnected members that seem to run. The value is true for doubtful ones."""
-        mesh, contacts, now_s = self._mesh, self._contacts(), trio.current_time()
+        mesh, contacts, now_s = self.mesh, self._contacts(), trio.current_time()
         reported = [
             peer
-            for peer, report in self._node.hearsay().items()
+            for peer, report in self.node.hearsay().items()
             if now_s < report.at_s + 2 * TEST_AGAIN_S
         ]
         return {
@@ -180,7 +182,7 @@ class Links:
             or bool(mesh.failure(peer))
             or not (peer in contacts or mesh.paths.relays_to(peer))
             for peer in (*contacts, *mesh.paths.routes.beyond(), *reported)
-            if peer != mesh.id and mesh.path(peer) is None and not self._node.has_left(peer)
+            if peer != mesh.id and mesh.path(peer) is None and not self.node.has_left(peer)
         }
 
     async def run(self) -> None:
@@ -194,7 +196,7 @@ class Links:
                     nursery.start_soon(self._test, peer)
                 for obstacle, peers in self.obstacles().items():
                     if new := [peer for peer in peers if peer not in told]:
-                        self._tell(
+                        self.tell(
                             f"can't reach {self.names(new)}: {obstacle.why}. See: grid doctor"
                         )
                 told = self.unreachable()
@@ -214,15 +216,15 @@ class Links:
 
     async def test(self, peers: Iterable[PeerId]) -> None:
         """Dial `peers` now, for a caller that can wait several seconds for fresh verdicts."""
-        await for_each(self._test, [peer for peer in peers if peer != self._mesh.id])
+        await for_each(self._test, [peer for peer in peers if peer != self.mesh.id])
 
     async def _test(self, peer: PeerId) -> None:
         began_s, failure = trio.current_time(), None
         try:
-            await self._mesh.connect(peer)
+            await self.mesh.connect(peer)
         except PeerUnreachable as error:
             # A member with another protocol version is reachable. It has a message of its own.
-            if peer not in self._mesh.incompatible():
+            if peer not in self.mesh.incompatible():
                 failure = _Failure(error.why[:ERROR_CHARS_MAX])
         if failure is None:
             self._failures.pop(peer, None)
@@ -230,10 +232,10 @@ class Links:
         self._failures.setdefault(peer, failure)
         if (contact := self._contacts().get(peer)) is not None:
             with suppress(OSError, Unanswered):
-                await self._node.ask_info(contact, ASK_S)
+                await self.node.ask_info(contact, ASK_S)
                 failure.has_answered = True
         # A failing dial looks the member up in the DHT, which renews the reports about it. The dial
         # may be older than this test, since callers share one.
-        elif (report := self._node.hearsay().get(peer)) and report.at_s >= began_s - CONNECT_S:
+        elif (report := self.node.hearsay().get(peer)) and report.at_s >= began_s - CONNECT_S:
             failure.reported_by = report.by
         self._failures[peer] = failure

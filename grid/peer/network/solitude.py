@@ -13,6 +13,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -40,14 +41,16 @@ for at most `FIRST_LINK_S`.
 REFUSED: Final = os.strerror(errno.ECONNREFUSED).lower()
 
 
+@dataclass
 class Solitude:
     """The reasons why this peer is alone, if it is."""
 
-    def __init__(self, mesh: Mesh, node: Node, links: Links, rng: random.Random) -> None:
-        self._mesh = mesh
-        self._node = node
-        self._links = links
-        self._rng = rng
+    mesh: Mesh
+    node: Node
+    links: Links
+    rng: random.Random
+
+    def __post_init__(self) -> None:
         self._errors: dict[Address, str] = {}
         """The error at each address of the last round of knocks, if all of them failed."""
 
@@ -57,11 +60,11 @@ class Solitude:
 
     def why(self) -> str:
         """Return why no member is reached, or "" if one is, or if this machine knows of none."""
-        if self._mesh.connected():
+        if self.mesh.connected():
             return ""
-        for obstacle, peers in self._links.obstacles().items():
-            return f"can't reach {self._links.names(peers)}: {obstacle.why}"
-        if self._node.contacts() or not self._errors:
+        for obstacle, peers in self.links.obstacles().items():
+            return f"can't reach {self.links.names(peers)}: {obstacle.why}"
+        if self.node.contacts() or not self._errors:
             return ""
         tried = [f"{format_address(at)} ({error})" for at, error in sorted(self._errors.items())]
         cause = (
@@ -78,7 +81,7 @@ class Solitude:
     async def why_at_start(self) -> str:
         """Like `why`, for a peer whose DHT has just tried its known addresses once."""
         await self.knock()
-        mesh, contacts = self._mesh, self._node.contacts()[:KNOCKS_MAX]
+        mesh, contacts = self.mesh, self.node.contacts()[:KNOCKS_MAX]
         if mesh.connected() or not contacts:
             return self.why()
         for contact in contacts:
@@ -87,20 +90,20 @@ class Solitude:
             while not (mesh.connected() or mesh.incompatible()):  # noqa: ASYNC110
                 await trio.sleep(LOOK_S)
             return ""
-        names = self._links.names([contact.id for contact in contacts])
+        names = self.links.names([contact.id for contact in contacts])
         return f"UDP works with {names}, but no TCP connection gets through so far"
 
     async def knock(self) -> None:
         """Knock at some of the known addresses, unless this peer has found a member."""
-        if self._node.contacts() or self._mesh.connected():
+        if self.node.contacts() or self.mesh.connected():
             self._errors = {}
             return
-        known = list(dict.fromkeys(self._node.known))
-        chosen = self._rng.sample(known, min(len(known), KNOCKS_MAX))
+        known = list(dict.fromkeys(self.node.known))
+        chosen = self.rng.sample(known, min(len(known), KNOCKS_MAX))
         errors = dict.fromkeys(chosen, "no answer")
 
         async def knock(address: Address) -> None:
-            if await self._mesh.knock(address, lambda error: errors.update({address: error})):
+            if await self.mesh.knock(address, lambda error: errors.update({address: error})):
                 del errors[address]
 
         await for_each(knock, chosen, KNOCK_S)

@@ -17,6 +17,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
@@ -24,7 +25,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc.phrases import plural
-from grid.ipc.ranges import RangeSet, TaskRange
+from grid.ipc.ranges import RangeSet, TaskRange, size_of
 from grid.ipc.reuse import book
 from grid.ipc.segment_format import CALL, HAS_FILES
 from grid.protocol import codec
@@ -96,25 +97,19 @@ class _Source:
                 yield from ((a, b, row) for a, b in self.used.gaps(*gap))
 
 
+@dataclass
 class Reuser:
     """Answers the calls of one run of a script from an earlier job."""
 
-    def __init__(
-        self,
-        known: book.Book,
-        scheduler: Dispatcher,
-        record: Callable[[JobEvent], None],
-        copies: CopyManager,
-        counts: StoredBlobs,
-        nursery: trio.Nursery,
-    ) -> None:
-        self._book = known
-        self._scheduler = scheduler
-        self._record = record
-        self._copies = copies
-        self._counts = counts
-        self._nursery = nursery
-        self._sources = {stage.index: _Source(stage) for stage in known.earlier.stages}
+    known: book.Book
+    scheduler: Dispatcher
+    record: Callable[[JobEvent], None]
+    copies: CopyManager
+    counts: StoredBlobs
+    nursery: trio.Nursery
+
+    def __post_init__(self) -> None:
+        self._sources = {stage.index: _Source(stage) for stage in self.known.earlier.stages}
         self._verdicts: dict[int, book.Verdict] = {}
         """The verdict on the next page of each stage, by the script's own number for the stage."""
         self._fetching: dict[TaskRange, None] = {}
@@ -152,7 +147,7 @@ class Reuser:
         if replay is not None:
             works = replay(stage, lo, table, data)
         else:
-            self._scheduler.recorder.segments(stage.index, lo, table, data)
+            self.scheduler.recorder.segments(stage.index, lo, table, data)
         self._declared_s = trio.current_time()
         source, taken, offset = self._sources.get(verdict.source), RangeSet(), 0
         if source is not None:
@@ -167,7 +162,7 @@ class Reuser:
                 for match in self._matches(source, lo, lo + count, equal, is_safe):
                     taken.add(match.lo, match.hi)
                     if not found.is_confined:
-                        self._scheduler.recorder.exposed(
+                        self.scheduler.recorder.exposed(
                             PeerId(match.row.peer), stage.index, match.row.outside
                         )
                     self._take(stage, source, match, piece is not None and kind_of(piece) == CALL)
@@ -184,7 +179,7 @@ class Reuser:
             return found.doubt
         if not (stage.options.pure and source.stage.pure):
             # Once a job has an actor, all of its further stages count as impure.
-            return book.ACTOR if self._book.earlier.has_actors else book.IMPURE
+            return book.ACTOR if self.known.earlier.has_actors else book.IMPURE
         if resources_of(stage.options) != source.stage.resources:
             return found.doubt or book.FUNCTION
         moved = found.is_seeded and stage.index != source.stage.index
@@ -211,7 +206,7 @@ class Reuser:
                         matches.append(_Match(a - shift, b - shift, a, row))
         last = source.stage.arguments[-1] if source.stage.arguments else None
         known = max(lo, min(hi, last.first + last.count if last else 0))
-        new = sum(b - a for a, b in compared.gaps(known, hi)) if known < hi else 0
+        new = size_of(compared.gaps(known, hi)) if known < hi else 0
         self._reasons[book.NEW] += new
         self._reasons[book.ARGUMENTS] += hi - lo - compared.count - new
         self._reasons[book.UNFINISHED] += compared.count - ended
@@ -223,7 +218,7 @@ class Reuser:
         if stage.settled.covers(match.lo, match.hi):
             return
         self._fetching[TaskRange(stage.index, match.lo, match.hi)] = None
-        self._nursery.start_soon(self._fetch, stage, source.stage, match, is_call)
+        self.nursery.start_soon(self._fetch, stage, source.stage, match, is_call)
 
     async def _fetch(
         self, stage: StageState, earlier: book.Stage, match: _Match, is_call: bool
@@ -235,12 +230,12 @@ class Reuser:
             async with self._fetches:
                 if all([await self._has(part) for _, part in match.among(earlier.blobs)]):
                     body = (
-                        await self._copies.fetch(self._stored(data))
+                        await self.copies.fetch(self._stored(data))
                         if isinstance(data, book.Part)
                         else data
                     )
         except (OSError, StoreFull) as error:
-            log.warning("a result of job %s could not be fetched: %s", self._book.job[:8], error)
+            log.warning("a result of job %s could not be fetched: %s", self.known.job[:8], error)
         if is_call and body is not None and _has_files(body):
             due_s = -math.inf
             while due_s < self._declared_s + BURST_S:
@@ -250,28 +245,26 @@ class Reuser:
         del self._fetching[work]
         if body is not None:
             self._settle(stage, earlier, match, body)
-        elif stage.index in self._scheduler.ledger:
+        elif stage.index in self.scheduler.ledger:
             self._reasons.update({"": -work.size, book.NOT_KEPT: work.size})
-            self._scheduler.run_again(work, first=False)
+            self.scheduler.run_again(work, first=False)
 
     async def _has(self, part: book.Part) -> bool:
         """Fetch a blob that a task has stored. Return False if it is lost or was discarded."""
         if part.is_file:
-            return await self._copies.has(self._stored(part))
-        body = (
-            await self._copies.fetch(self._stored(part))
-            if part.size or not part.blob_size
-            else None
-        )
+            return await self.copies.has(self._stored(part))
+        if part.blob_size and not part.size:
+            return False
+        body = await self.copies.fetch(self._stored(part))
         if body is not None:
             payloads.release(body)
         return body is not None
 
     def _stored(self, part: book.Part) -> Stored:
-        return Stored(part.blob, part.blob_size, part.offset, part.size, self._book.holders)
+        return Stored(part.blob, part.blob_size, part.offset, part.size, self.known.holders)
 
     def _settle(self, stage: StageState, earlier: book.Stage, match: _Match, body: Payload) -> None:
-        scheduler, (lo, hi, source, row) = self._scheduler, match
+        scheduler, (lo, hi, source, row) = self.scheduler, match
         if stage.index not in scheduler.ledger or stage.settled.covers(lo, hi):
             payloads.release(body)
             return
@@ -279,10 +272,10 @@ class Reuser:
         for task, name in match.among(earlier.nested):
             index, parent = scheduler.ledger.next_stage, (stage.index, task)
             scheduler.ledger.next_stage += 1
-            self._record(StageOpened(index, bytes(32), 0, name, True, stage.options, parent))
-            self._record(StageClosed(index, 0))
+            self.record(StageOpened(index, bytes(32), 0, name, True, stage.options, parent))
+            self.record(StageClosed(index, 0))
         for task, part in match.among(earlier.blobs):
-            self._counts.add(part.blob, (stage.index, task))
+            self.counts.add(part.blob, (stage.index, task))
             stored_by = scheduler.me, (stage.index, task)
             scheduler.recorder.stored(*stored_by, part.blob, part.size, part.is_file)
         stored = None
@@ -303,7 +296,7 @@ class Reuser:
         reused, total = self._reasons[""], self._reasons.total()
         text = f"reused {reused:,} of {plural(total, 'result')} from job "
         why = [f"{count:,} {each}" for each, count in self._reasons.most_common() if each and count]
-        return text + self._book.job[:8] + (f"; not reused: {', '.join(why)}" if why else "")
+        return text + self.known.job[:8] + (f"; not reused: {', '.join(why)}" if why else "")
 
 
 def _has_files(body: Payload) -> bool:
