@@ -23,7 +23,7 @@ async def test_the_invite_is_revoked_if_the_machine_never_joins(autojump_clock: 
     async with peers(world, grid, 1) as (peer,), trio.open_nursery() as nursery:
         admission = create_autospec(Admission, instance=True)
         admission.invite.return_value = invite_to(grid, peer.address).encode()
-        admission.sync = Mock(**{"roster.uses.return_value": []})
+        admission.uses.return_value = []
         profile = Mock(listening=peer.address, hosts=list, addresses=tuple)
 
         def type_code(event: str, data: Any) -> None:

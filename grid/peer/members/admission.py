@@ -40,6 +40,7 @@ from dht.core.records import RecordError
 from dht.core.statements import Admitted, Claim, Withdrawal, signed
 from grid.ipc.answers.members import OpenInvite
 from grid.ipc.control_client import ControlError
+from grid.peer.members.membership import ROLE_NAMES
 from grid.replication import aside
 from grid.storage.disk import write_file
 from grid.transport.errors import RemoteError
@@ -83,7 +84,6 @@ class Admission:
     """A function that is called after this peer has admitted a machine with one of its own invites
     for machines of the same owner.
     """
-    _grants: list[Grant] = field(default_factory=list, init=False)
     _lookup_limiter: Buckets = field(default_factory=lambda: Buckets(*LOOKUPS), init=False)
     _lookups: int = field(default=0, init=False)
 
@@ -171,24 +171,27 @@ class Admission:
     def _open(self) -> list[Grant]:
         return [grant for grant in self._grants if self.is_open(grant)]
 
+    def uses(self, grant: Grant) -> list[Admitted]:
+        """Return the admissions of the machines that have joined with this grant's invite."""
+        return self.sync.roster.uses(grant.key, grant.terms)
+
     def is_open(self, grant: Grant) -> bool:
         """Return whether a machine could still join with this grant's invite."""
-        roster = self.sync.roster
-        if grant.expires_s <= self.sync.wall_s() or roster.withdrawals(
-            grant.key, grant.chain[-1].key
-        ):
-            return False
-        return len(roster.uses(grant.key, grant.terms)) < grant.uses
+        return (
+            grant.expires_s > self.sync.wall_s()
+            and not self.sync.roster.withdrawals(grant.key, grant.chain[-1].key)
+            and len(self.uses(grant)) < grant.uses
+        )
 
     def rows(self) -> list[OpenInvite]:
         """Return this peer's open invites as `grid invite --list --json` shows them."""
         return [
             OpenInvite(
                 id=peer_id(grant.key).hex(),
-                role=next(name for name, roles in ROLES.items() if roles == grant.roles),
+                role=ROLE_NAMES[grant.roles],
                 same_owner=bool(grant.owner),
                 uses=grant.uses,
-                used_by=[each.claim.name for each in self.sync.roster.uses(grant.key, grant.terms)],
+                used_by=[each.claim.name for each in self.uses(grant)],
                 expires_at_s=grant.expires_s,
             )
             for grant in self._open()
@@ -228,7 +231,7 @@ class Admission:
 
         Raises MembershipError or OSError.
         """
-        claims = [each.claim for each in self.sync.roster.uses(grant.key, grant.terms)][:USES_MAX]
+        claims = [each.claim for each in self.uses(grant)][:USES_MAX]
         withdrawal = Withdrawal(
             self.membership.chain, grant.key, tuple(claim.key for claim in claims)
         )
@@ -290,12 +293,12 @@ class Admission:
         This method must not await, because two concurrent admissions could then both take the
         invite's last use.
         """
-        member, roster, now_s = self.membership, self.sync.roster, self.sync.wall_s()
+        member, now_s = self.membership, self.sync.wall_s()
         # A plain `grid invite` would give the machine another owner than the one that was meant.
         again = ASK_AGAIN.replace("invite", "invite --same-owner") if grant.owner else ASK_AGAIN
         if grant.expires_s <= now_s:
             raise RemoteError("expired", f"this invite has expired: {again}")
-        if roster.withdrawals(grant.key, grant.chain[-1].key):
+        if self.sync.roster.withdrawals(grant.key, grant.chain[-1].key):
             raise RemoteError("withdrawn", f"this invite was revoked: {again}")
         if claim.key in member.amendments.revoked:
             raise RemoteError(
@@ -303,7 +306,7 @@ class Admission:
                 "this machine's key was revoked: add --new-identity to join with a new key",
             )
         check_grant(member.grid, grant, now_s, member.amendments)
-        uses = roster.uses(grant.key, grant.terms)
+        uses = self.uses(grant)
         for earlier in uses:
             if earlier.claim.key == claim.key and member.amendments.holds(earlier.chain, now_s):
                 # The joining machine was admitted before, but evidently never received the answer.

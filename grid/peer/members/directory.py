@@ -19,12 +19,13 @@ import trio
 from dht.core import lineage
 from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId, peer_id
-from dht.core.membership import ROLES, Chain, Membership
+from dht.core.membership import Chain, Membership
 from dht.core.roster import Roster
 from dht.core.statements import NAME_CHARS_MAX
 from grid.ipc.control_client import ControlError
 from grid.peer.asking import for_each
 from grid.peer.home import Home
+from grid.peer.members.membership import ROLE_NAMES
 from grid.protocol import codec
 from grid.replication import aside
 from grid.storage.disk import write_file
@@ -105,9 +106,8 @@ class Directory:
         """Return the role of each machine with a known certificate. The roles have the names that
         `grid invite --role` accepts.
         """
-        names = {int(roles): name for name, roles in ROLES.items()}
         return {
-            peer_id(key): names.get(each.chains[-1][-1].roles, "")
+            peer_id(key): ROLE_NAMES.get(each.chains[-1][-1].roles, "")
             for key, each in self.machines().items()
             if each.chains
         }

@@ -36,6 +36,8 @@ from grid.transport.errors import JoinError
 from grid.transport.join.applicant import Applicant, Joined
 from grid.transport.join.failures import UNANSWERED
 
+ROLE_NAMES: Final = {int(roles): name for name, roles in ROLES.items()}
+"""The name that `grid invite --role` accepts for each combination of roles."""
 KNOWN_MAX: Final = 32
 """The number of members' addresses that are saved with the membership. The newest are kept."""
 COMPANY_S: Final = 20.0
@@ -295,7 +297,7 @@ def role_despite(home: Home, invite_text: str) -> str:
         for each in load_roster(home, saved[0]).uses(invite.key.public, invite.terms)
     ):
         return ""
-    return next((name for name, roles in ROLES.items() if roles == saved[0].roles), "member")
+    return ROLE_NAMES.get(saved[0].roles, "member")
 
 
 def save(home: Home, membership: Membership, known: list[Address]) -> None:

@@ -138,8 +138,11 @@ class Releases:
 
     async def outdated(self) -> list[Update]:
         """Return the machines that need an update. Unconnected ones are asked for their version."""
-        hellos = {peer: hello for peer in self.mesh.connected() if (hello := self.mesh.hello(peer))}
-        rows = {peer: Machine(peer.hex(), hello.name) for peer, hello in hellos.items()}
+        rows = {
+            peer: Machine(peer.hex(), hello.name)
+            for peer in self.mesh.connected()
+            if (hello := self.mesh.hello(peer))
+        }
 
         async def ask(contact: Contact) -> None:
             with suppress(OSError, Unanswered, CodecError):
@@ -147,7 +150,7 @@ class Releases:
                     await self.node.ask_info(contact, ASK_S), contact.id
                 )
 
-        contacts, known = self.node.contacts()[:ASKED_MAX], {*hellos, self.mesh.id}
+        contacts, known = self.node.contacts()[:ASKED_MAX], {*rows, self.mesh.id}
         await for_each(ask, [each for each in contacts if each.id not in known])
         return self.annotate(
             Machine(self.mesh.id.hex(), self.profile.name, version=grid.__version__), rows

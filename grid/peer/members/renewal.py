@@ -34,9 +34,10 @@ from dht.core.membership import (
     Role,
 )
 from dht.core.statements import Admitted, Extension, make_claim, signed
+from grid.peer.asking import request
 from grid.protocol import codec
 from grid.protocol.codec import CodecError
-from grid.protocol.messages import Renew, Renewed, decode, encode
+from grid.protocol.messages import Renew, Renewed
 from grid.transport.errors import TransportError
 
 if TYPE_CHECKING:
@@ -121,9 +122,9 @@ class Renewal:
 
     async def _ask(self, peer: PeerId) -> None:
         member = self.membership
-        request = Renew(member.chain, make_claim(member.identity, self.name, member.chain))
+        renew = Renew(member.chain, make_claim(member.identity, self.name, member.chain))
         try:
-            answer = decode(await self.mesh.request(peer, encode(request), RENEW_ASK_S))
+            answer = await request(self.mesh, peer, renew, RENEW_ASK_S)
             if isinstance(answer, Renewed):
                 self._adopt(codec.decode(answer.chain, Chain))
         except (TransportError, CodecError, MembershipError, OSError, trio.TooSlowError) as error:

@@ -118,11 +118,10 @@ class ShortCodes:
 
     async def _joined(self, grant: Grant, host: str) -> Joined:
         """Wait until a machine has joined with the invite, and return its id and name."""
-        roster = self.admission.sync.roster
         with trio.move_on_after(JOIN_S):
-            while not roster.uses(grant.key, grant.terms):  # noqa: ASYNC110
+            while not self.admission.uses(grant):  # noqa: ASYNC110
                 await trio.sleep(LOOK_S)
-        for use in roster.uses(grant.key, grant.terms):
+        for use in self.admission.uses(grant):
             return Joined(peer_id(use.claim.key).hex(), use.claim.name)
         raise ControlError(
             "code-unused",
