@@ -29,6 +29,7 @@ import trio
 
 from dht.core.callbacks import PeerPredicate
 from dht.core.identity import PeerId
+from grid.peer.asking import request
 from grid.peer.wheels import own_package
 from grid.peer.wheels.index import IMPATIENT
 from grid.peer.wheels.shelf import (
@@ -43,7 +44,7 @@ from grid.peer.wheels.shelf import (
 from grid.protocol import features, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.job import WHEELS_MAX, JobId, JobSpec, WheelRef, first_leader
-from grid.protocol.messages import Wheels, WheelsWanted, decode, encode
+from grid.protocol.messages import Wheels, WheelsWanted
 from grid.storage.blobs.blob import BLOB_ERRORS, BlobId, StoreFull
 from grid.transport.errors import RemoteError, TransportError
 from grid.worker.processes.members import FromIndex, IndexFailed
@@ -271,14 +272,13 @@ class Borrower:
         """Return a member's answer, or the reason why there is none."""
         if member == self.services.me:
             return await self.supplier.supply(packages, self.spec.python, tags)
-        request = encode(WheelsWanted(self.job, tuple(each.key for each in packages), tags))
+        wanted = WheelsWanted(self.job, tuple(each.key for each in packages), tags)
         try:
             with trio.fail_after(limits.STEAL_TIMEOUT_S):
                 await self.mesh.connect(member)
-            hello = self.mesh.hello(member)
-            if hello is None or features.SUPPLY not in hello.features:
+            if not self.mesh.supports(member, features.SUPPLY):
                 return "its release of peergrid can't supply wheels"
-            answer = decode(await self.mesh.request(member, request, ANSWER_S_MAX))
+            answer = await request(self.mesh, member, wanted, ANSWER_S_MAX)
         except RemoteError:
             return "it has refused the request"
         except (TransportError, CodecError, trio.TooSlowError):
@@ -359,7 +359,7 @@ class Borrower:
 def _check(path: Path, wanted: Wanted, ranks: Ranks) -> str:
     """Return a wheel's SHA-256 hash. Raises ValueError if it is not the wanted one. This blocks."""
     sha256 = sha256_of(path)
-    if not wanted.vouchers and sha256 not in wanted.hashes:
+    if wanted.rules_out(sha256):
         raise ValueError(f"its hash {sha256} is not in the job's lock")
     with zipfile.ZipFile(path) as wheel:
         names = [x for x in wheel.namelist() if re.fullmatch(r"[^/]+\.dist-info/WHEEL", x)]

@@ -128,7 +128,7 @@ def _best(wheels: list[Any], wanted: Wanted, ranks: Ranks) -> tuple[str, str]:
         url = wheel.get("url") or Path(wheel["path"]).absolute().as_uri()
         name = wheel.get("name") or unquote(urlsplit(url).path.rpartition("/")[2])
         digest = wheel.get("hashes", {}).get("sha256")
-        is_other_file = digest and not wanted.vouchers and digest not in wanted.hashes
+        is_other_file = digest and wanted.rules_out(digest)
         if not is_other_file and (place := wanted.rank(name, ranks)) is not None:
             fitting.append((place, name, url))
     if not fitting:

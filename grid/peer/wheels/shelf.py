@@ -105,6 +105,10 @@ class Wanted:
                 return rank(file_name.removesuffix(".whl"), ranks)
         return None
 
+    def rules_out(self, sha256: str) -> bool:
+        """Return whether a lock lists this package, but no file with this hash."""
+        return not self.vouchers and sha256 not in self.hashes
+
     def accepts(self, record: StoredWheel) -> bool:
         """Return whether the lock or an accepted voucher stands for a wheel's content."""
         return record.sha256 in self.hashes or record.voucher in self.vouchers

@@ -135,10 +135,10 @@ class Supplier:
             if self.shelf.find(wanted, ranks):
                 continue
             key = wanted, kind
-            if key not in self._orders and (refusal or len(self._orders) >= ORDERS_MAX):
-                lacking[wanted.key] = refusal or "busy"
-                continue
             if key not in self._orders:
+                if refusal or len(self._orders) >= ORDERS_MAX:
+                    lacking[wanted.key] = refusal or "busy"
+                    continue
                 self._orders[key] = _Order()
                 self._services.nursery.start_soon(self._fill, key, python, ranks)
             orders[wanted] = self._orders[key]
@@ -206,7 +206,7 @@ class Supplier:
             else:
                 name = await self.index.download(wanted, python, ranks, path)
             size, sha256 = path.stat().st_size, await trio.to_thread.run_sync(sha256_of, path)
-            if not wanted.vouchers and sha256 not in wanted.hashes:
+            if wanted.rules_out(sha256):
                 raise Lacking("absent")
             blob = await self._services.store.adopt(path, durable=True)
             self.shelf.add(

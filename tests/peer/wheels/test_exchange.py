@@ -118,6 +118,10 @@ class Group:
     async def connect(self, peer: PeerId) -> None:
         await trio.lowlevel.checkpoint()
 
+    def supports(self, peer: PeerId, feature: str) -> bool:
+        hello = self.hello(peer)
+        return hello is not None and feature in hello.features
+
     def hello(self, peer: PeerId) -> Any:
         member = self.members[peer]
         return SimpleNamespace(features=member.features, chain=[member])
