@@ -329,7 +329,7 @@ class RecordMatcher:
         ):
             return True
         settled = sum(entry.hi - entry.lo for entry in known)
-        if settled + sum(b - a for a, b in record.cancelled_ranges.intersect(lo, hi)) == hi - lo:
+        if settled + size_of(record.cancelled_ranges.intersect(lo, hi)) == hi - lo:
             return False
         function, _, parent = self._kinds[stage]
         return (
@@ -361,18 +361,17 @@ class RecordMatcher:
         of the other tasks. That can unblock later results, so the caller should then deliver the
         results of `order.ready()`.
         """
-        record = self.record.view(stage, first, first + count)
+        end = first + count
+        record = self.record.view(stage, first, end)
         if record is None:
             return []
         parts = RangeSet(
-            (max(lo, first), min(hi, first + count))
-            for lo, hi in equal
-            if lo < first + count and first < hi
+            (max(lo, first), min(hi, end)) for lo, hi in equal if lo < end and first < hi
         )
         reuse = self._take(
             stage, [(entry.lo, entry) for lo, hi in parts for entry in entries(record, lo, hi)]
         )
-        self._drop_turns(record, first, first + count)
+        self._drop_turns(record, first, end)
         return reuse
 
     def unused(self) -> int:

@@ -124,9 +124,7 @@ class Order(Generic[T]):
 
     def strike(self, stage: int, lo: int, hi: int) -> list[Offer[T]]:
         """Strike off the turns of tasks [lo, hi), and return the results that this releases."""
-        for a, b, turn in self.cuts(stage, lo, hi):
-            if turn >= 0:
-                self._remove(turn, turn + b - a)
+        self._remove_turns_of(stage, lo, hi)
         return self.ready()
 
     def strike_turns(self, turns: list[Range]) -> None:
@@ -145,9 +143,7 @@ class Order(Generic[T]):
         out: list[Offer[T]] = []
         while self._waiting and (not self._expected or self._waiting[0][0] <= self.next_turn):
             _, _, offer = heappop(self._waiting)
-            for lo, hi, turn in self.cuts(offer.stage, offer.lo, offer.hi):
-                if turn >= 0:
-                    self._remove(turn, turn + hi - lo)
+            self._remove_turns_of(offer.stage, offer.lo, offer.hi)
             self._forget(offer.stage, offer.lo, offer.hi)
             out.append(offer)
         if not self._expected:
@@ -155,6 +151,12 @@ class Order(Generic[T]):
             self._new = []
             self._places = {}
         return out
+
+    def _remove_turns_of(self, stage: int, lo: int, hi: int) -> None:
+        """Stop expecting the turns of tasks [lo, hi)."""
+        for a, b, turn in self.cuts(stage, lo, hi):
+            if turn >= 0:
+                self._remove(turn, turn + b - a)
 
     def _remove(self, lo: int, hi: int) -> None:
         """Stop expecting the turns [lo, hi).

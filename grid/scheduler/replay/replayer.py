@@ -80,12 +80,11 @@ log = logging.getLogger(__name__)
 class _Comparing:
     """A segment whose bytes differ from the record, although its arguments may still be equal.
 
-    It holds tasks [first, first + count). `new` is its bytes, and `old` locates the recorded bytes.
+    It holds the tasks `work`. `new` is its bytes, and `old` locates the recorded bytes.
     """
 
     stage: StageState
-    first: int
-    count: int
+    work: TaskRange
     new: bytes
     old: Where
 
@@ -243,7 +242,8 @@ class Replayer:
             reuses += [(reuse, verdict.same) for reuse in verdict.reuse]
             cancelled += verdict.cancelled
             if verdict.compare is not None and piece is not None:
-                doubtful.append(_Comparing(stage, at, count, piece, verdict.compare))
+                work = TaskRange(stage.index, at, at + count)
+                doubtful.append(_Comparing(stage, work, piece, verdict.compare))
             at += count
             offset += size
         self._record(stage.index, differing, table, data)
@@ -258,13 +258,13 @@ class Replayer:
             self._compared += 1
             self._comparing[self._compared] = one
             self._nursery.start_soon(self._ask, self._compared, one)
-        self._deliver(self._replay.order.ready())
+        self._deliver(self.order.ready())
         busy = RangeSet((work.lo, work.hi) for work in self._busy() if work.stage == stage.index)
-        parts = [part for gap in stage.settled.gaps(lo, at) for part in busy.gaps(*gap)]
-        works = [TaskRange(stage.index, *part) for part in parts]
-        for part in parts:
-            self._unsealer.restore(stage.index, *part)
-            for bare in self._replay.bare(stage.index, *part):
+        unsettled = stage.settled.gaps(lo, at)
+        works = [TaskRange(stage.index, *part) for gap in unsettled for part in busy.gaps(*gap)]
+        for work in works:
+            self._unsealer.restore(*work)
+            for bare in self._replay.bare(*work):
                 self._recorder.again(Redo(stage.index, *bare))
         if self._later is None:
             return [part for work in works for part in self._unclaimed(stage, work)]
@@ -308,7 +308,7 @@ class Replayer:
             self._recall_count += 1
             self._recalling[self._recall_count] = TaskRange(stage.index, reuse.lo, reuse.hi)
             self._nursery.start_soon(
-                self._recall, self._recall_count, stage, reuse, (where, blobs), self._copies
+                self._recall, self._recall_count, stage, reuse, where, blobs, self._copies
             )
 
     def _settle(self, stage: StageState, reuse: Reuse, body: Payload) -> None:
@@ -327,7 +327,8 @@ class Replayer:
         number: int,
         stage: StageState,
         reuse: Reuse,
-        recorded: tuple[Where, TaskBlobs],
+        where: Where,
+        task_blobs: TaskBlobs,
         copies: CopyManager,
     ) -> None:
         """Fetch a recorded result and settle its tasks.
@@ -336,7 +337,7 @@ class Replayer:
         lost, the tasks run again.
         """
         body: Payload | None = None
-        where, stored = recorded[0], [(at, blob) for at, blobs in recorded[1] for blob in blobs]
+        stored = [(at, blob) for at, blobs in task_blobs for blob in blobs]
         needed = [
             blob for _, blob in stored if blob.size or (blob.blob_size and self._needs_discarded)
         ]
@@ -357,8 +358,8 @@ class Replayer:
             return
         for _, blob in stored:
             self._counts.withdraw(blob.blob)
-        self._unsealer.restore(stage.index, reuse.lo, reuse.hi)
-        self._recorder.again(Redo(stage.index, reuse.lo, reuse.hi))
+        self._unsealer.restore(*work)
+        self._recorder.again(Redo(*work))
         self._scheduler.run_again(work)
 
     # ---- comparing ----
@@ -376,7 +377,9 @@ class Replayer:
             if body is not None:
                 old = payloads.read(body)
                 payloads.release(body)
-        if old and self._scheduler.compare(number, one.stage, one.first, one.count, old, one.new):
+        if old and self._scheduler.compare(
+            number, one.stage, one.work.lo, one.work.size, old, one.new
+        ):
             await trio.sleep(COMPARE_S)
         self.same(number, ())
 
@@ -389,11 +392,11 @@ class Replayer:
         one = self._comparing.pop(number, None)
         if one is None:
             return
-        for reuse in self._replay.compared(one.stage.index, one.first, one.count, ranges):
+        for reuse in self._replay.compared(one.stage.index, one.work.lo, one.work.size, ranges):
             self._recorder.again(reuse.event)
             self._take(one.stage, reuse)
-        self._deliver(self._replay.order.ready())
-        self._scheduler.run_again(TaskRange(one.stage.index, one.first, one.first + one.count))
+        self._deliver(self.order.ready())
+        self._scheduler.run_again(one.work)
 
     def end(self) -> None:
         """Notify the user if the script has ended without repeating some of its recorded calls."""
@@ -412,21 +415,17 @@ class Replayer:
     def stop(self) -> None:
         """End the replay, because the script is saving a checkpoint, which replaces the record."""
         self.stopped = True
-        self._deliver(self._replay.order.give_up())
+        self._deliver(self.order.give_up())
         self._comparing.clear()
 
     def _busy(self) -> list[TaskRange]:
         """Return the tasks that wait for a recorded result or for a comparison of arguments."""
-        comparing = [
-            TaskRange(one.stage.index, one.first, one.first + one.count)
-            for one in self._comparing.values()
-        ]
-        return [*self._recalling.values(), *comparing]
+        return [*self._recalling.values(), *(one.work for one in self._comparing.values())]
 
     @property
     def keeps_order(self) -> bool:
         """True while results must pass through `in_order`."""
-        return not self._replay.order.over
+        return not self.order.over
 
     def in_order(
         self, stage: int, lo: int, hi: int, item: Item
@@ -435,16 +434,15 @@ class Replayer:
 
         Each is returned as (stage, lo, hi, item), in the order of delivery.
         """
-        order = self._replay.order
-        if order.over:
+        if self.order.over:
             return [(stage, lo, hi, item)]
-        parts = order.cuts(stage, lo, hi)
+        parts = self.order.cuts(stage, lo, hi)
         if isinstance(item.body, FileSlice):
             item.body.file.owners += len(parts) - 1
         found: list[tuple[int, int, int, Item]] = []
         for a, b, _ in parts:
             part = Item(item.body, item.skip + a - lo, item.failure, item.exception)
-            found += order.offer(stage, a, b, part)
+            found += self.order.offer(stage, a, b, part)
         return found
 
     def _deliver(self, offers: Sequence[tuple[int, int, int, Item]]) -> None:
@@ -456,7 +454,7 @@ class Replayer:
 
         If `hi` is -1, the range extends to the end of the stage.
         """
-        self._deliver(self._replay.order.strike(stage, lo, limits.TASKS_MAX if hi < 0 else hi))
+        self._deliver(self.order.strike(stage, lo, limits.TASKS_MAX if hi < 0 else hi))
 
     # ---- waiting ----
 
@@ -487,7 +485,7 @@ class Replayer:
 
         Call this method every `limits.HEARTBEAT_S` seconds.
         """
-        order = self._replay.order
+        order = self.order
         done = (
             sum(stage.settled.count for stage in self._scheduler.ledger.stages)
             if order.held
