@@ -62,14 +62,6 @@ class Assignment:
         # rules.
         self._queue = context.scheduler.runner.queue = _OwnQueue(self._choose_here)
 
-    def waiting(self) -> list[TaskRange]:
-        """Return the tasks whose results are waiting for a check."""
-        return [
-            TaskRange(stage, *part)
-            for stage, tasks in self._validator.open.items()
-            for part in tasks
-        ]
-
     def _room(self, peer: PeerId, stage: int, slots: int) -> int:
         """Return how many new tasks of the stage the peer may start."""
         if not self.verifier.counts(peer):
@@ -81,15 +73,13 @@ class Assignment:
     def _choose_here(self, stage: int, count: int) -> Range | None:
         """Choose up to `count` queued tasks of a stage for the leader's workers, checks first."""
         queued = self._queue.of(stage)
-        lo, hi = next(
-            (part for each in self._validator.open[stage] for part in queued.intersect(*each)),
-            (0, 0),
+        for checks in self._validator.open[stage]:
+            for lo, hi in queued.intersect(*checks):
+                return lo, min(hi, lo + count)
+        lo, hi = next(iter(queued))
+        count = min(
+            count, self._room(self._scheduler.me, stage, self._scheduler.runner.slots.total)
         )
-        if lo == hi:
-            lo, hi = next(iter(queued))
-            count = min(
-                count, self._room(self._scheduler.me, stage, self._scheduler.runner.slots.total)
-            )
         return (lo, min(hi, lo + count)) if count else None
 
     async def give(

@@ -77,17 +77,18 @@ def explain(right: bytes, other: bytes) -> str:
         theirs, their_gets = _atoms(other)
     except (ValueError, struct.error):
         return ""
-    if ours == theirs and (right[FLAGS_AT] | other[FLAGS_AT]) & HAS_FILES:
-        return FILES
-    if ours == theirs and HEAD.unpack_from(right)[-1]:
-        return CLASSES
+    if ours == theirs:
+        if (right[FLAGS_AT] | other[FLAGS_AT]) & HAS_FILES:
+            return FILES
+        if HEAD.unpack_from(right)[-1]:
+            return CLASSES
+        if our_gets == their_gets:
+            return ""
     # In this case both pickles hold the same values, but they share objects differently. One pickle
     # refers twice to a single object, while the other has two equal objects. That difference is
     # harmless.
     if our_gets != their_gets and {*ours} == {*theirs}:
         return ORDER
-    if ours == theirs:
-        return ""
     if sorted(ours) == sorted(theirs):
         return ORDER
     if len(ours) != len(theirs):

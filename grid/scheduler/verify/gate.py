@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from dht.core.identity import short_id
 from grid.ipc.ranges import TaskRange
 from grid.ipc.verification import LEFT_BEHIND, Mode, parse_mode
+from grid.protocol.errors import RefusedError
 from grid.protocol.job import FAILED, Stored
 from grid.scheduler.extension import Extension, Run
 from grid.scheduler.recorder import EventRecorder
@@ -102,7 +103,12 @@ class _VerifyingGate(ResultGate):
         self._assignment: Assignment = Assignment(context, self._verifier, wait_s)
 
     def own_result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
-        self._verifier.own_result(TaskRange(stage, lo, hi), body, elapsed_us)
+        scheduler, work = self._scheduler, TaskRange(stage, lo, hi)
+        try:
+            function = scheduler.ledger.stage(stage).function
+            self._verifier.result(scheduler.me, function, work, body, elapsed_us)
+        except RefusedError as error:
+            self._account.fail(f"a worker broke the protocol: {error}")
 
     def helper_result(
         self, peer: PeerId, key: bytes, result: ResultRange, body: Payload, stored: Stored | None
@@ -140,7 +146,8 @@ class _VerifyingGate(ResultGate):
         self._assignment.put_back([work])
 
     def held(self) -> list[TaskRange]:
-        return self._assignment.waiting()
+        unchecked = self._verifier.validator.open
+        return [TaskRange(stage, *part) for stage, tasks in unchecked.items() for part in tasks]
 
     def sweep(self, now_s: float, installing: bool) -> None:
         self.shortage = self._assignment.sweep(now_s, installing)

@@ -204,19 +204,6 @@ class Verifier:
         }
         self._take(peer, stage, votes)
 
-    def own_result(self, work: TaskRange, body: Payload, elapsed_us: int) -> None:
-        """Take results from one of the leader's own workers. Invalid results fail the job."""
-        try:
-            self.result(
-                self._scheduler.me,
-                self._scheduler.ledger.stage(work.stage).function,
-                work,
-                body,
-                elapsed_us,
-            )
-        except RefusedError as error:
-            self.account.fail(f"a worker broke the protocol: {error}")
-
     def failure(
         self, peer: PeerId, index: int, function: bytes, failure: wire.Failed, exception: bytes
     ) -> None:
