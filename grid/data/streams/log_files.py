@@ -123,10 +123,9 @@ class File:
         return all(self._read(*piece) == data for piece, data in self._pieces.items())
 
     def _read(self, offset: int, size: int) -> bytes:
-        with open(self.path, "rb") as file:
-            data = os.pread(file.fileno(), size, offset)
-            if len(data) < size or os.fstat(file.fileno()).st_ino != self.inode:
-                raise MovedError
+        data = _read_at(self.path, self.inode, offset, size)
+        if len(data) < size:
+            raise MovedError
         return data
 
     def _decompressor(self) -> _Decompressor:
@@ -195,12 +194,17 @@ class _Reopened:
         self._path, self._inode, self.offset = path, inode, 0
 
     def read(self, size: int) -> bytes:
-        with open(self._path, "rb") as file:
-            if os.fstat(file.fileno()).st_ino != self._inode:
-                raise MovedError
-            data = os.pread(file.fileno(), size, self.offset)
+        data = _read_at(self._path, self._inode, self.offset, size)
         self.offset += len(data)
         return data
+
+
+def _read_at(path: str, inode: int, offset: int, size: int) -> bytes:
+    """Return up to `size` bytes of a file. Raises MovedError if the path has another inode."""
+    with open(path, "rb") as file:
+        if os.fstat(file.fileno()).st_ino != inode:
+            raise MovedError
+        return os.pread(file.fileno(), size, offset)
 
 
 @functools.lru_cache(maxsize=4)

@@ -164,7 +164,8 @@ class Follower:
         """Send the stdout and stderr of an answer to the command. Return the offset in `body` at
         which the tasks' prints start.
         """
-        self._history = self._history if answer.history is UNSET else answer.history
+        if answer.history is not UNSET:
+            self._history = answer.history
         if bool(answer.held) != self._held:
             self._held = not self._held
             if answer.held:

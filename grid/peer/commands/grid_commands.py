@@ -225,15 +225,16 @@ class GridCommands:
         """
 
         forget = bool(call.params.get("forget", False))
+        strict = forget and not call.params.get("force")
         alone, attached = self.jobs.stranded()
-        if (alone or attached) and forget and not call.params.get("force"):
+        if strict and (alone or attached):
             names = ", ".join(run.spec.name for run in (*alone, *attached))
             hint = (
                 "wait for these jobs to end, have another machine join, or abandon them with: "
                 "grid leave --forget --force"
             )
             raise ControlError("jobs-here", f"no other machine keeps a copy of {names}", hint)
-        await self.hand_over_files(call.note, forget and not call.params.get("force"))
+        await self.hand_over_files(call.note, strict)
         for run in alone:
             end = (
                 "will be lost, because this machine is giving up its membership"

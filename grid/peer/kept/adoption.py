@@ -111,7 +111,7 @@ class Adoption:
         await self._closed(job)
         kept = []
         try:
-            if job not in self._jobs.archived and self._is_welcome(job, spec, request.age_s):
+            if self._is_welcome(job, spec, request.age_s):
                 await self._archive(job, spec, peer, request)
             for name, size in request.parts:
                 if (ended := self._jobs.archived.get(job)) is None:
@@ -136,8 +136,10 @@ class Adoption:
                 await self._jobs.closed.park()
 
     def _is_welcome(self, job: JobId, spec: JobSpec, age_s: float) -> bool:
-        """Return True if this machine is willing to keep a job that it doesn't have."""
+        """Return True if this machine is willing to keep a job, and doesn't have it yet."""
         jobs = self._jobs
+        if job in jobs.archived:
+            return False
         is_running = job in jobs.hosted or recently_live(jobs.board.get(job))
         is_over = jobs.archived.was_removed(job) or age_s >= jobs.archived.keep_s
         is_able = has_room(self._store) and not self.holdings.is_leaving
@@ -146,7 +148,7 @@ class Adoption:
     async def _archive(self, job: JobId, spec: JobSpec, sender: PeerId, request: Adopt) -> None:
         """Archive a job without its output and files. Raises ControlError, CodecError, OSError."""
         shown, outcome = await self.hosted.held_files.outcome(job, sender)
-        if job not in self._jobs.archived and self._is_welcome(job, spec, request.age_s):
+        if self._is_welcome(job, spec, request.age_s):
             since_s = time.time() - request.age_s
             self._jobs.adopt(job, request.spec, spec, outcome, shown, since_s)
             if request.is_fetched:

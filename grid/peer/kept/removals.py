@@ -72,7 +72,7 @@ class Removals:
 
     def declare(self, wiring: Wiring) -> None:
         """Exchange notices with each peer that connects."""
-        wiring.request(NoticesWanted, lambda peer, wanted: self._notices(wanted))
+        wiring.request(NoticesWanted, self._notices)
         wiring.on_up.append(lambda peer, hello: self.hosted.nursery.start_soon(self._ask, peer))
         wiring.task(self._begin, restart=False)
 
@@ -82,7 +82,7 @@ class Removals:
 
     # ---- passing notices on ----
 
-    def _notices(self, wanted: NoticesWanted) -> Notices:
+    def _notices(self, peer: PeerId, wanted: NoticesWanted) -> Notices:
         archive = self._jobs.archived
         ended = filter(archive.__contains__, map(JobId, wanted.running))
         found = [*archive.notices(wanted.running), *filter(None, map(archive.notice_of_end, ended))]

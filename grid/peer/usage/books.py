@@ -38,9 +38,8 @@ class Books:
         self._blank = blank
         self.copies = {each.machine: each for each in self._load(home.usage_copies)}
         self.copies |= {each.machine: each for each in self._load(home.usage)}
-        self._saved = {home.usage: [self.copies.get(blank.machine, blank)]}
         self.own = self.copies.pop(blank.machine, blank)
-        self._saved[home.usage_copies] = []
+        self._saved = {home.usage: [self.own], home.usage_copies: []}
         self._size = 0
         """An upper bound on the encoded size of the copies."""
         self._trim()

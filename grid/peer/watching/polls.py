@@ -84,14 +84,12 @@ class Polls:
             for _, job in sorted(changing)[-JOBS_MAX:]:
                 nursery.start_soon(ask, job)
             accounts = await self.inventory.survey(REQUESTS_PER_S)
-        loaded = {peer.hex(): each for peer, each in accounts.items() if each and each.load}
-        loads = {
-            peer: MachineLoad(**asdict(each.load)) for peer, each in loaded.items() if each.load
-        }
-        changes = {
-            peer: MachineChange(SlotUse(0 if each.rests_because else each.slots, each.busy))
-            for peer, each in loaded.items()
-        }
+        loads, changes = {}, {}
+        for peer, each in accounts.items():
+            if each and each.load:
+                slots = SlotUse(0 if each.rests_because else each.slots, each.busy)
+                loads[peer.hex()] = MachineLoad(**asdict(each.load))
+                changes[peer.hex()] = MachineChange(slots)
         return Pulse(loads, changes, rows, self.is_paused())
 
     async def tail(self, call: Call) -> Tail:
