@@ -25,5 +25,6 @@ def answers_of(
         for_owner=_absent,
         reusable=_absent,
         machines=_absent,
+        send_announcement=lambda peer, announcement: None,
         why_leaderless=lambda job: "",
     )

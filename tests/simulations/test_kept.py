@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import pins_of
+from grid.peer.jobs.queries import JobQueries
 from grid.peer.kept.removals import ORDER_DOMAIN
 from grid.protocol import codec
 from grid.protocol.job import JobId
@@ -201,6 +202,26 @@ def test_machine_that_missed_the_end_learns_it_after_all_other_replicas_have_lef
         assert (await story.ask(laptop, "show"))["state"] == "finished"
 
     play(plot, 3)
+
+
+def test_machine_that_was_off_finds_an_ended_job_through_a_neighbour_without_it(monkeypatch):
+    async def plot(story, laptop, late, *others):
+        await late.kill()
+        await story.detach(replicas=1)
+        await story.finishes(laptop)
+        await trio.sleep(15)
+        late.start(story.nursery)
+        await trio.sleep(10)
+        job = JobId(bytes.fromhex(story.job.id))
+        neighbour = next(host for host in others if job not in host.peer.jobs.archived)
+        assert late.peer.board.get(job) is None
+        # In a large grid, it would be connected to none of the job's machines.
+        monkeypatch.setattr(
+            JobQueries, "holders", lambda it, job: [*it.replicas(job), neighbour.identity.id]
+        )
+        assert (await story.ask(late, "show"))["state"] == "finished"
+
+    test_takeover.play(plot, 5)
 
 
 @long

@@ -131,6 +131,7 @@ class Leadership:
             reusable=lambda *asked: self.reuse.answer(*asked),
             machines=functools.partial(net.inventory.machines, runs=self._may_run),
             why_leaderless=lambda job: self.replicas.waiting(job),
+            send_announcement=self.gossip.send,
         )
 
     def _replicas(self, hosted: HostedJobs) -> ReplicaManager:

@@ -36,7 +36,7 @@ from grid.protocol import answers, codec, limits, listing
 from grid.protocol.answers import FinishedFiles, Poll, TaskLog
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import CANCELLED, FINAL, JobId, JobSpec, Outcome
-from grid.protocol.messages import Answer, Ask, Question
+from grid.protocol.messages import Announcement, Answer, Ask, Question
 from grid.protocol.transcript import digest as digest_of
 from grid.scheduler.job_run import JobRun
 from grid.scheduler.obstacles import Machines
@@ -59,6 +59,8 @@ LISTED_MAX: Final = 2_000
 MATCHES_MAX: Final = 8
 """A search by name or id prefix returns at most this many archived jobs."""
 REMOVED_HINT: Final = "to get the job's output and files, submit it again"
+ANNOUNCED: Final = "announced"
+"""The error code of a peer that doesn't keep a job, but has sent the announcement of its end."""
 QueryParams: TypeAlias = dict[str, Any]
 """The parameters of a question about a job. `grid.protocol.messages.Question` lists them."""
 Reply: TypeAlias = tuple[Any, bytes]
@@ -98,6 +100,7 @@ class JobAnswers:
     """
     why_leaderless: Callable[[JobId], str]
     """A function that explains to the user why a hosted job has no leader, or returns ""."""
+    send_announcement: Callable[[PeerId, Announcement], None]
 
     def declare(self, wiring: Wiring) -> None:
         """Answer other peers' questions."""
@@ -124,11 +127,14 @@ class JobAnswers:
                 raise ControlError("unknown-job", error.message, error.hint)
             raise error
         if source is None:
-            raise ControlError(
-                "unknown-job",
-                f"no job {short_id(job, 12)} is kept here",
-                "list jobs with: grid jobs",
-            )
+            code, entry = "unknown-job", self.jobs.board.get(job)
+            if method == "credentials" and entry is not None and not entry.live:
+                # A job's end is announced only once. In a large grid, a machine that was off then
+                # is seldom connected to a replica, so it needs this announcement to find one.
+                self.send_announcement(asker, entry.announcement)
+                code = ANNOUNCED
+            text = f"no job {short_id(job, 12)} is kept here"
+            raise ControlError(code, text, "list jobs with: grid jobs")
         if method == "credentials":
             return None, self.jobs.credentials(job)
         if method == "reusable":

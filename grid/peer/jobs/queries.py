@@ -9,7 +9,8 @@ order:
 2. The leader named in the job's latest announcement, a status message that spreads between peers.
 3. This peer's own replica.
 4. The other known replicas.
-5. Other connected peers, which may have become replicas without an announcement.
+5. Other connected peers, which may have become replicas without an announcement. Those that have
+   only heard of the job's end pass that announcement on, which names the replicas.
 
 Replicas report only what is committed to the log, so their answers are safe to use, even
 while the job has no leader or after the job has ended. A replica can't cancel a job, but it passes
@@ -39,7 +40,14 @@ from dht.core.membership import ANY_TIME, MembershipError, verify_chain
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
-from grid.peer.jobs.job_answers import REMOVED_HINT, JobAnswers, QueryParams, Reply, removed_error
+from grid.peer.jobs.job_answers import (
+    ANNOUNCED,
+    REMOVED_HINT,
+    JobAnswers,
+    QueryParams,
+    Reply,
+    removed_error,
+)
 from grid.protocol import answers, codec, limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.gossip import announcements
@@ -148,10 +156,18 @@ class JobQueries:
             # sees.
             if error.code == REMOVED:
                 raise
+            if error.code == ANNOUNCED:
+                await self._await_entry(job)
             return False
         except (codec.CodecError, RefusedError, BadSignature, MembershipError):
             return False
         return named == job
+
+    async def _await_entry(self, job: JobId) -> None:
+        """Wait a little for an announcement, which this peer may have to confirm with others."""
+        with trio.move_on_after(HOLDER_POLL_S):
+            while self.local.jobs.board.get(job) is None:
+                await self.announced.park()
 
     async def request_unproved(
         self, peer: PeerId, job: JobId, method: str, params: QueryParams
