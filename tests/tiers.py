@@ -91,10 +91,12 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
     All processes import the same modules in the same order. In a fresh clone, each would compile
     all of them, whereas the one that has waited finds their bytecode.
     """
+    # The session collects its folders within its own call, which would lock them twice.
+    if isinstance(collector, pytest.Session) or not hasattr(collector.config, "workerinput"):
+        return (yield)
     descriptor = os.open(collector.path, os.O_RDONLY)
     try:
-        if hasattr(collector.config, "workerinput"):
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
         return (yield)
     finally:
         # A process that was forked by an import may still have the descriptor.
