@@ -13,7 +13,7 @@ from typing import Any
 
 from cli.display.console import console, is_terminal, size, stdout_width
 from cli.display.links import alone_warning
-from cli.display.overview import in_order, overview, plain_jobs, plain_machines
+from cli.display.overview import floor_advice, in_order, overview, plain_jobs, plain_machines
 from cli.display.text import Lines, unfolded
 from cli.options import JOB, JSON, job_rows, open_client, resolve_job
 from cli.parameters import option
@@ -88,6 +88,8 @@ def show(answer: dict[str, Any]) -> None:
         console.lines(jobs + plain_machines(found))
         if found.alone:
             console.warn(f"{alone_warning(found.alone)}. See: grid doctor")
+        if advice := floor_advice(found.updates):
+            console.warn(advice)
 
 
 def _status(answer: dict[str, Any]) -> Status:

@@ -127,15 +127,15 @@ def _updates(updates: Sequence[Update], width: int, room: int) -> Lines:
         for each in updates[:UPDATES_MOST]
         for line in wrap_line([(one_line(each.text), "yellow")], width)
     ]
-    advice = [(f"To update {plural(len(updates), 'machine')}, see: grid doctor", "dim")]
-    last = [part for line in floor_lines(updates) or [advice] for part in wrap_line(line, width)]
+    general = f"To update {plural(len(updates), 'machine')}, see: grid doctor"
+    last = wrap_line([(floor_advice(updates) or general, "dim")], width)
     return [[], *lines[: max(0, room - len(last))], *last]
 
 
-def floor_lines(updates: Sequence[Update]) -> Lines:
-    """Return the line with the command that upgrades the machines below the floor, if any."""
+def floor_advice(updates: Sequence[Update]) -> str:
+    """Return the line with the command that upgrades the machines below the floor, or ""."""
     names = [each.name for each in updates if each.below_floor]
-    return [[(one_line(release.floor_advice(names)), "yellow")]] if names else []
+    return one_line(release.floor_advice(names)) if names else ""
 
 
 def news_line(at_s: float, text: str) -> Line:

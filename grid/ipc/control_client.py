@@ -335,10 +335,8 @@ class Client:
 
 def _too_old(code: str, version: str, method: str) -> ControlError:
     """Return the error for a request that the running peer is too old for."""
-    message = (
-        f"this machine's peer still runs peergrid {version}, "
-        f"which is too old for the request {method!r}"
-    )
+    what = "new jobs" if method in ("submit", "attach") else f"the request {method!r}"
+    message = f"this machine's peer still runs peergrid {version}, which is too old for {what}"
     return ControlError(code, message, release.RESTART_HINT)
 
 

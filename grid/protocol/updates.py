@@ -72,7 +72,7 @@ def updates(own: Release, others: Sequence[Release]) -> list[Update]:
             else "it runs an older peergrid"
         )
         below_floor = FLOOR in missing or release.is_below_floor(machine.version)
-        hint = f"type: {release.upgrade_command([machine.name])}" if below_floor else HINT
+        hint = release.upgrade_command([machine.name]) if below_floor else HINT
         if unreachable:
             reason = f"{runs}, which is too old to talk to {series(unreachable, NAMED_MAX)}"
         elif machine.protocol > own.protocol:

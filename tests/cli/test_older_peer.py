@@ -10,7 +10,6 @@ import pytest
 import trio
 
 import grid as package
-from cli.commands import submit as submit_command
 from grid.ipc import release
 from grid.ipc.control_client import POINTER_NAME, Client, ControlError
 from grid.peer import control
@@ -121,17 +120,16 @@ async def test_a_request_that_the_peer_would_misread_is_not_sent(start, tmp_path
     assert served == []
 
 
-async def test_a_peer_that_would_lose_a_jobs_wheels_does_not_get_the_job(start, tmp_path):
-    served = await start(SECOND, "0.4.0")
-
-    def submit(**submission: Any) -> None:
-        with Client.open(tmp_path / "home") as client:
-            list(submit_command._request(client, submission, detach=False))
-
-    with pytest.raises(ControlError, match="too old"):
-        await trio.to_thread.run_sync(lambda: submit(wheels=["a-1-py3-none-any.whl"]))
+async def test_a_peer_below_the_floor_gets_no_job(start, tmp_path):
+    served = await start(SECOND, "0.9.0")
+    with pytest.raises(ControlError, match="too old for new jobs"):
+        await trio.to_thread.run_sync(call, tmp_path / "home", "submit")
     assert served == []
-    await trio.to_thread.run_sync(lambda: submit(wheels=[]))
+
+
+async def test_a_peer_at_the_floor_gets_jobs(start, tmp_path):
+    served = await start(SECOND, release.FLOOR)
+    await trio.to_thread.run_sync(call, tmp_path / "home", "submit")
     assert served == ["submit"]
 
 
@@ -144,8 +142,8 @@ async def test_the_socket_of_a_deep_home_of_the_first_release_is_found(start, tm
 
 
 async def test_a_fault_in_an_older_peer_says_to_restart_it(start, tmp_path):
-    await start((*SECOND, "attach"))
+    await start((*SECOND, "attach"), "0.10.0")
     with pytest.raises(ControlError, match="attach failed inside the peer") as caught:
         await trio.to_thread.run_sync(call, tmp_path / "home", "attach")
-    assert "0.1.0, which is older" in caught.value.hint
+    assert "0.10.0, which is older" in caught.value.hint
     assert "grid set --restart" in caught.value.hint

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import trio
 
 from grid.ipc.control_client import ControlError
+from grid.peer.members.profile import Profile
 from grid.protocol import branches, codec, features
 from grid.protocol.job import JobId
+from grid.protocol.messages import LoneFailure
 from grid.replication.state.snapshot import encode_state
 from simulations import world
 from simulations.programs import serial
@@ -192,23 +196,30 @@ def test_failure_stands_when_the_closed_laptop_is_opened_again(is_detached, offl
 
 @long
 def test_earlier_release_is_not_told_of_a_lone_failure(monkeypatch):
-    hello = test_takeover.Profile.hello
-    earlier = tuple(set(features.SUPPORTED) - {features.LONE_FAILURES})
+    hello = Profile.hello
+    earlier = tuple(set(features.SUPPORTED) - {features.LONE_FAILURES, features.FLOOR})
 
-    def of_earlier_desk(profile):
+    def with_earlier_member(profile):
         told = hello(profile)
-        return test_takeover.replace(told, features=earlier) if profile.name == "h1" else told
+        return replace(told, features=earlier) if profile.name == "h2" else told
 
-    async def plot(story, laptop, desk):
+    async def plot(story, laptop, desk, member):
         await story.submit(24)
         story.cut_off(laptop)
         await story.outcome(laptop)
+        await trio.sleep(1)
+        failure = laptop.peer.board.get(story.id).announcement
+        assert isinstance(failure, LoneFailure)
         story.reconnect(laptop)
         await story.ends_everywhere("finished")
-        assert not story.meter.kinds["h1", "LoneFailure"]
+        for host in (desk, member):
+            laptop.peer.replicas._hooks.led.gossip.send(host.identity.id, failure)
+        await trio.sleep(1)
+        assert story.meter.kinds[desk.name, "LoneFailure"]
+        assert not story.meter.kinds[member.name, "LoneFailure"]
 
-    monkeypatch.setattr(test_takeover.Profile, "hello", of_earlier_desk)
-    play(plot, 2)
+    monkeypatch.setattr(Profile, "hello", with_earlier_member)
+    play(plot, 3)
 
 
 @pytest.mark.parametrize(

@@ -60,11 +60,11 @@ def test_an_older_machine_is_named_on_both_machines(grid: Grid):
     assert text.startswith("lap should be updated: it runs peergrid 0.1.0, and new jobs run only")
     for words in (["doctor"], ["status", job], ["submit", desk.script("print(1)")]):
         done = desk(*words)
-        assert "type: grid add lap" in " ".join(f"{done.out} {done.err}".split())
+        assert ": grid add lap" in " ".join(f"{done.out} {done.err}".split())
     assert text in desk("explain", job).out
     assert [each["id"] for each in desk("explain", "--json", job).json["updates"]] == [lap.id]
     # `grid status` leaves out a machine that is slow to answer.
-    until(lambda: "grid add lap" in desk("status").out, "the newer machine's status names it")
+    until(lambda: "grid add lap" in desk("status").err, "the newer machine's status names it")
     updates = until(lambda: lap.status()["updates"], "its own status names it")
     assert [each["name"] for each in updates] == ["lap"]
     own = until(lambda: notes(lap), "its own doctor says so")
