@@ -13,9 +13,9 @@ from pathlib import Path, PurePosixPath
 
 from tests.costs import JOURNEY, PLAIN, Row
 
-QUICK_S = 150.0
+QUICK_S = 110.0
 """The budget of the README's command, which must end within two minutes on two slow cores."""
-CI_S = 1500.0
+CI_S = 900.0
 """The budget for CI's further tests. With CI's other steps, they must end within 25 minutes."""
 PREFERRED_SHARE = 0.6
 """The part of CI's free budget that goes first to the tests of the code that has changed."""

@@ -24,7 +24,7 @@ from tests.cli.conftest import Grid, error_line
 from tests.cli.test_submit import eventually, processes_of
 
 LISTEN = ("--listen", "127.0.0.1:0")
-INVITE = Invite(b"g" * 32, b"s" * 32, int(time.time()) + 3600, ("127.0.0.1:1",)).encode()
+INVITE = Invite(b"g" * 32, b"s" * 32, int(time.time()) + 86_400, ("127.0.0.1:1",)).encode()
 
 
 def test_foreground_prints_the_line_to_paste(grid: Grid) -> None:

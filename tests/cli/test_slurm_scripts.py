@@ -20,7 +20,6 @@ from grid.ipc.answers.status import Status
 from grid.packing import archive
 from grid.packing.commands.pack import calls_of, pack_command
 from grid.packing.submission import TARBALL
-from grid.protocol import features
 
 MIB, GIB = 1 << 20, 1 << 30
 
@@ -227,11 +226,10 @@ def test_warning_about_a_program_that_is_not_sent_names_the_command():
     assert notes[0].startswith("warning: the command uses SLURM_ARRAY_TASK_ID")
 
 
-def test_script_still_runs_on_a_grid_of_earlier_releases(peers):
-    peers[0].slots, peers[1].features = SlotUse(), [features.COMMANDS]
-    job = submit("#SBATCH -a 1-2 -c 2")
-    assert (job.options, [call.slurm for call in job.calls]) == ({}, [()])
-    assert "too old" in job.notes[0]
+def test_the_gpus_of_a_machine_below_the_floor_do_not_count(peers):
+    assert submit("#SBATCH --gpus 1").options["gpus"] == 1
+    peers[1].version = "0.9.0"
+    assert "gpus" not in submit("#SBATCH --gpus 1").options
 
 
 def test_inputs_are_found_through_variables_lists_and_python():

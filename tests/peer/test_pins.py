@@ -25,7 +25,9 @@ from tests.storage.blobs.faulty import FaultyDisk
 
 def submissions(store: BlobStore) -> Submissions:
     mesh, node = SimpleNamespace(connected=list), SimpleNamespace(contacts=list)
-    access: Any = SimpleNamespace(runners=lambda peers, spec: [], refusal=lambda spec: None)
+    access: Any = SimpleNamespace(
+        runners=lambda peers, spec: [], refusal=lambda spec: None, missing=lambda peer, spec: ()
+    )
     return Submissions(
         MEMBERSHIP,
         store,

@@ -41,9 +41,8 @@ async def raise_floor(replica: Replica, copies: CopyManager, candidates: Candida
     older = [peer for peer in replica.voters if peer not in staying and mesh.hello(peer)]
     if older:
         # Results are not copied, because they can be computed again.
-        blobs = dict([*replica.info.blobs, *state.actors.blobs()])
-        for checkpoint in state.checkpoints.values():
-            blobs.update(checkpoint.blobs)
+        blobs = dict(replica.info.blobs)
+        blobs.update((each.blob, each.size) for each in state.vital_blobs())
         await copies.durable(blobs, staying, COPY_S)
     replica.needs.add(replica.spec, [features.FLOOR])
     replica.upkeep.unpark_all()

@@ -164,6 +164,12 @@ class JobState:
         """Apply the next committed event."""
         self._apply[type(event)](event)
 
+    def vital_blobs(self) -> Iterator[Stored]:
+        """Yield those of the `blobs` that hold saved state, which no task can compute again."""
+        for checkpoint in self.checkpoints.values():
+            yield from checkpoint.stored()
+        yield from (Stored(blob, size, 0, size) for blob, size in self.actors.blobs())
+
     def blobs(self) -> Iterator[Stored]:
         """Yield every blob that the state refers to.
 
@@ -172,9 +178,7 @@ class JobState:
         which only a volume refers are not included.
         """
         yield from self.sealed_work.blobs()
-        for checkpoint in self.checkpoints.values():
-            yield from checkpoint.stored()
-        yield from (Stored(blob, size, 0, size) for blob, size in self.actors.blobs())
+        yield from self.vital_blobs()
         for stage in self.stages.values():
             yield from itertools.chain.from_iterable(stage.blobs.values())
         for number in self._blob_numbers():
