@@ -55,7 +55,8 @@ def see_each_other(machines):
 
 def run_everywhere(submitter, machines, gate):
     """Run a job that this machine leads, and of which each of `machines` runs tasks."""
-    job = submitter.detached(SPREAD_JOB, *gate.options)
+    # If the upgraded machine had a replica and won an election, the others would leave the job.
+    job = submitter.detached(SPREAD_JOB, *gate.options, "--replicas", "1")
     until(lambda: gate.seen(*(machine.id for machine in machines)), "each machine runs a task")
     gate.open()
     assert submitter("wait", job).status == 0

@@ -2,6 +2,7 @@
 
 import json
 import os
+import pickle
 import sqlite3
 import subprocess
 import sys
@@ -12,6 +13,7 @@ import pytest
 
 import grid
 from grid.data.sql import convert, own_sqlglot, readers
+from grid.data.sql.table import Table
 from tests import PATIENCE_S
 from tests.data.sql.conftest import here as here
 from tests.e2e.gates import GATE, Gate
@@ -121,6 +123,12 @@ def test_queries_of_either_release_in_a_mixed_grid(tmp_path, release):
         gate.open()
         assert new("wait", job, within_s=INSTALL_S).status == 0
         runs(new("logs", job), ANSWERS)
+
+
+def test_table_from_an_earlier_release_gets_the_defaults_of_later_fields():
+    earlier = Table([], hidden=True)
+    del vars(earlier)["spelled"], vars(earlier)["why_text"]
+    assert pickle.loads(pickle.dumps(earlier)) == Table([], hidden=True)
 
 
 def test_everyday_queries_keep_the_values_and_types_of_b095fa27(here, monkeypatch):

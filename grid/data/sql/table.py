@@ -79,7 +79,7 @@ class Table:
     """True if the script can answer `engine.refit.Needed`, which earlier releases can't."""
     why_text: dict[str, str] = field(default_factory=dict)
     """A sentence for each column that is text although the user may expect another type. It names
-    the column, the table and the cause. A `Table` that an earlier release made lacks this field.
+    the column, the table and the cause.
     """
     remarks: tuple[Remark, ...] = ()
     spelled: dict[str, list[str]] = field(default_factory=dict)
@@ -88,6 +88,10 @@ class Table:
     """Further files of the table, in groups that store its columns under other names. Each group's
     schema has those names, in the order of the table's columns. `gather` makes a view of them all.
     """
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Load a pickle. That of an earlier release lacks some fields, which get their defaults."""
+        vars(self).update(vars(Table(())) | state)
 
     def path(self, index: int) -> str:
         """Return the name by which a message refers to the entry of `files` with this index."""

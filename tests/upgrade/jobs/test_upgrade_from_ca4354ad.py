@@ -38,6 +38,9 @@ with_large_files = pytest.mark.skipif(
     bool(probe().why) or not open_filter.is_supported(), reason="the kernel can't report opens"
 )
 
+OLD_LEADS = "--replicas", "1"
+"""These options keep today's peer from taking a job over, at which the old one would leave it."""
+
 
 @pytest.fixture
 def old(release):
@@ -106,7 +109,7 @@ def test_other_release_reuses_the_results_of_a_job_with_volumes(old_and_new, gat
 @with_large_files
 def test_both_releases_read_and_write_the_large_files_of_one_job(old_and_new, gate, diary):
     leader, helper = old_and_new
-    options = *gate.options, *diary.options, "--output", "out"
+    options = *gate.options, *diary.options, *OLD_LEADS, "--output", "out"
     submit = leader.begin("submit", *options, *large_files.prepare(leader))
     for task, number in (("first", 2), ("second", 3)):
         until(
@@ -218,7 +221,7 @@ def test_both_releases_install_a_jobs_conda_packages_and_it_survives_the_upgrade
     can_come_back(old_and_new)
     script = f"""command -v hyperfine >> "$DIARY"; {WAIT}; hyperfine -r 1 true >&2; echo $A $1"""
     options = "-d", *gate.options, *diary.options, "-r", leader.script(ENVIRONMENT, "conda.yml")
-    words = "--array", "1-6", "--", "bash", "-ec", script, "_", "{}"
+    words = *OLD_LEADS, "--array", "1-6", "--", "bash", "-ec", script, "_", "{}"
     done = leader("submit", *options, *words, XDG_CACHE_HOME=str(tmp_path / "cache"))
     assert done.status == 0, done.err
     job = done.out.strip()

@@ -101,7 +101,7 @@ def _warn_of_text_order(plan: str, asked: Mapping[str, Described]) -> None:
     database. For example, the text '2 days' is greater than '10 days'.
     """
     for table in asked.values():
-        for name, why in getattr(table.empty, "why_text", {}).items():
+        for name, why in table.empty.why_text.items():
             column = rf"\.{re.escape(name)}"
             if re.search(
                 rf"\b(min|max)\([^()]*{column}\)|{column} ([<>]|ASC|DESC)|[<>]=? \w+{column}\b",
