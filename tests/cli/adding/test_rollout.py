@@ -22,6 +22,7 @@ class World:
         self.alive = {A, B, C, ME}
         self.shown = {"leader": ME, "replicas": [A, B, ME]}
         self.recovery = []
+        self.below_floor = []
         self.events = []
         self.now_s = 1.0
         self._due = []
@@ -32,7 +33,10 @@ class World:
         job = {"id": JOB, "name": "job.py", "state": "running", "submitted_s": 0}
         job |= {"leader": self.shown["leader"], "replicas": len(self.shown["replicas"])}
         peers = [{"id": each, "name": each[0], "state": "alive"} for each in self.alive]
-        return {"grid": "00", "self": ME, "peers": peers, "jobs": [job]}
+        texts = dict.fromkeys(("name", "version", "reason", "text", "hint"), "")
+        old = texts | {"missing": [], "can_talk": True, "below_floor": True}
+        updates = [old | {"id": each} for each in self.below_floor]
+        return {"grid": "00", "self": ME, "peers": peers, "jobs": [job], "updates": updates}
 
     def sleep(self, seconds):
         self.now_s += 10
@@ -70,6 +74,12 @@ def add(capsys, *hosts):
     status = main(["add", "--json", *hosts])
     rows = map(json.loads, capsys.readouterr().out.splitlines())
     return status, [row["problem"]["code"] if row["problem"] else row["outcome"] for row in rows]
+
+
+def test_nobody_waits_for_the_copies_that_machines_below_the_floor_have_given_up(world, capsys):
+    world.below_floor = [B, C]
+    world.recovery = [lambda: world.shown.update(replicas=[A, ME])]
+    assert add(capsys, "a", "b") == (0, ["upgraded", "upgraded"])
 
 
 def test_next_host_waits_for_the_peer_its_replica_a_leader_and_the_copies(world, capsys):
