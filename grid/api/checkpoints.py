@@ -41,7 +41,6 @@ A task may call the same two functions, under the same rules (see `session/attem
 from __future__ import annotations
 
 import contextlib
-import operator
 import pickle
 import re
 import sys
@@ -62,7 +61,6 @@ from grid.api.session.attempts import TASK_GENERATORS, Attempt, generator_states
 from grid.api.session.current import current
 from grid.api.session.session import Session
 from grid.api.session.setups import SETUPS
-from grid.api.stages.call_types import Reduced
 from grid.api.stages.stored_results import spent
 from grid.api.stages.submit_stage import SubmitStage
 from grid.ipc import segment_format, wire
@@ -226,8 +224,7 @@ class Loop:
     ) -> tuple[Sequence[wire.Buffer], int, list[str]]:
         """Return the buffers that `_restore` loads, their size, and the blobs that they name."""
         stages = self._session.stages.count
-        # Earlier releases expect four items. They never lead a job that has called actors.
-        items = (state, files, _generators(), stages, *([calls] if calls else []))
+        items = state, files, generator_states(TASK_GENERATORS), stages, calls
         table = ClassTable(DEFINITIONS.capture())
         pickled = values.pickle_value(items, table)
         writer = serialize.SegmentWriter(table=table)
@@ -257,6 +254,7 @@ class Loop:
         # The checkpoint contains pickled copies of the script's classes. `capture` registers the
         # script's own classes, so unpickling uses them instead of the copies.
         DEFINITIONS.capture()
+        # The checkpoints of earlier releases may lack the number of calls to actors.
         self.state, files, random, count, *calls = serialize.load_results(data)[0]
         self._session.caller.calls = max([self._session.caller.calls, *calls])
         self._session.stages.count = max(count, self._session.stages.count)
@@ -372,28 +370,6 @@ class _LoopInTask(Loop):
     def _finish_calls(self) -> None:
         if self._session.nested:
             super()._finish_calls()
-
-
-class _Call:
-    """An object that is unpickled as the result of `function(*arguments)`."""
-
-    def __init__(self, function: Any, *arguments: Any) -> None:
-        self._call = function, arguments
-
-    def __reduce__(self) -> Reduced:
-        return self._call
-
-
-def _generators() -> object:
-    """Return an object that is unpickled as the argument for `restore_generators`.
-
-    Release 871222d rejects PyTorch's generator in that argument, so the unpickling itself sets it.
-    """
-    states = generator_states(TASK_GENERATORS)
-    if "torch" not in states:
-        return states
-    set_torch = _Call(sys.modules["torch"].set_rng_state, states.pop("torch"))
-    return _Call(operator.getitem, (states, set_torch), 0)
 
 
 _EXAMPLE: Final = (

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import copy
 import gc
-import pickle
 import runpy
 import sys
 import textwrap
@@ -635,22 +634,19 @@ def test_watch_keeps_no_part_of_plain_data_alive() -> None:
     assert watch.changed(value)
 
 
-TORCH_STATES: list[str] = []
-
-
-def set_rng_state(state: str) -> None:
-    TORCH_STATES.append(state)
-
-
 def test_checkpoint_of_a_script_restores_the_generator_of_pytorch(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    torch = types.SimpleNamespace(get_rng_state=lambda: "saved", set_rng_state=set_rng_state)
+    restored: list[str] = []
+    torch = types.SimpleNamespace(get_rng_state=lambda: "saved", set_rng_state=restored.append)
     monkeypatch.setitem(sys.modules, "torch", torch)
-    states = pickle.loads(pickle.dumps(checkpoints._generators()))
-    assert TORCH_STATES.pop() == "saved"
-    # Release 871222d raises KeyError for any other name.
-    assert {"random"} <= states.keys() <= {"random", "numpy.random"}
+    saving: Any = object.__new__(checkpoints.Loop)
+    counts = types.SimpleNamespace(count=0, calls=0)
+    saving._session, saving._files = types.SimpleNamespace(stages=counts, caller=counts), None
+    parts, _, _ = saving._pickle("state", None, 0)
+    (path := tmp_path / "checkpoint").write_bytes(b"".join(parts))
+    saving._restore(str(path))
+    assert (saving.state, restored) == ("state", ["saved"])
 
 
 def test_trace_function_of_a_debugger_stays_in_place(tmp_path: Path) -> None:
