@@ -32,6 +32,7 @@ from typing import Any
 
 from grid.api.folders import large_files, unsent_messages
 from grid.api.pickling import values
+from grid.api.pickling.module_origin import script_path
 from grid.api.pickling.values import note_read
 from grid.api.remote_files import fs
 from grid.api.remote_files.extents import (
@@ -454,8 +455,7 @@ def script_folder() -> str:
     session = attached()
     if session is not None and session.setup.script:
         return os.path.dirname(os.path.abspath(session.setup.script))
-    main = getattr(sys.modules.get("__main__"), "__file__", None)
-    return os.path.dirname(os.path.abspath(main)) if main else os.getcwd()
+    return os.path.dirname(script_path()) or os.getcwd()
 
 
 # ---- submitted inputs ----

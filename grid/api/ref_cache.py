@@ -35,6 +35,7 @@ from typing import Any, Final
 
 from grid.api.channel import requests
 from grid.api.pickling import fingerprint, serialize
+from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.values import OUT_OF_BAND_BYTES
 
 CACHE_BYTES_MAX: Final = 256 << 20
@@ -51,8 +52,6 @@ previous task got it. Results leave the worker every 150 ms, with a comparison e
 task takes 25 ms or more, at most six tasks fit into that interval, so sharing a comparison would
 save less than it does for shorter tasks.
 """
-
-_IMMUTABLE: Final = frozenset({bytes, str, int, float, complex, bool, type(None)})
 
 
 @dataclass(eq=False)
@@ -111,7 +110,7 @@ class RefCache:
         """
         entry = self._entry(name, size)
         with self._lock:
-            if entry.loads and (entry.user == user or type(entry.value) in _IMMUTABLE):
+            if entry.loads and (entry.user == user or type(entry.value) in SCALARS):
                 return entry.value
             if self._can_reuse(entry):
                 entry.user, entry.used_s = user, time.monotonic()

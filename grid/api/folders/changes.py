@@ -188,11 +188,7 @@ def explicit_mtime_ns(path: str, since_ns: int) -> int:
     explicitly.
     """
     found = os.lstat(path)
-    return (
-        found.st_mtime_ns
-        if found.st_mtime_ns < since_ns or found.st_mtime_ns > found.st_ctime_ns
-        else 0
-    )
+    return 0 if since_ns <= found.st_mtime_ns <= found.st_ctime_ns else found.st_mtime_ns
 
 
 def now_ns() -> int:

@@ -31,7 +31,6 @@ import operator
 import os
 import stat
 import threading
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
@@ -40,6 +39,7 @@ from grid.api.folders import changes, large_files
 from grid.api.folders.changes import DEFERRED, FOLDER, LINK, WHOLE, Change, State, open_inodes
 from grid.api.folders.local_copy import LocalCopy, removals
 from grid.api.pickling import serialize
+from grid.ipc.frames import size_of
 
 EAGER_BYTES_MAX: Final = 64 << 20
 """The limit on the total size of the files that are stored inside the layers themselves.
@@ -155,7 +155,7 @@ class LayerBuilder:
             with self._copy.arrivals.lock:
                 self._unsent = [*self._unsent, *self._take_layer()]
             if self._unsent:
-                stored = _store(
+                stored = store(
                     [
                         self._store_deferred(change) if change.kind == DEFERRED else change
                         for change in self._unsent
@@ -314,14 +314,14 @@ def written(layers: Layers) -> int:
     return layers[-1][2] if layers else 0
 
 
-def _store(layer: Sequence[Change]) -> tuple[str, int]:
+def store(layer: list[Change]) -> tuple[str, int]:
     """Store a layer as a blob, and return the blob's hex hash and size."""
-    parts, _ = serialize.dump_segment([list(layer)])
-    size = sum(memoryview(part).nbytes for part in parts)
+    parts, _ = serialize.dump_segment([layer])
+    size = size_of(parts)
     return requests.current().put(parts, size), size
 
 
-def _fingerprint(change: Change, is_own: bool = True) -> int:
+def _fingerprint(change: Change, is_own: bool) -> int:
     """Return a 128-bit hash of a change's name, permissions and data.
 
     SHA-256 is twice as fast on today's processors. But the hashes of a process's own files are part

@@ -413,8 +413,9 @@ class Journal:
             size=state.size,
             mode=state.mode,
             time_ns=state.changed_ns if state.changed_ns < now_ns else -1,
+            changed_ns=state.changed_ns,
+            held=path in self._held,
         )
-        new = new._replace(changed_ns=state.changed_ns, held=path in self._held)
         start = old.size if old is not None and old.checksum >= 0 and old.size < state.size else 0
         if (
             old is not None

@@ -64,18 +64,13 @@ probably holds data rather than paths.
 
 def hides(path: str, sandbox: wire.SandboxInfo) -> bool:
     """Return True if the machine may have something at `path` that the job can't see."""
-    return bool(hidden_by(path, sandbox))
-
-
-def hidden_by(path: str, sandbox: wire.SandboxInfo) -> str:
-    """Return the facade or private folder that hides `path`, or "" if it isn't hidden."""
     path = os.path.abspath(path)
     while path != "/" and not os.access(path, os.F_OK):
         if outside_writes.current.has_removed(path):
-            return ""
+            return False
         path = os.path.dirname(path)
     path = os.path.realpath(path)
-    return path if path in sandbox.facades or path in sandbox.private else ""
+    return path in sandbox.facades or path in sandbox.private
 
 
 def how_to_share(folder: str, mode: str = "") -> str:

@@ -50,10 +50,15 @@ def same_items(message: wire.Compare, body: wire.Buffer) -> tuple[tuple[int, int
     `body` holds two segments (batches of pickled arguments), first the recorded one and then the
     new one. Each range covers a single task.
     """
-    pair = _load(body, message.old_bytes, serialize.load_segment)
-    if pair is None:
+    if len(body) > BYTES_MAX:
         return ()
-    (old, old_states), (new, new_states) = pair
+    view = memoryview(body)
+    try:
+        old, old_states = _load(view[: message.old_bytes])
+        new, new_states = _load(view[message.old_bytes :])
+    except Exception:
+        # A user's `__setstate__` may raise anything, and a module may be missing.
+        return ()
     if old.kind != new.kind or not len(old.items) == len(new.items) == message.count:
         return ()
     pairs = enumerate(zip(old.items, new.items, strict=True), message.first)
@@ -104,28 +109,16 @@ class Comparer:
 States = dict[type, list[Any]]
 
 
-def _load(
-    body: wire.Buffer, split: int, load: Callable[[Any], Any]
-) -> tuple[tuple[Any, States], tuple[Any, States]] | None:
-    """Load the parts of `body` before and after the offset `split`.
+def _load(data: memoryview) -> tuple[serialize.Segment, States]:
+    """Return a loaded segment and its class states. Errors from unpickling propagate.
 
-    Return each loaded part with its class states. A class state holds the attributes that the
-    pickle stores for one class. Return None if the body is too large or can't be loaded.
+    A class state holds the attributes that the pickle stores for one class.
     """
-    if len(body) > BYTES_MAX:
-        return None
-    view, loaded = memoryview(body), []
-    for data in (view[:split], view[split:]):
-        loading.states = {}
-        try:
-            loaded.append((load(bytes(data)), loading.states))
-        except Exception:
-            # Every exception is caught, because a user's `__setstate__` may raise anything, and a
-            # module may be missing.
-            return None
-        finally:
-            loading.states = None
-    return loaded[0], loaded[1]
+    loading.states = {}
+    try:
+        return serialize.load_segment(bytes(data)), loading.states
+    finally:
+        loading.states = None
 
 
 def _alike(old: Any, new: Any, old_states: States, new_states: States) -> bool:

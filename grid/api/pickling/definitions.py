@@ -120,11 +120,13 @@ class _Snapshot:
         lacking = _users_of(missing, self.definitions)
         names = tuple(name for name in self.definitions if name not in lacking)
         script = Script(_describe(values), names, pickle.dumps(tuple(rest), 5), code)
-        same = before is not None and (before.script.names, before.script.rest) == (
-            names,
-            script.rest,
-        )
-        self.script: Script = before.script if before is not None and same else script
+        if (
+            before is not None
+            and before.script.names == names
+            and before.script.rest == script.rest
+        ):
+            script = before.script
+        self.script: Script = script
 
     def same_definitions(self, other: _Snapshot) -> bool:
         """Return True if both snapshots have the same definitions, and their classes have the same

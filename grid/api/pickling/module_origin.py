@@ -33,6 +33,12 @@ def is_interactive() -> bool:
     return "ps1" in vars(sys)
 
 
+def script_path() -> str:
+    """Return the absolute path of the file that this process runs as `__main__`, or ""."""
+    script = getattr(sys.modules.get("__main__"), "__file__", None)
+    return os.path.abspath(script) if script else ""
+
+
 def is_own(path: Any) -> bool:
     """Return True if the file at `path` is one of the user's own modules.
 

@@ -313,12 +313,11 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return main_module.named, (name,)
         if isinstance(obj, types.FunctionType):
             reduced = self._dynamic_function_reduce(obj)
+        elif name:
+            reduced = reducers.reduce(obj, self.dispatch_table)
         else:
-            reduced = (
-                reducers.reduce(obj, self.dispatch_table)
-                if name
-                else reducers.reduce_by_name(obj, _classes_in)
-            )
+            # A module's sentinel or singleton must keep its identity, so it must not be copied.
+            reduced = reducers.reduce_constant(obj) or reducers.reduce_singleton(obj, _classes_in)
         if not name or self._table is not None or not isinstance(reduced, tuple):
             return reduced or NotImplemented
         return main_module.define, (name, reduced[0], reduced[1]), *reduced[2:]
@@ -342,27 +341,14 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         for name in ("__file__", "__path__"):
             if name in base:
                 base[name] = _portable(base[name])
-        if not is_main:
-            return (
-                cloudpickle._make_function,
-                (code, base, *others),
-                state,
-                None,
-                None,
-                cloudpickle._function_setstate,
-            )
-        if self._globals is None:
-            self._globals = main_module.Globals(base)
-        if self.part is not main_module.DEFINITIONS:
-            main_module.add_looked_up(func, state[1])
-        return (
-            cloudpickle._make_function,
-            (code, self._globals, *others),
-            state,
-            None,
-            None,
-            main_module.settle_function,
-        )
+        settle = cloudpickle._function_setstate
+        if is_main:
+            if self._globals is None:
+                self._globals = main_module.Globals(base)
+            if self.part is not main_module.DEFINITIONS:
+                main_module.add_looked_up(func, state[1])
+            base, settle = self._globals, main_module.settle_function
+        return cloudpickle._make_function, (code, base, *others), state, None, None, settle
 
 
 def _classes_in(value: Any, copies_generics: bool = False) -> list[type]:

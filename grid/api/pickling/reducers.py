@@ -329,16 +329,6 @@ def is_bare(value: Any) -> bool:
     )
 
 
-def reduce_by_name(value: Any, classes: Callable[[Any], list[type]]) -> Reduced | None:
-    """Reduce a module's sentinel or singleton to its name. Return None for any other value.
-
-    A sentinel or singleton must keep its identity, so it must not be copied. `classes` is a
-    function that takes an object. It returns the classes that the object's pickle would include by
-    value (with their code).
-    """
-    return reduce_constant(value) or _reduce_singleton(value, classes)
-
-
 def reduce_constant(value: Any) -> Reduced | None:
     """Reduce a sentinel, such as `dataclasses.MISSING`, to its name in a module. Return None for
     any other value.
@@ -400,13 +390,15 @@ def _names_in(modules: Mapping[str, Any], kind: type) -> dict[int, list[tuple[st
     return found
 
 
-def _reduce_singleton(value: Any, classes: Callable[[Any], list[type]]) -> Reduced | None:
+def reduce_singleton(value: Any, classes: Callable[[Any], list[type]]) -> Reduced | None:
     """Reduce a singleton of an installed package, such as `mpmath.mp`, to its name. Return None for
     any other value.
 
     Some packages create classes at run time, and those classes can't be imported. A package's
     global counts as a singleton if it uses such a class. A copy of the global would use copies of
     those classes, so it would be incompatible with the package.
+
+    `classes` takes an object, and returns the classes that its pickle would include by value.
     """
     kind = type(value)
     if kind not in _singletons:

@@ -33,6 +33,7 @@ from grid.api.channel.requests import Requests
 from grid.api.errors import GridError, UnpicklableResult, report_unread
 from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.class_table import ClassTable
+from grid.api.pickling.module_origin import script_path
 from grid.api.pickling.unsendable import unpicklable
 from grid.api.pickling.values import Pickled, pickle_call
 from grid.api.ref_cache import cache
@@ -99,7 +100,7 @@ class InProcess(Session):
     """A session that runs each call itself. It has no peer, so it skips `Session.__init__`."""
 
     def __init__(self) -> None:
-        script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
+        script = script_path()
         options = script_header.options_of(script)
         self._folder = TemporaryFolder()
         self.setup = wire.Setup(
@@ -108,7 +109,7 @@ class InProcess(Session):
             job_name=options.get("name") or os.path.basename(script) or "session",
             peer=bytes(20).hex(),
             seed=options.get("seed", secrets.randbits(63)),
-            script=os.path.abspath(script) if script else "",
+            script=script,
             argv=tuple(sys.argv[1:]),
             workdir=os.getcwd(),
             spool=str(self._folder.path),

@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 
 import grid
 from grid.api.errors import GridError
+from grid.api.pickling.module_origin import script_path
 from grid.api.settings import process
 from grid.ipc import frames, wire
 from grid.ipc.channel import Channel, ChannelClosed
@@ -132,10 +133,9 @@ def _own_python() -> str:
 
 def origin() -> dict[str, Any]:
     """Describe this process's script, import path and flags, so that workers can match them."""
-    script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
     return {
         "path": [os.path.abspath(entry) for entry in sys.path],
-        "script": os.path.abspath(script) if script else "",
+        "script": script_path(),
         "argv": sys.argv[1:],
         "cwd": os.getcwd(),
         "terminal": bool(sys.stdout and not sys.stdout.closed and sys.stdout.isatty()),

@@ -18,10 +18,8 @@ import stat
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from grid.api.channel import requests
-from grid.api.folders import effects, folder
+from grid.api.folders import effects, folder, layers
 from grid.api.folders.changes import APPENDED, EDIT, FOLDER, WHOLE, Change
-from grid.api.pickling import serialize
 from grid.api.refs import Ref
 from grid.api.stages.call_types import Reduced
 from grid.api.stages.futures import OrderedFuture
@@ -64,12 +62,10 @@ def inherit(dependencies: Iterable[OrderedFuture], seen_until: int) -> tuple[Lay
 
 def _store(future: OrderedFuture) -> Layer:
     changes = [_for_layer(effects.file_to_wire(each)) for each in future.kept.files(future.index)]
-    parts, _ = serialize.dump_segment([changes])
-    size = sum(memoryview(part).nbytes for part in parts)
     return Layer(
         future.call,
         future.settled,
-        Ref(requests.current().put(parts, size), size),
+        Ref(*layers.store(changes)),
         frozenset(each.name for each in changes),
         frozenset(each.name for each in changes if each.kind == APPENDED),
     )

@@ -146,7 +146,7 @@ def test_calls_are_known_by_what_their_caller_wrote_not_by_results_that_came_bef
     """Threads receive their results in a different order in each run. A peer that takes the job
     over must still recognise their calls.
     """
-    monkeypatch.setattr("grid.api.folders.layers._store", lambda layer: (repr(layer), 1))
+    monkeypatch.setattr("grid.api.folders.layers.store", lambda layer: (repr(layer), 1))
     (tmp_path / "picture").mkdir()
 
     def names(run: str, acts: str) -> list[object]:
@@ -235,7 +235,7 @@ def test_file_that_is_mapped_in_the_middle_of_a_long_loop_of_calls_is_sent(
     tmp_path: Path, subfolder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watcher, "UNWATCHED_CALLS", 1)
-    monkeypatch.setattr(layers, "_store", lambda layer: (os.urandom(32).hex(), 1))
+    monkeypatch.setattr(layers, "store", lambda layer: (os.urandom(32).hex(), 1))
     searches = Mock(wraps=layers.open_inodes)
     monkeypatch.setattr(layers, "open_inodes", searches)
     (tmp_path / "base").mkdir()

@@ -31,7 +31,7 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Folder, Folde
             return lambda blob, size: SimpleNamespace(get=lambda: layers[int(blob)])
 
     monkeypatch.setattr(
-        sent, "_store", lambda layer: layers.append(layer) or (str(len(layers) - 1), 1)
+        sent, "store", lambda layer: layers.append(layer) or (str(len(layers) - 1), 1)
     )
     monkeypatch.setattr(folder, "Ref", Stored)
     (tmp_path / "picture/a/b").mkdir(parents=True)
