@@ -20,9 +20,11 @@ from grid.data.sql.language.functions.dates.timestamps import (
     unit_of,
     zone_of,
 )
-from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.tree import (
+    ORDERINGS,
     bare_call,
+    is_call,
     is_constant,
     is_correlated,
     is_volatile,
@@ -42,7 +44,7 @@ _MATCHING = frozenset({"regexp_like", "regexp_matches", "rlike"})
 
 
 @rule(exp.Cast, exp.TryCast)
-def _lossy_cast(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _lossy_cast(node: exp.Expr, context: Context) -> Replacement:
     """Hide a cast that may merge values or change their order.
 
     DataFusion applies a comparison with a cast to the original column (23095, 24702, 25523), and
@@ -57,8 +59,8 @@ def _lossy_cast(node: exp.Expr, context: Context) -> exp.Expr | None:
     return None if is_exact and type(node) is exp.Cast else hidden(node)
 
 
-@rule(exp.EQ, exp.LT, exp.LTE, exp.GT, exp.GTE, exp.Between)
-def _range_of_days(node: exp.Expr, context: Context) -> exp.Expr | None:
+@rule(exp.EQ, *ORDERINGS)
+def _range_of_days(node: exp.Expr, context: Context) -> Replacement:
     """Add bounds on `ts` itself to a filter such as `ts::DATE = '2024-03-02'`.
 
     They change no result. But they let a scan skip row groups, which the hidden cast doesn't.
@@ -99,7 +101,7 @@ def _exclusive_or(node: exp.Expr, context: Context) -> None:
 
 
 @rule(*_MIRRORED)
-def _constant_on_the_left(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _constant_on_the_left(node: exp.Expr, context: Context) -> Replacement:
     """Turn `'a' < s` around. DataFusion may merge it with other conditions as `s < 'a'` (24763)."""
     left, right = node.this, node.expression
     if is_constant(left) and not is_constant(right) and not right.find(exp.Query, exp.Any, exp.All):
@@ -117,14 +119,13 @@ def _constant_subject(node: exp.Expr, context: Context) -> None:
 
 
 @rule(exp.Array)
-def _searched_list(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _searched_list(node: exp.Expr, context: Context) -> Replacement:
     """Keep `array_has([a, b], 2)` from becoming `2 IN (a, b)`, which may be null (24246)."""
-    is_searched = isinstance(node.parent, exp.Anonymous) and node.parent.name.lower() in _MEMBERSHIP
-    return hidden(node) if is_searched and not is_constant(node) else None
+    return hidden(node) if is_call(node.parent, *_MEMBERSHIP) and not is_constant(node) else None
 
 
 @rule(exp.Literal)
-def _any_text(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _any_text(node: exp.Expr, context: Context) -> Replacement:
     """Keep a match with `.*` from becoming IS NOT NULL, which is false for null (24379)."""
     if node.name != ".*" or node.parent is None or node is node.parent.this:
         return None

@@ -12,20 +12,20 @@ import re
 from sqlglot import exp
 
 from grid.data.sql.language.dialect import build, operand
-from grid.data.sql.language.engine import cast, is_a
-from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.engine import cast_in_place, is_a
+from grid.data.sql.language.rules import Context, Replacement, rule
 
 _WITHOUT_SECONDS = re.compile(r"(\d{4}-\d\d-\d\d[ T]\d\d:\d\d)( ?(?:Z|[+-]\d\d(?::?\d\d)?))?")
 
 
 @rule(exp.EQ, exp.NEQ)
-def _equality(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _equality(node: exp.Expr, context: Context) -> Replacement:
     """Compare a number or a date with the empty string, or an integer with a boolean."""
     for one, other in ((node.this, node.expression), (node.expression, node.this)):
         if other.is_string and not other.name and is_a(one, "number", "temporal"):
             return build("$1 IS NULL" if isinstance(node, exp.EQ) else "$1 IS NOT NULL", one)
         if isinstance(other, exp.Boolean) and is_a(one, "integer"):
-            other.replace(cast(other.copy(), "INT"))
+            cast_in_place(other, "INT")
     return None
 
 
@@ -44,7 +44,7 @@ def with_seconds(node: exp.Expr) -> exp.Expr | None:
 
 
 @rule(exp.Literal)
-def _seconds(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _seconds(node: exp.Expr, context: Context) -> Replacement:
     """Complete '2024-03-31 02:30' if it is cast to a timestamp or compared with one."""
     if not (complete := with_seconds(node)):
         return None

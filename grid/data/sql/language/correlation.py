@@ -21,7 +21,7 @@ from sqlglot import exp
 from grid.data.sql.errors import SEVERAL_ROWS
 from grid.data.sql.language.dialect import build, call, identifier
 from grid.data.sql.language.engine import is_a
-from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.tree import (
     in_aggregate,
     is_correlated,
@@ -36,7 +36,7 @@ _KEY = "coalesce('=' || CAST($1 AS TEXT), '')"
 
 
 @rule(exp.Subquery)
-def _value(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _value(node: exp.Expr, context: Context) -> Replacement:
     query = node.this
     is_tested = isinstance(node.parent, exp.Any | exp.All) or node.arg_key == "query"
     if "field" not in node.meta or is_tested:
@@ -60,7 +60,7 @@ def _without_having(query: exp.Expr) -> None:
         item.replace(build("CASE WHEN $1 THEN $2 END", having.this, item.copy()))
 
 
-def _look_up(node: exp.Expr, query: exp.Expr) -> exp.Expr | None:
+def _look_up(node: exp.Expr, query: exp.Expr) -> Replacement:
     """Turn a subquery that picks one row into an aggregate, which DataFusion requires it to be."""
     limit = query.args.get("limit")
     is_first = limit is not None and limit.expression == exp.Literal.number(1)

@@ -20,7 +20,7 @@ from sqlglot.errors import SqlglotError
 from grid.data.sql.arrow import pa
 from grid.data.sql.language import PARSER_SETTINGS, udfs
 from grid.data.sql.language.dialect import WRITER_OPTIONS, Writer, build, call, write
-from grid.data.sql.language.scopes import Field
+from grid.data.sql.language.scopes import Field, Fields
 
 ANSWERS_KEPT_MAX = 4096
 """The number of answers about types that a process remembers for later queries."""
@@ -28,7 +28,7 @@ SCALARS = ("number", "text", "boolean", "date", "timestamp")
 """The families of types, as `is_a` takes them, whose values can be `hidden`."""
 
 
-def fields_of(query: str, plan: Callable[[str], Any]) -> list[Field] | None:
+def fields_of(query: str, plan: Callable[[str], Any]) -> Fields:
     """Return the columns of the SQL text `query`, or None if DataFusion can't plan it.
 
     `plan` returns the `DataFrame` for a SQL text, in the session that has the query's tables.
@@ -191,6 +191,11 @@ def is_a(node: exp.Expr, *families: str) -> bool:
 def cast(node: exp.Expr, name: str) -> exp.Expr:
     """Return `node` cast to the SQL type `name`."""
     return build(f"CAST($1 AS {name})", node)
+
+
+def cast_in_place(node: exp.Expr, name: str) -> None:
+    """Replace `node` in its tree with a copy that is cast to the SQL type `name`."""
+    node.replace(cast(node.copy(), name))
 
 
 def hidden(node: exp.Expr) -> exp.Expr:

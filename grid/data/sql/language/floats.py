@@ -18,17 +18,20 @@ from sqlglot import exp
 
 from grid.data.sql.language.dialect import build, call, operand
 from grid.data.sql.language.engine import is_a
-from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.scopes import Field
 from grid.data.sql.language.tree import (
-    COMPARISONS,
+    ALL_COMPARISONS,
+    GROUPINGS,
     MODIFIERS,
     after_where,
     in_aggregate,
     is_aggregate,
+    is_call,
     is_constant,
     own_nodes,
     selects,
+    unfiltered,
     whole_call,
 )
 
@@ -67,7 +70,7 @@ def _results(query: exp.Expr) -> Iterator[exp.Expr]:
         yield from (item.this for item in select.expressions if isinstance(item, exp.Alias))
 
 
-@rule(*COMPARISONS, exp.NullSafeEQ, exp.NullSafeNEQ)
+@rule(*ALL_COMPARISONS)
 def _comparison(node: exp.Expr, context: Context) -> None:
     sides = list(node.iter_expressions())
     last = sides[-1]
@@ -83,11 +86,11 @@ def _case(node: exp.Expr, context: Context) -> None:
 
 
 @rule(exp.Anonymous, *MODIFIERS)
-def _call(whole: exp.Expr, context: Context) -> exp.Expr | None:
+def _call(whole: exp.Expr, context: Context) -> Replacement:
     if isinstance(whole, exp.Window):
         normalize(whole.args.get("partition_by") or (), context)
         return _moving_sum(whole)
-    node = whole.this if isinstance(whole, exp.Filter) else whole
+    node = unfiltered(whole)
     if not isinstance(node, exp.Anonymous):
         return None
     if is_aggregate(node) and node.name.lower() in _EXTREMES and len(node.expressions) == 1:
@@ -97,21 +100,17 @@ def _call(whole: exp.Expr, context: Context) -> exp.Expr | None:
     return None
 
 
-def _moving_sum(window: exp.Window) -> exp.Expr | None:
+def _moving_sum(window: exp.Window) -> Replacement:
     """Return the replacement for a sum or an average of floats over a frame whose start moves.
 
     DataFusion subtracts the values that leave the frame, so one NaN or infinity would spoil all
     later rows. Those values are therefore left out, and their least and greatest are added.
     """
-    node = window.this.this if isinstance(window.this, exp.Filter) else window.this
+    node = unfiltered(window.this)
     spec = window.args.get("spec")
     # The frame of a named window is defined elsewhere, and may move.
     may_move = str(spec.args["start"]).upper() != "UNBOUNDED" if spec else window.args.get("alias")
-    if (
-        not may_move
-        or not isinstance(node, exp.Anonymous)
-        or node.name.lower() not in ("sum", "avg")
-    ):
+    if not may_move or not is_call(node, "sum", "avg"):
         return None
     value = node.expressions[0] if len(node.expressions) == 1 else None
     if value is None or isinstance(value, exp.Distinct) or not _is_float(value):
@@ -120,8 +119,7 @@ def _moving_sum(window: exp.Window) -> exp.Expr | None:
     def over(name: str, template: str) -> exp.Expr:
         argument = build(template, value.copy(), _constant("inf", value))
         copy = window.copy()
-        inner = copy.this.this if isinstance(copy.this, exp.Filter) else copy.this
-        inner.replace(call(name, argument))
+        unfiltered(copy.this).replace(call(name, argument))
         return copy
 
     finite = over(node.name, "CASE WHEN abs($1) >= $2 THEN 0 ELSE $1 END")
@@ -129,13 +127,13 @@ def _moving_sum(window: exp.Window) -> exp.Expr | None:
     return build("$1 + coalesce($2 + $3, 0)", finite, *bounds)
 
 
-def extreme(whole: exp.Expr) -> exp.Expr | None:
+def extreme(whole: exp.Expr) -> Replacement:
     """Return the replacement for a call of min or max, or None if its argument is no float.
 
     Within a group, DataFusion forgets the values before a NaN and the NaN itself. It also starts
     from the greatest finite number, which it returns if there are only infinities.
     """
-    node = whole.this if isinstance(whole, exp.Filter) else whole
+    node = unfiltered(whole)
     (value,) = node.expressions
     if not _is_float(value):
         return None
@@ -216,9 +214,8 @@ def _group_keys(select: exp.Expr) -> Iterator[exp.Expr]:
     if not (group := select.args.get("group")):
         return
     items = [item.unalias() for item in select.expressions]
-    lists = (exp.Group, exp.Rollup, exp.Cube, exp.GroupingSets, exp.Tuple)
-    for key in group.walk(prune=lambda each: not isinstance(each, lists)):
+    for key in group.walk(prune=lambda each: not isinstance(each, GROUPINGS)):
         if key.is_int:
             yield from items[key.to_py() - 1 : key.to_py()]
-        elif not isinstance(key, lists):
+        elif not isinstance(key, GROUPINGS):
             yield key

@@ -14,19 +14,19 @@ from sqlglot import exp
 from grid.data.sql import errors
 from grid.data.sql.language import parsing
 from grid.data.sql.language.dialect import identifier
-from grid.data.sql.language.scopes import Ctes, Field, Scope, matching, named
+from grid.data.sql.language.scopes import Ctes, Field, Fields, Scope, matching, named
 
 
 class Resolver(Protocol):
     """The parts of `names.Resolver` that a FROM clause needs. They are documented there."""
 
     text: str
-    tables: dict[str, list[Field] | None]
+    tables: dict[str, Fields]
 
-    def query(self, node: exp.Expr, outer: Scope | None, ctes: Ctes) -> list[Field] | None: ...
+    def query(self, node: exp.Expr, outer: Scope | None, ctes: Ctes) -> Fields: ...
     def expression(self, root: exp.Expr, scope: Scope, ctes: Ctes) -> None: ...
-    def ask(self, node: exp.Expr, ctes: Ctes) -> list[Field] | None: ...
-    def renamed(self, node: exp.Expr, fields: list[Field] | None) -> list[Field] | None: ...
+    def ask(self, node: exp.Expr, ctes: Ctes) -> Fields: ...
+    def renamed(self, node: exp.Expr, fields: Fields) -> Fields: ...
     def one(self, found: list[Field], word: exp.Expr, known: list[Field]) -> Field: ...
     def error(self, message: str, node: exp.Expr) -> errors.SqlError: ...
 
@@ -149,7 +149,7 @@ class FromClauses:
             )
             scope.qualified.append(scope.fields[-1])
 
-    def _table(self, node: exp.Table, ctes: Ctes) -> tuple[list[Field] | None, list[str]] | None:
+    def _table(self, node: exp.Table, ctes: Ctes) -> tuple[Fields, list[str]] | None:
         """Return the columns and the names of a table, or None if only DataFusion knows it."""
         source = parsing.source_of(node, self._resolver.text)
         if not source and not isinstance(node.this, exp.Identifier):

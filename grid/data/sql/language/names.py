@@ -26,10 +26,10 @@ from grid.data.sql.language import parsing
 from grid.data.sql.language.dialect import identifier, operand, write
 from grid.data.sql.language.engine import fields_of
 from grid.data.sql.language.from_clauses import FromClauses
-from grid.data.sql.language.scopes import Cte, Ctes, Field, Scope, matching, named, unused
+from grid.data.sql.language.scopes import Cte, Ctes, Field, Fields, Scope, matching, named, unused
 from grid.data.sql.language.tree import (
+    combines_rows,
     in_aggregate,
-    is_aggregate,
     is_constant,
     is_volatile,
     outer_columns,
@@ -63,7 +63,7 @@ class Resolver:
             if before.text.lower() == "as"
         }
 
-    def query(self, node: exp.Expr, outer: Scope | None, ctes: Ctes) -> list[Field] | None:
+    def query(self, node: exp.Expr, outer: Scope | None, ctes: Ctes) -> Fields:
         """Resolve the query `node`. Return the columns of its result, or None if unknown.
 
         The columns are also kept in the node's `meta["fields"]`.
@@ -99,7 +99,7 @@ class Resolver:
         self.query(cte.this, outer, (*ctes, result))
         return result
 
-    def renamed(self, node: exp.Expr, fields: list[Field] | None) -> list[Field] | None:
+    def renamed(self, node: exp.Expr, fields: Fields) -> Fields:
         """Apply the column names in an alias such as `t(a, b)` to `fields`."""
         alias = node.args.get("alias")
         if fields is None or not alias or not alias.columns:
@@ -123,7 +123,7 @@ class Resolver:
         own = alias.name if alias.meta.get("start") in self._after_as else alias.name.lower()
         return next(iter(matching(alias.name, self._columns)), own)
 
-    def ask(self, node: exp.Expr, ctes: Ctes) -> list[Field] | None:
+    def ask(self, node: exp.Expr, ctes: Ctes) -> Fields:
         """Return the columns that DataFusion finds in a query or in an item of FROM."""
         text = write(node)
         text = text if isinstance(node, exp.Query) or not node.parent else f"SELECT * FROM {text}"
@@ -136,7 +136,7 @@ class Resolver:
 
     # The clauses of a SELECT
 
-    def _select(self, node: exp.Select, outer: Scope | None, ctes: Ctes) -> list[Field] | None:
+    def _select(self, node: exp.Select, outer: Scope | None, ctes: Ctes) -> Fields:
         scope = node.meta["scope"] = Scope(outer)
         if tables := node.args.get("from_"):
             # If FROM comes before SELECT, sqlglot attaches the joins to the first table.
@@ -206,7 +206,7 @@ class Resolver:
                 value = values.get(each) or each.reference()
                 yield exp.Alias(this=value, alias=identifier(names.get(each, each.name)))
 
-    def _order(self, node: exp.Expr, fields: list[Field] | None, scope: Scope, ctes: Ctes) -> None:
+    def _order(self, node: exp.Expr, fields: Fields, scope: Scope, ctes: Ctes) -> None:
         """Resolve the clauses that see the result's columns first, such as ORDER BY."""
         order = node.args.get("order")
         first = order.expressions[0] if order else None
@@ -372,7 +372,7 @@ def _expand_group_by_all(select: exp.Select) -> None:
     positions = [
         exp.Literal.number(position)
         for position, item in enumerate(select.expressions, 1)
-        if not any(is_aggregate(each) or isinstance(each, exp.Window) for each in own_nodes(item))
+        if not combines_rows(item)
         if is_volatile(item) or outer_columns(item)
     ]
     select.set("group", exp.Group(expressions=positions) if positions else None)
@@ -411,9 +411,7 @@ def _label(item: exp.Expr) -> str:
     return write(copy.this)
 
 
-def _combined(
-    node: exp.SetOperation, left: list[Field] | None, right: list[Field] | None
-) -> list[Field] | None:
+def _combined(node: exp.SetOperation, left: Fields, right: Fields) -> Fields:
     """Return the columns of a UNION, INTERSECT or EXCEPT."""
     if left is None or right is None:
         return None

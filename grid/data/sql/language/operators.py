@@ -17,7 +17,7 @@ from sqlglot import exp
 from grid.data.sql.arrow import pa
 from grid.data.sql.language.dialect import build, call, operand
 from grid.data.sql.language.engine import cast, hidden, is_a, type_of
-from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.scopes import Field, matching
 from grid.data.sql.language.tree import in_aggregate, is_constant
 
@@ -27,7 +27,7 @@ _ARITHMETIC = {exp.Add: operator.add, exp.Sub: operator.sub, exp.Mul: operator.m
 
 
 @rule(exp.Literal)
-def _long_integer(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _long_integer(node: exp.Expr, context: Context) -> Replacement:
     """Keep an integer beyond 64 bits exact. DataFusion would make it a float."""
     if node.is_int and int(node.name) >= 1 << 64 and len(node.name) <= DIGITS_MAX:
         return cast(exp.Literal.string(node.name), f"DECIMAL({DIGITS_MAX}, 0)")
@@ -35,7 +35,7 @@ def _long_integer(node: exp.Expr, context: Context) -> exp.Expr | None:
 
 
 @rule(*_ARITHMETIC)
-def _arithmetic(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _arithmetic(node: exp.Expr, context: Context) -> Replacement:
     left, right = _exact(node.this), _exact(node.expression)
     if left is not None and right is not None:
         with decimal.localcontext(prec=2 * DIGITS_MAX):
@@ -52,7 +52,7 @@ def _arithmetic(node: exp.Expr, context: Context) -> exp.Expr | None:
 
 
 @rule(exp.Neg)
-def _negation(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _negation(node: exp.Expr, context: Context) -> Replacement:
     if _exact(node) is None and is_a(node.this, "integer"):
         difference = exp.Sub(this=exp.Literal.number(0), expression=operand(node.this))
         difference.parent = node.parent
@@ -61,7 +61,7 @@ def _negation(node: exp.Expr, context: Context) -> exp.Expr | None:
 
 
 @rule(exp.BitwiseLeftShift)
-def _shift(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _shift(node: exp.Expr, context: Context) -> Replacement:
     """Compute `a << n` as a product, which is checked for overflow.
 
     Without brackets, DataFusion groups a chain of different bit operators in another way than our
@@ -129,7 +129,7 @@ def _unchecked(node: exp.Expr) -> exp.Expr | None:
 
 
 @rule(exp.Div, exp.IntDiv)
-def _division(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _division(node: exp.Expr, context: Context) -> Replacement:
     """Drop the fraction of a quotient of integers, even if they are held in decimals.
 
     A huge sum is a decimal, and so is a mix of unsigned 64-bit integers and signed ones. As in
@@ -189,7 +189,7 @@ def _to_decimal(node: exp.Expr, context: Context) -> None:
 
 
 @rule(exp.Cast, exp.TryCast)
-def _uuid(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _uuid(node: exp.Expr, context: Context) -> Replacement:
     """Translate a cast to UUID. A table's UUIDs are text in lower case."""
     if node.args["to"].is_type("uuid"):
         return call("lower", cast(node.this, "TEXT"))
@@ -197,7 +197,7 @@ def _uuid(node: exp.Expr, context: Context) -> exp.Expr | None:
 
 
 @rule(exp.Dot)
-def _member(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _member(node: exp.Expr, context: Context) -> Replacement:
     """Find the member of a struct in any case."""
     if not isinstance(node.expression, exp.Identifier) or type_of(node.this) is None:
         return None

@@ -26,9 +26,11 @@ from grid.data.sql.language.dialect import build, identifier
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import Field
 from grid.data.sql.language.tree import (
+    GROUPINGS,
     after_where,
+    combines_rows,
     in_aggregate,
-    is_aggregate,
+    is_call,
     is_rolled_up,
     outer_columns,
     own_nodes,
@@ -95,7 +97,7 @@ def _rolled_up_keys(node: exp.Expr, context: Context) -> None:
         elif isinstance(each, exp.Window):
             values += each.args.get("partition_by") or ()
     for value in values:
-        if not any(is_aggregate(each) or isinstance(each, exp.Window) for each in own_nodes(value)):
+        if not combines_rows(value):
             value.replace(build("CASE WHEN count(*) >= 0 THEN $1 END", value.copy()))
 
 
@@ -108,11 +110,10 @@ def _keys_of_grouping_sets(node: exp.Expr, context: Context) -> None:
     """
     if not is_rolled_up(node):
         return
-    sets = exp.Group, exp.Rollup, exp.Cube, exp.GroupingSets, exp.Tuple
     members = (
-        each for part in node.args["group"].find_all(*sets) for each in part.iter_expressions()
+        each for part in node.args["group"].find_all(*GROUPINGS) for each in part.iter_expressions()
     )
-    keys = {_bare(each) for each in members if not isinstance(each, sets) and not each.is_int}
+    keys = {_bare(each) for each in members if not isinstance(each, GROUPINGS) and not each.is_int}
     # A subquery can refer to a key only if that is a column, so such a column is copied instead.
     queries = (each for part in after_where(node) for each in part.find_all(exp.Query))
     shared = [each for query in queries for each in outer_columns(query) if _bare(each) in keys]
@@ -137,8 +138,7 @@ def _uses(node: exp.Expr, keys: set[exp.Expr]) -> Iterator[exp.Expr]:
 
 
 def _is_in_grouping(node: exp.Expr) -> bool:
-    call = node.find_ancestor(exp.Anonymous)
-    return call is not None and call.name.lower() == "grouping"
+    return is_call(node.find_ancestor(exp.Anonymous), "grouping")
 
 
 def _bare(node: exp.Expr) -> exp.Expr:

@@ -46,7 +46,9 @@ class Context:
         return error_at(message, self.text, node)
 
 
-Rule: TypeAlias = Callable[[exp.Expr, Context], exp.Expr | None]
+Replacement: TypeAlias = exp.Expr | None
+"""The node to put in place of the one that was examined, or None to keep that one."""
+Rule: TypeAlias = Callable[[exp.Expr, Context], Replacement]
 _RULES: dict[type[exp.Expr], list[Rule]] = defaultdict(list)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from sqlglot import exp
 
@@ -97,11 +97,15 @@ class Scope:
         return named(parts[0], self.fields), parts[1:]
 
 
+Fields: TypeAlias = list[Field] | None
+"""The columns of a table or of a query's result, or None if they are unknown."""
+
+
 class Cte(NamedTuple):
     """A table that is defined by WITH."""
 
     node: exp.CTE
-    fields: list[Field] | None
+    fields: Fields
 
 
 Ctes = tuple[Cte, ...]

@@ -14,7 +14,7 @@ from sqlglot import exp
 from grid.data.sql.language import floats
 from grid.data.sql.language.correlation import decorrelate
 from grid.data.sql.language.dialect import build, identifier, operand
-from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.scopes import Field
 from grid.data.sql.language.tree import (
     has_grand_total,
@@ -42,7 +42,7 @@ def _row_sources(query: exp.Expr) -> Iterator[exp.Expr]:
 
 
 @rule(exp.Exists, exp.In, exp.Any, exp.All)
-def _over_totals(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _over_totals(node: exp.Expr, context: Context) -> Replacement:
     """Correct EXISTS and IN over a correlated aggregate, such as `SELECT count(*) … WHERE k = t.k`.
 
     Such a subquery returns a row even if no row matches, but DataFusion turns it into a join that
@@ -73,7 +73,7 @@ def _over_totals(node: exp.Expr, context: Context) -> exp.Expr | None:
 
 
 @rule(exp.In)
-def _in_subquery(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _in_subquery(node: exp.Expr, context: Context) -> Replacement:
     """Write `= ANY` for `IN (subquery)` where it matters whether the result is null or false.
 
     DataFusion's IN never yields null, except for a column's `NOT IN` among the conditions of WHERE.
@@ -116,7 +116,7 @@ def _is_condition(node: exp.Expr) -> bool:
 
 
 @rule(exp.Exists)
-def _exists(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _exists(node: exp.Expr, context: Context) -> Replacement:
     if _is_condition(node) and not _misleads_join(node.this):
         return None
     return build("$1 > 0", _total(node, node.this, "count(*)"))
@@ -136,7 +136,7 @@ def _misleads_join(query: exp.Expr) -> bool:
 
 
 @rule(*_OPPOSITES)
-def _quantified(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _quantified(node: exp.Expr, context: Context) -> Replacement:
     right = node.expression
     if not isinstance(right, exp.Any | exp.All) or not isinstance(right.this, exp.Query):
         return None
@@ -148,7 +148,7 @@ def _quantified(node: exp.Expr, context: Context) -> exp.Expr | None:
     return opposite and build("NOT $1", opposite)
 
 
-def _any(test: exp.Expr, sign: type[exp.Expr], query: exp.Expr) -> exp.Expr | None:
+def _any(test: exp.Expr, sign: type[exp.Expr], query: exp.Expr) -> Replacement:
     """Return `left sign ANY (query)`, where `left` is the left operand of `test`.
 
     The result evaluates `left` and `query` several times. Return None if that is not possible.

@@ -20,14 +20,13 @@ from collections.abc import Callable, Iterator, Mapping
 from sqlglot import exp
 
 from grid.data.sql.language.engine import evaluated, is_a
-from grid.data.sql.language.scopes import Field, named
-from grid.data.sql.language.tree import COMPARISONS
+from grid.data.sql.language.scopes import Field, Fields, named
+from grid.data.sql.language.tree import ALL_COMPARISONS, ORDERINGS
 
 BOUNDS_MAX = 16
 """The number of strings in one list, such as that of IN, that are held against the sample."""
 _TIME = re.compile(r"[12]\d{3}-[01]\d(-\d\d([ T]\d\d:.*)?)?|\d\d:\d\d(:[\d.]+)?")
 _NUMBER = re.compile(r"[-+]?\d+(\.\d+)?")
-_ORDERINGS = (exp.GT, exp.GTE, exp.LT, exp.LTE, exp.Between)
 _WRAPPERS = (exp.Alias, exp.Paren, exp.Any, exp.All, exp.Array, exp.Subquery, exp.Select)
 """The nodes that yield the values of their operands unchanged."""
 
@@ -44,7 +43,7 @@ class Checker:
     def check(
         self,
         tree: exp.Expr,
-        tables: Mapping[str, list[Field] | None],
+        tables: Mapping[str, Fields],
         view: str = "",
         scope: Mapping[str, str] | None = None,
     ) -> None:
@@ -64,7 +63,7 @@ class Checker:
 
     def _compare(self, name: str, values: list[str], bounds: list[str], node: exp.Expr) -> None:
         for bound in bounds:
-            odd = _misfit(values, bound, isinstance(node, _ORDERINGS))
+            odd = _misfit(values, bound, isinstance(node, ORDERINGS))
             if odd and name not in self._warned:
                 self._warned.add(name)
                 remedy = f"to_timestamp({name}, FORMAT)" if _TIME.fullmatch(bound) else "a cast"
@@ -105,7 +104,7 @@ class Checker:
 
 def _operands(tree: exp.Expr) -> Iterator[tuple[exp.Expr, exp.Expr, list[exp.Expr]]]:
     """Yield each node that compares, with an operand and all that this operand is compared with."""
-    for node in tree.find_all(*COMPARISONS, exp.NullSafeEQ, exp.NullSafeNEQ, exp.Case):
+    for node in tree.find_all(*ALL_COMPARISONS, exp.Case):
         if node.this:
             rest = (e for e in node.iter_expressions() if e.arg_key not in ("this", "default"))
             others = [each.this if each.arg_key == "ifs" else each for each in rest]

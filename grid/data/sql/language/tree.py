@@ -14,7 +14,12 @@ VOLATILE = frozenset({"random", "rand", "uuid"})
 """The functions that return another value each time that they are called."""
 MODIFIERS = (exp.Filter, exp.WithinGroup, exp.IgnoreNulls, exp.RespectNulls, exp.Window)
 """The nodes that sqlglot wraps around a call for the clauses that follow it, such as OVER."""
-COMPARISONS = (exp.EQ, exp.NEQ, exp.GT, exp.GTE, exp.LT, exp.LTE, exp.Between, exp.In)
+GROUPINGS = (exp.Group, exp.Rollup, exp.Cube, exp.GroupingSets, exp.Tuple)
+"""The nodes that list the keys of GROUP BY."""
+ORDERINGS = (exp.GT, exp.GTE, exp.LT, exp.LTE, exp.Between)
+COMPARISONS = (exp.EQ, exp.NEQ, *ORDERINGS, exp.In)
+"""The comparisons that may yield null."""
+ALL_COMPARISONS = (*COMPARISONS, exp.NullSafeEQ, exp.NullSafeNEQ)
 
 
 def own_nodes(root: exp.Expr) -> Iterator[exp.Expr]:
@@ -22,6 +27,11 @@ def own_nodes(root: exp.Expr) -> Iterator[exp.Expr]:
     for node in root.dfs(lambda each: each is not root and isinstance(each, exp.Query | exp.Join)):
         if node is root or not isinstance(node, exp.Join):
             yield node
+
+
+def is_call(node: exp.Expr | None, *names: str) -> bool:
+    """Return whether `node` calls a function with one of these lower-case `names`."""
+    return isinstance(node, exp.Anonymous) and node.name.lower() in names
 
 
 def whole_call(node: exp.Expr) -> exp.Expr:
@@ -36,6 +46,11 @@ def bare_call(node: exp.Expr) -> exp.Expr:
     while isinstance(node, MODIFIERS):
         node = node.this
     return node
+
+
+def unfiltered(node: exp.Expr) -> exp.Expr:
+    """Return the call within `node` if `node` is its FILTER, and otherwise `node` itself."""
+    return node.this if isinstance(node, exp.Filter) else node
 
 
 def with_filter(call: exp.Expr, condition: exp.Expr) -> None:
@@ -59,6 +74,11 @@ def is_aggregate(node: exp.Expr) -> TypeGuard[exp.Anonymous]:
         and (node.name.lower() in builtin_aggregates() or "is_aggregate" in node.meta)
         and not isinstance(whole_call(node), exp.Window)
     )
+
+
+def combines_rows(value: exp.Expr) -> bool:
+    """Return whether `value` contains an aggregate or a window function of its own query."""
+    return any(is_aggregate(each) or isinstance(each, exp.Window) for each in own_nodes(value))
 
 
 def in_aggregate(node: exp.Expr) -> bool:
@@ -149,11 +169,9 @@ def is_plain(query: exp.Expr, *clauses: str) -> bool:
     return (
         isinstance(query, exp.Select)
         and present <= {"expressions", "from_", "joins", "where", *clauses}
+        and not combines_rows(query)
         and not any(
-            is_aggregate(each)
-            or isinstance(each, exp.Window | exp.Unnest)
-            or (isinstance(each, exp.Anonymous) and each.name.lower() == "unnest")
-            for each in own_nodes(query)
+            isinstance(each, exp.Unnest) or is_call(each, "unnest") for each in own_nodes(query)
         )
     )
 

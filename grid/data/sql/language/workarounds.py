@@ -10,12 +10,14 @@ from sqlglot import exp
 
 from grid.data.sql import errors
 from grid.data.sql.language.dialect import build, call, identifier, write
-from grid.data.sql.language.engine import cast, hidden, is_a, type_of
+from grid.data.sql.language.engine import SCALARS, cast, cast_in_place, hidden, is_a, type_of
 from grid.data.sql.language.functions.calls import Call, function
 from grid.data.sql.language.operators import DIGITS_MAX
-from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.tree import (
+    ORDERINGS,
     is_aggregate,
+    is_call,
     is_constant,
     is_correlated,
     is_rolled_up,
@@ -23,6 +25,7 @@ from grid.data.sql.language.tree import (
     is_volatile,
     own_nodes,
     selects,
+    unfiltered,
     whole_call,
     with_items,
 )
@@ -40,7 +43,7 @@ def _with_duplicates(node: exp.Expr, context: Context) -> None:
 
 
 @rule(exp.Between)
-def _random_subject(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _random_subject(node: exp.Expr, context: Context) -> Replacement:
     """Draw a random subject once. DataFusion draws it for each bound (apache/datafusion#25457)."""
     if not _draws(node.this):
         return None
@@ -55,7 +58,7 @@ def _random_subject(node: exp.Expr, context: Context) -> exp.Expr | None:
 
 
 @function("coalesce", "ifnull", "nvl")
-def _random_choice(choice: Call) -> exp.Expr | None:
+def _random_choice(choice: Call) -> Replacement:
     """Draw random arguments once. DataFusion tests one draw and returns another (#25477)."""
     if not any(map(_draws, choice.arguments[:-1])):
         return None
@@ -116,14 +119,14 @@ def _lists_of_one_value(node: exp.Expr, context: Context) -> None:
 
 
 @rule(exp.NullSafeEQ, exp.NullSafeNEQ)
-def _null_safe_keys(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _null_safe_keys(node: exp.Expr, context: Context) -> Replacement:
     """Write IS NOT DISTINCT FROM between two columns as two ordinary equalities.
 
     DataFusion has one flag for each join that says whether nulls are equal. When it merges joins
     and filters, it applies the flag of one key to all others.
     """
     sides = node.this, node.expression
-    has_zero = all(is_a(each, "number", "text", "boolean", "date", "timestamp") for each in sides)
+    has_zero = all(is_a(each, *SCALARS) for each in sides)
     if not has_zero or any(map(is_constant, sides)) or is_volatile(node):
         return None
     left, right = (f"coalesce({each}, cast_to_type(0, {each}))" for each in ("$1", "$2"))
@@ -157,7 +160,7 @@ def _may_have_constant_term(condition: exp.Expr) -> bool:
 
 
 @rule(exp.Select)
-def _filtered_total(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _filtered_total(node: exp.Expr, context: Context) -> Replacement:
     """Keep an outer filter from passing an aggregate that has a grand total, by adding a LIMIT.
 
     DataFusion applies a condition on constants, such as a label beside `count(*)`, to the rows
@@ -186,7 +189,7 @@ def _filtered_total(node: exp.Expr, context: Context) -> exp.Expr | None:
 
 
 @rule(exp.Select)
-def _distinct_on(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _distinct_on(node: exp.Expr, context: Context) -> Replacement:
     """Translate DISTINCT ON to a window function in a query around this one.
 
     DataFusion's own DISTINCT ON panics if two sort keys are equal. It also refuses subqueries,
@@ -220,7 +223,7 @@ def _distinct_on(node: exp.Expr, context: Context) -> exp.Expr | None:
 
 
 @rule(exp.Select)
-def _sort_by_hidden_namesake(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _sort_by_hidden_namesake(node: exp.Expr, context: Context) -> Replacement:
     """Allow a query to sort by a table's column that has the same name as one of its items.
 
     DataFusion finds `SELECT a.id FROM a, b ORDER BY b.id` ambiguous. The items therefore get other
@@ -247,7 +250,7 @@ def _sort_by_hidden_namesake(node: exp.Expr, context: Context) -> exp.Expr | Non
 
 
 @rule(exp.Anonymous)
-def _rounded_decimal(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _rounded_decimal(node: exp.Expr, context: Context) -> Replacement:
     """Make room for the extra digit of `ceil(9.5)`, and fix the type of a rounded decimal.
 
     That type otherwise changes during planning, which breaks the operators that use the value.
@@ -264,13 +267,13 @@ def _rounded_decimal(node: exp.Expr, context: Context) -> exp.Expr | None:
 @rule(exp.Window)
 def _sliding_booleans(node: exp.Expr, context: Context) -> None:
     """Replace bool_and and bool_or, which DataFusion refuses for a frame whose start moves."""
-    function = node.this.this if isinstance(node.this, exp.Filter) else node.this
+    function = unfiltered(node.this)
     if name := {"bool_and": "min", "bool_or": "max"}.get(function.name.lower()):
         function.set("this", name)
 
 
 @rule(exp.Sub)
-def _days_between(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _days_between(node: exp.Expr, context: Context) -> Replacement:
     """Subtract dates as numbers. DataFusion fails if it estimates a filter on their difference."""
     if is_a(node.this, "date32") and is_a(node.expression, "date32"):
         return build("CAST($1 AS BIGINT) - CAST($2 AS BIGINT)", node.this, node.expression)
@@ -291,8 +294,7 @@ def _computed_sort_keys(node: exp.Expr, context: Context) -> None:
         keys = [each.this for each in terms if isinstance(each, exp.Ordered)]
     for key in list(keys):
         has_ranges = any(
-            isinstance(each, exp.LT | exp.LTE | exp.GT | exp.GTE | exp.Between | exp.Neg)
-            or (isinstance(each, exp.Anonymous) and each.name.lower() == "abs")
+            isinstance(each, (*ORDERINGS, exp.Neg)) or is_call(each, "abs")
             for each in own_nodes(key)
         )
         if has_ranges and not is_constant(key) and not is_volatile(key):
@@ -300,7 +302,7 @@ def _computed_sort_keys(node: exp.Expr, context: Context) -> None:
 
 
 @rule(exp.Array)
-def _list_with_subquery(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _list_with_subquery(node: exp.Expr, context: Context) -> Replacement:
     """Make such a list with a call. Within `[…]`, DataFusion doesn't know the WITH queries."""
     has_subquery = any(each.find(exp.Subquery, exp.Exists) for each in node.expressions)
     return call("make_array", *node.expressions) if has_subquery else None
@@ -344,7 +346,7 @@ def _widen(first: exp.Expr, whole: exp.Expr) -> None:
         kind = type_of(whole)
         names = {"float": "REAL", "double": "DOUBLE"}
         name = names.get(str(kind)) or f"DECIMAL({kind.precision}, {kind.scale})"
-        first.replace(cast(first.copy(), name))
+        cast_in_place(first, name)
 
 
 @rule(exp.Rollup, exp.Cube, exp.GroupingSets)

@@ -13,8 +13,9 @@ from sqlglot import exp
 
 from grid.data.sql.language import floats
 from grid.data.sql.language.dialect import build
-from grid.data.sql.language.engine import cast, is_a, type_of
+from grid.data.sql.language.engine import cast, cast_in_place, is_a, type_of
 from grid.data.sql.language.functions.calls import Call, aggregate
+from grid.data.sql.language.rules import Replacement
 from grid.data.sql.language.tree import MODIFIERS, with_filter
 
 DENOMINATOR_MAX = 10**9
@@ -31,7 +32,7 @@ _RENAMED = {
 
 
 @aggregate("sum")
-def _sum(call: Call) -> exp.Expr | None:
+def _sum(call: Call) -> Replacement:
     """Sum integers as decimals, because DataFusion's sum of integers wraps around.
 
     The result is cast back to an integer, which fails if it doesn't fit. It stays a decimal if the
@@ -41,10 +42,10 @@ def _sum(call: Call) -> exp.Expr | None:
         return None
     (value,) = call.arguments
     if is_a(value, "boolean", "null"):
-        value.replace(cast(value.copy(), "BIGINT"))
+        cast_in_place(value, "BIGINT")
     # A sum of decimals wraps around at 128 bits, which only the widest whole numbers can reach.
     if is_a(value, "decimal128") and (type_of(value).precision, type_of(value).scale) == (38, 0):
-        value.replace(cast(value.copy(), "DECIMAL(60, 0)"))
+        cast_in_place(value, "DECIMAL(60, 0)")
         return cast(call.whole, "DECIMAL(38, 0)")
     if not is_a(value, "integer"):
         return None
@@ -53,7 +54,7 @@ def _sum(call: Call) -> exp.Expr | None:
         value.replace(cast(cast(value.copy(), "INT"), "BIGINT"))
         return None
     kind = "BIGINT UNSIGNED" if is_a(value, "unsigned_integer") else "BIGINT"
-    value.replace(cast(value.copy(), "DECIMAL(28, 0)"))
+    cast_in_place(value, "DECIMAL(28, 0)")
     # The column may have been renamed, but its input has the name that it has in the table.
     field = value.meta.get("field") if isinstance(value, exp.Column) else None
     origins = [field, *field.inputs] if field else []
@@ -67,7 +68,7 @@ def _avg(call: Call) -> None:
     """Give a type to a column of nothing but nulls, which DataFusion can't average by groups."""
     for value in call.arguments:
         if is_a(value, "null"):
-            value.replace(cast(value.copy(), "DOUBLE"))
+            cast_in_place(value, "DOUBLE")
 
 
 def _like(
@@ -104,20 +105,20 @@ def _present(*values: exp.Expr) -> exp.Expr:
 
 
 @aggregate(*_RENAMED)
-def _renamed(call: Call) -> exp.Expr | None:
+def _renamed(call: Call) -> Replacement:
     if call.name in ("first", "last") and len(call.arguments) == 2:
         raise call.error(f"{call.name} takes 1 argument. Write {call.name}(x IGNORE NULLS)")
     return _like(call, _RENAMED[call.name], *call.counted(1))
 
 
 @aggregate("count_if", "countif")
-def _count_if(call: Call) -> exp.Expr | None:
+def _count_if(call: Call) -> Replacement:
     (test,) = call.counted(1)
     return _like(call, "sum", build("CAST(CAST($1 AS BOOLEAN) AS BIGINT)", test))
 
 
 @aggregate("count")
-def _count(call: Call) -> exp.Expr | None:
+def _count(call: Call) -> Replacement:
     """Translate `count(DISTINCT a, b)`, which counts the combinations that have no null."""
     values = call.arguments
     if len(values) < 2 or not call.is_distinct:
@@ -127,14 +128,14 @@ def _count(call: Call) -> exp.Expr | None:
 
 
 @aggregate("approx_count_distinct")
-def _approx_count(call: Call) -> exp.Expr | None:
+def _approx_count(call: Call) -> Replacement:
     (value,) = call.counted(1)
     value = value if is_a(value, "integer", "text") else cast(value, "VARCHAR")
     return cast(_like(call, "approx_distinct", value), "BIGINT")
 
 
 @aggregate("max_by", "arg_max", "argmax", "min_by", "arg_min", "argmin")
-def _extreme(call: Call) -> exp.Expr | None:
+def _extreme(call: Call) -> Replacement:
     """Return the value in the row with the greatest or least key, among rows that have both."""
     floats.normalize(call.arguments[1:], call.context)
     value, key = call.counted(2)
@@ -150,14 +151,14 @@ def _extreme(call: Call) -> exp.Expr | None:
 
 
 @aggregate("any_value")
-def _any_value(call: Call) -> exp.Expr | None:
+def _any_value(call: Call) -> Replacement:
     """Heed ORDER BY, which DataFusion ignores in this function."""
     (value,) = call.counted(1)
     return _like(call, "first_value", value, where=_present(value)) if call.order else None
 
 
 @aggregate("collect_list", "collect_set")
-def _collect(call: Call) -> exp.Expr | None:
+def _collect(call: Call) -> Replacement:
     """Translate Spark's lists, which have no nulls and are empty for an empty group."""
     (value,) = call.counted(1)
     values = _like(call, "array_agg", value, is_distinct=call.name == "collect_set")
@@ -165,7 +166,7 @@ def _collect(call: Call) -> exp.Expr | None:
 
 
 @aggregate("string_agg", "group_concat", "listagg")
-def _joined(call: Call) -> exp.Expr | None:
+def _joined(call: Call) -> Replacement:
     value, *separator = call.counted(1, 2)
     return _like(call, "string_agg", value, *(separator or [exp.Literal.string(",")]))
 
@@ -189,7 +190,7 @@ def _sorted_values(call: Call, others: int) -> tuple[exp.Expr, list[exp.Expr]]:
 
 
 @aggregate("mode")
-def _mode(call: Call) -> exp.Expr | None:
+def _mode(call: Call) -> Replacement:
     values, _ = _sorted_values(call, 0)
     return build("array_element($1, mode_position(CAST($1 AS VARCHAR[])))", values)
 
@@ -204,7 +205,7 @@ def _at_fractions(call: Call, wanted: exp.Expr, at: Callable[[exp.Expr], exp.Exp
 
 
 @aggregate("percentile_disc", "quantile_disc", "quantile")
-def _discrete_percentile(call: Call) -> exp.Expr | None:
+def _discrete_percentile(call: Call) -> Replacement:
     values, (wanted,) = _sorted_values(call, 1)
 
     def at(fraction: exp.Expr) -> exp.Expr:
@@ -217,7 +218,7 @@ def _discrete_percentile(call: Call) -> exp.Expr | None:
 
 
 @aggregate("percentile", "percentile_approx", "approx_percentile", "approx_quantile")
-def _percentile(call: Call) -> exp.Expr | None:
+def _percentile(call: Call) -> Replacement:
     is_exact = call.name == "percentile"
     # Spark's third argument is an accuracy, which has no counterpart in DataFusion.
     value, wanted, *_ = call.counted(2) if is_exact else call.counted(2, 3)

@@ -17,7 +17,7 @@ from grid.api.extension import series
 from grid.data.sql.errors import SqlError
 from grid.data.sql.language.dialect import build
 from grid.data.sql.language.engine import SCALARS, builtin_functions, hidden, is_a
-from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.tree import MODIFIERS, bare_call, is_constant, whole_call
 
 
@@ -83,7 +83,7 @@ class Call:
         return self.counted(*counts)
 
 
-Translation: TypeAlias = Callable[[Call], exp.Expr | None]
+Translation: TypeAlias = Callable[[Call], Replacement]
 """A function that returns the replacement for `Call.whole`, or None to keep the call."""
 TRANSLATIONS: dict[str, Translation] = {}
 AGGREGATES: set[str] = set()
@@ -122,7 +122,7 @@ def templates(table: Mapping[str, str | Sequence[str]]) -> None:
                 TEMPLATES.setdefault(name, {})[count] = form
 
 
-def _filled(call: Call) -> exp.Expr | None:
+def _filled(call: Call) -> Replacement:
     forms = TEMPLATES.get(call.name, {})
     if not forms or (len(call.arguments) not in forms and call.name in builtin_functions()):
         return None
@@ -131,7 +131,7 @@ def _filled(call: Call) -> exp.Expr | None:
 
 
 @rule(exp.Anonymous, *MODIFIERS)
-def _call(whole: exp.Expr, context: Context) -> exp.Expr | None:
+def _call(whole: exp.Expr, context: Context) -> Replacement:
     node = bare_call(whole)
     if not isinstance(node, exp.Anonymous) or whole_call(node) is not whole:
         return None

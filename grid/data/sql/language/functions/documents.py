@@ -12,7 +12,7 @@ from grid.data.sql.language import udfs
 from grid.data.sql.language.dialect import build
 from grid.data.sql.language.engine import cast, is_a, type_of
 from grid.data.sql.language.functions.calls import Call, function
-from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.scopes import matching
 
 
@@ -21,7 +21,7 @@ def _is_nested(node: exp.Expr) -> bool:
 
 
 @rule(exp.Cast, exp.TryCast)
-def _cast_to_json(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _cast_to_json(node: exp.Expr, context: Context) -> Replacement:
     if not node.args["to"].is_type("json", "jsonb"):
         return None
     if _is_nested(node.this):
@@ -39,7 +39,7 @@ def _if_valid(text: exp.Expr) -> exp.Expr:
 
 
 @function("json_extract", "json_extract_string", "get_json_object")
-def _extract(call: Call) -> exp.Expr | None:
+def _extract(call: Call) -> Replacement:
     document, path = call.plain(2)
     if is_a(path, "any_list"):
         raise call.error(f"{call.name} takes one path. Call it once for each path")
@@ -95,7 +95,7 @@ def _followed(call: Call, value: exp.Expr, steps: tuple[str | int, ...]) -> exp.
 
 
 @function("json_array_length")
-def _array_length(call: Call) -> exp.Expr | None:
+def _array_length(call: Call) -> Replacement:
     value, *path = call.plain(1, 2)
     if path and _is_nested(value):
         raise call.error("write json_array_length(x->'PATH') for a struct or a list")

@@ -14,7 +14,7 @@ from sqlglot import exp
 from grid.data.sql.language.dialect import build, write
 from grid.data.sql.language.engine import is_a, type_of
 from grid.data.sql.language.functions.calls import Call, function, templates
-from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.tree import COMPARISONS
 
 templates(
@@ -67,14 +67,14 @@ _TYPE_NAMES = {
 
 
 @function("len", "length")
-def _length(call: Call) -> exp.Expr | None:
+def _length(call: Call) -> Replacement:
     """Count the items of a list. DataFusion would count the characters of its text."""
     (value,) = call.plain(1)
     return build("CAST(array_length($1) AS INT)", value) if is_a(value, "any_list") else None
 
 
 @function("regexp_extract")
-def _regexp_extract(call: Call) -> exp.Expr | None:
+def _regexp_extract(call: Call) -> Replacement:
     """Replace the whole text with the wanted group, or with '' if the pattern doesn't match.
 
     DataFusion's `regexp_match` won't do, because it leaves out the groups that matched nothing, and
@@ -115,14 +115,14 @@ def _count_from_end(text: exp.Expr, start: exp.Expr) -> None:
 
 
 @function("alias")
-def _alias(call: Call) -> exp.Expr | None:
+def _alias(call: Call) -> Replacement:
     """Return a column's name as its table spells it. UNPIVOT is rewritten with this function."""
     (column,) = call.plain(1)
     return exp.Literal.string(column.unnest().meta.get("name") or write(column))
 
 
 @function("typeof", "pg_typeof")
-def _typeof(call: Call) -> exp.Expr | None:
+def _typeof(call: Call) -> Replacement:
     (value,) = call.plain(1)
     if (kind := type_of(value)) is None:
         return build("arrow_typeof($1)", value)

@@ -29,7 +29,7 @@ from grid.data.sql.language.functions.dates.timestamps import (
     unit_of,
     zone_of,
 )
-from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.tree import is_constant
 
 
@@ -140,7 +140,7 @@ def _named_field(call: Call) -> exp.Expr:
 
 
 @function("date_part", "datepart")
-def _date_part(call: Call) -> exp.Expr | None:
+def _date_part(call: Call) -> Replacement:
     name, value = call.plain(2)
     return _field(name.name, moment(call, value)) if name.is_string else None
 
@@ -165,7 +165,7 @@ def _unit(call: Call, node: exp.Expr) -> str:
 
 
 @function("date_trunc", "datetrunc")
-def _date_trunc(call: Call) -> exp.Expr | None:
+def _date_trunc(call: Call) -> Replacement:
     name, value = call.plain(2)
     if not name.is_string or not is_a(value, "date", "timestamp", "text"):
         return None
@@ -200,7 +200,7 @@ def _truncated(value: exp.Expr, unit: str) -> exp.Expr:
 
 
 @function("time_bucket", "date_bin")
-def _time_bucket(call: Call) -> exp.Expr | None:
+def _time_bucket(call: Call) -> Replacement:
     """Round a time down to a multiple of a width. The buckets are aligned in UTC."""
     width, value, *rest = call.plain(2, 3)
     count, unit = written(width) or (0, "")
@@ -275,7 +275,7 @@ def _whole_units(call: Call) -> exp.Expr:
 
 
 @function("date_add", "dateadd", "timestampadd", "date_sub", "datesub", "add_months")
-def _date_add(call: Call) -> exp.Expr | None:
+def _date_add(call: Call) -> Replacement:
     sign = "-" if "sub" in call.name else "+"
     if len(call.plain(2) if call.name == "add_months" else call.plain(2, 3)) == 2:
         value, count = call.arguments

@@ -14,8 +14,8 @@ from sqlglot import exp
 from grid.data.sql.language.dialect import build
 from grid.data.sql.language.engine import cast, is_a, type_of
 from grid.data.sql.language.functions.dates.timestamps import timestamp
-from grid.data.sql.language.rules import Context, rule
-from grid.data.sql.language.tree import COMPARISONS, is_volatile
+from grid.data.sql.language.rules import Context, Replacement, rule
+from grid.data.sql.language.tree import ALL_COMPARISONS, is_volatile
 
 MICROSECONDS = {
     "microsecond": 1,
@@ -86,7 +86,7 @@ def seconds(span: exp.Expr) -> exp.Expr:
 
 
 @rule(exp.Interval)
-def _interval(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _interval(node: exp.Expr, context: Context) -> Replacement:
     """Translate `INTERVAL (n) DAY`, and the one unit that DataFusion lacks."""
     unit = unit_named(node.text("unit"))
     if unit == "quarter" or (unit in MICROSECONDS | MONTHS and not node.this.is_string):
@@ -95,7 +95,7 @@ def _interval(node: exp.Expr, context: Context) -> exp.Expr | None:
 
 
 @rule(exp.Mul, exp.Div)
-def _scaled(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _scaled(node: exp.Expr, context: Context) -> Replacement:
     span, factor = node.this, node.expression
     if isinstance(node, exp.Mul) and is_a(factor, "interval", "duration"):
         span, factor = factor, span
@@ -129,7 +129,7 @@ def _date_and_duration(node: exp.Expr, context: Context) -> None:
             one.replace(timestamp(one))
 
 
-@rule(*COMPARISONS, exp.NullSafeEQ, exp.NullSafeNEQ)
+@rule(*ALL_COMPARISONS)
 def _comparison(node: exp.Expr, context: Context) -> None:
     """Compare spans by their length in seconds."""
     sides = list(node.iter_expressions())

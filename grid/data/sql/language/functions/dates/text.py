@@ -19,6 +19,7 @@ from grid.data.sql.language.functions.calls import Call, function
 from grid.data.sql.language.functions.dates import patterns
 from grid.data.sql.language.functions.dates.patterns import PatternError, Piece
 from grid.data.sql.language.functions.dates.timestamps import date, moment, timestamp
+from grid.data.sql.language.rules import Replacement
 
 _SPARK_NAMES = ("date_format", "from_unixtime", "unix_timestamp", "to_unix_timestamp")
 _ZONE = re.compile(r"[+-][\d:]+|(?!YY|MM|DD|HH|EEE)[A-Z][\w/+-]+")
@@ -70,7 +71,7 @@ def _strftime(call: Call) -> exp.Expr:
 
 
 @function("to_char", "date_format")
-def _to_char(call: Call) -> exp.Expr | None:
+def _to_char(call: Call) -> Replacement:
     value, pattern = call.plain(2)
     if is_a(value, "number") and call.name == "to_char":
         return _number(call, value, pattern)
@@ -159,7 +160,7 @@ def _suits_chrono(pattern: exp.Expr) -> bool:
 
 
 @function("to_date", "to_timestamp", "try_to_date", "try_to_timestamp")
-def _to_time(call: Call) -> exp.Expr | None:
+def _to_time(call: Call) -> Replacement:
     is_day, is_strict = call.name.endswith("date"), not call.name.startswith("try")
     if not call.arguments:
         return None
@@ -190,7 +191,7 @@ def _unix_timestamp(call: Call) -> exp.Expr:
 
 
 @function("from_unixtime")
-def _from_unixtime(call: Call) -> exp.Expr | None:
+def _from_unixtime(call: Call) -> Replacement:
     """Translate Spark's form, whose second argument is a pattern. DataFusion's is a time zone."""
     seconds, *rest = call.plain(1, 2)
     time = build("from_unixtime(CAST($1 AS BIGINT))", seconds.copy())

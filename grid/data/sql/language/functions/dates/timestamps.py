@@ -20,9 +20,9 @@ from grid.data.sql.language.coercions import with_seconds
 from grid.data.sql.language.dialect import build
 from grid.data.sql.language.engine import cast, hidden, is_a, type_of
 from grid.data.sql.language.functions.calls import Call, function
-from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.scopes import Field
-from grid.data.sql.language.tree import COMPARISONS, is_constant, selects
+from grid.data.sql.language.tree import ALL_COMPARISONS, is_call, is_constant, selects
 
 NANOSECOND_YEARS = range(1678, 2262)
 """The years that a timestamp in nanoseconds can hold completely."""
@@ -111,7 +111,7 @@ def _is_utc(node: exp.Expr) -> bool:
     """Return whether `node` is an instant that DataFusion gives no zone, such as `now()`."""
     return is_constant(node) and any(
         isinstance(each, exp.CurrentTimestamp)
-        or (isinstance(each, exp.Anonymous) and each.name.lower() in ("now", "current_timestamp"))
+        or is_call(each, "now", "current_timestamp")
         or (isinstance(each, exp.DataType) and each.is_type("timestamptz"))
         for each in node.walk()
     )
@@ -159,7 +159,7 @@ def in_one_zone(*times: exp.Expr) -> list[exp.Expr]:
     return list(holder.expressions)
 
 
-@rule(*COMPARISONS, exp.NullSafeEQ, exp.NullSafeNEQ)
+@rule(*ALL_COMPARISONS)
 def _comparison(node: exp.Expr, context: Context) -> None:
     right = node.args.get("query") or node.args.get("expression")
     if right and (node.args.get("query") or isinstance(right, exp.Any | exp.All)):
@@ -235,7 +235,7 @@ def _values(node: exp.Expr, context: Context) -> None:
 
 
 @rule(exp.Cast, exp.TryCast)
-def _cast(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _cast(node: exp.Expr, context: Context) -> Replacement:
     value, kind = node.this, node.args["to"]
     if kind.is_type("date") and is_a(value, "integer"):
         return date(value, "TRY_CAST" if isinstance(node, exp.TryCast) else "CAST")
@@ -275,7 +275,7 @@ def _is_local(node: exp.Expr) -> bool:
 
 
 @rule(exp.AtTimeZone)
-def _at_time_zone(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _at_time_zone(node: exp.Expr, context: Context) -> Replacement:
     value, zone = node.this, node.args["zone"]
     if not zone.is_string or not is_a(value, "date", "timestamp", "text"):
         return None
