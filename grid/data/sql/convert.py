@@ -29,7 +29,7 @@ from grid.data.sql.reading import blocks, columns, csv_files, findings, json_fil
 from grid.data.sql.reading.columns import Evidence, Reading
 from grid.data.sql.reading.options import OF_871222D, checked
 from grid.data.sql.reading.share import Share, read_share
-from grid.data.sql.table import Table
+from grid.data.sql.table import Partitions, Table
 
 TASK_BYTES = 32 << 20
 """The amount of input for one task. Parsing this much takes about half a second.
@@ -61,7 +61,7 @@ def to_table(
     name: str,
     kind: str,
     files: Sequence[grid.File],
-    partitions: dict[str, list[Any]],
+    partitions: Partitions,
     query: str,
     options: dict[str, Any],
     as_text: tuple[str, ...],

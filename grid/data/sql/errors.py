@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import re
+from collections.abc import Iterator
 
 from grid import GridError
 
@@ -18,6 +20,15 @@ class SqlError(GridError):
 
     If a particular word of the query caused the error, the message points at that word.
     """
+
+
+@contextlib.contextmanager
+def without_traceback() -> Iterator[None]:
+    """Raise a task's SqlError anew. Its traceback tells the user nothing about the query."""
+    try:
+        yield
+    except SqlError as error:
+        raise SqlError(str(error)) from None
 
 
 def at(message: str, text: str, start: int, end: int) -> SqlError:

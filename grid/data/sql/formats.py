@@ -18,7 +18,7 @@ import sys
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import PurePath
-from typing import IO, Any
+from typing import IO, Any, TypeAlias
 
 import msgspec
 
@@ -26,6 +26,8 @@ import grid
 from grid.api.extension import fs, plural
 from grid.data.sql.arrow import pa, pc, pq
 from grid.data.sql.parquet import nested, types
+
+StrPath: TypeAlias = str | os.PathLike[str]
 
 SUFFIXES = {
     **dict.fromkeys((".parquet", ".parq", ".pq"), "parquet"),
@@ -55,28 +57,28 @@ MEASURED_ROWS = 1000
 """The number of leading rows that determine the column widths of an aligned table."""
 
 
-def _name(path: str | os.PathLike[str]) -> PurePath:
+def _name(path: StrPath) -> PurePath:
     # Prefer the `name` attribute, because asking a stored `grid.File` for its path would download
     # the file.
     return PurePath(getattr(path, "name", path))
 
 
-def codec_of(path: str | os.PathLike[str]) -> str | None:
+def codec_of(path: StrPath) -> str | None:
     """Return the compression codec that the suffix of `path` indicates, or None."""
     return CODECS.get(_name(path).suffix.lower())
 
 
-def _suffix(path: str | os.PathLike[str]) -> str:
+def _suffix(path: StrPath) -> str:
     name = _name(path)
     return (name.with_suffix("") if codec_of(name) else name).suffix.lower()
 
 
-def of_path(path: str | os.PathLike[str], default: str = "csv") -> str:
+def of_path(path: StrPath, default: str = "csv") -> str:
     """Return the format that the suffix of `path` indicates, ignoring a compression suffix."""
     return SUFFIXES.get(_suffix(path), default)
 
 
-def of_output(path: str | os.PathLike[str]) -> str:
+def of_output(path: StrPath) -> str:
     """Return the format in which to write `path`. Raises ValueError if we can't write it."""
     if name := UNWRITABLE.get(_suffix(path)):
         raise ValueError(
@@ -87,7 +89,7 @@ def of_output(path: str | os.PathLike[str]) -> str:
 
 
 @contextlib.contextmanager
-def created(path: str | os.PathLike[str]) -> Iterator[Any]:
+def created(path: StrPath) -> Iterator[Any]:
     """Open a local path or a `grid://` URL for binary writing. The suffix selects the compression.
 
     A `grid://` file is written locally and is uploaded when the block ends without an exception.

@@ -151,9 +151,19 @@ class Node:
     """
 
     @property
+    def splits(self) -> list[Split]:
+        """The files and byte ranges that this subtree reads."""
+        return [split for node in self.walk() for group in node.groups for split in group]
+
+    @property
+    def stage_read(self) -> int | None:
+        """The number of the stage whose output this operator takes from a scan right below it."""
+        return self.inputs[0].stage if self.inputs else None
+
+    @property
     def input_bytes(self) -> int:
         """The total size of the files and byte ranges that this subtree reads."""
-        spans = (split.span for node in self.walk() for group in node.groups for split in group)
+        spans = (split.span for split in self.splits)
         return sum(end - start for start, end in spans)
 
     @property

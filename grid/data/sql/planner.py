@@ -15,7 +15,7 @@ from __future__ import annotations
 import functools
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -27,7 +27,7 @@ from grid.data.sql.engine import catalog, local, resources, session
 from grid.data.sql.plan import Kind, Node, Unsplittable
 from grid.data.sql.protobuf import field, get
 from grid.data.sql.stages import Cutter, Stage
-from grid.data.sql.table import Table, files_of, plain
+from grid.data.sql.table import Tables, files_of, plain
 
 PARTITION_BYTES = 1 << 30
 """The maximum amount of table data in one partition. A partition is the share of a stage that one
@@ -73,9 +73,7 @@ class Plan:
     """A readable description of the plan. It is empty unless `explain` was requested."""
 
 
-def plan_query(
-    query: str, tables: Mapping[str, Table], partitions: int, frugal: bool, explain: bool
-) -> Plan:
+def plan_query(query: str, tables: Tables, partitions: int, frugal: bool, explain: bool) -> Plan:
     """Plan `query`, reading only the footers of its tables' Parquet files.
 
     `partitions` fixes the number of partitions, or is 0 to let the planner choose. `frugal` asks
@@ -135,7 +133,7 @@ def _sizes(size: int, partitions: int, frugal: bool) -> dict[str, object]:
     }
 
 
-def result_schema(schema: Any, tables: Mapping[str, Table]) -> bytes:
+def result_schema(schema: Any, tables: Tables) -> bytes:
     """Return the serialized schema of a query's result, with tidy and unique column names.
 
     For example, `sum(sales/*.csv.price)` becomes `sum(price)`, and a second `id` becomes `id_1`.
@@ -252,8 +250,8 @@ def _describe(context: Any, number: int, stage: Stage) -> str:
             raise Unsplittable(
                 f"the query's {text.partition(':')[0]} operator changes when it is sent to workers"
             )
-        if node.inputs and node.inputs[0].stage is not None:
-            yield f"{indent}Output of stage {node.inputs[0].stage + 1}"
+        if node.stage_read is not None:
+            yield f"{indent}Output of stage {node.stage_read + 1}"
             return
         line = node.text or text
         if node.is_runtime_filter:

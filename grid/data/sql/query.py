@@ -36,7 +36,7 @@ from grid.data.sql import (
     tasks,
 )
 from grid.data.sql.engine import local, refit
-from grid.data.sql.errors import SEVERAL_ROWS, SqlError
+from grid.data.sql.errors import SEVERAL_ROWS, SqlError, without_traceback
 from grid.data.sql.plan import Node, Split, Unsplittable
 from grid.data.sql.planner import Plan, plan_query
 from grid.data.sql.reading.advice import advising
@@ -44,7 +44,7 @@ from grid.data.sql.result import Result
 from grid.data.sql.shuffle import Piece
 from grid.data.sql.sources.gather import gather
 from grid.data.sql.stages import Stage
-from grid.data.sql.table import Table, files_of, queries_of
+from grid.data.sql.table import Table, Tables, files_of, queries_of
 from grid.data.sql.text import first_word, is_parsed, quoted, tokens
 
 THREADS_BYTES_MAX = 1 << 30
@@ -259,17 +259,15 @@ def _partitions() -> int:
     return int(value)
 
 
-def _plan(
-    text: str, tables: Mapping[str, Table], frugal: bool = False, explain: bool = False
-) -> Plan:
+def _plan(text: str, tables: Tables, frugal: bool = False, explain: bool = False) -> Plan:
     (plan,) = grid.options(pure=False, tags=local.tags_of(files_of(tables))).map(
         progress.Named("plan", plan_query), [text], [tables], [_partitions()], [frugal], [explain]
     )
     return plan
 
 
-def _run(text: str, tables: Mapping[str, Table], frugal: bool) -> Result:
-    try:
+def _run(text: str, tables: Tables, frugal: bool) -> Result:
+    with without_traceback():
         if not frugal and _suits_threads(tables):
             with _unless_out_of_memory():
                 return _run_whole(text, tables, frugal, grid.slots())
@@ -285,12 +283,9 @@ def _run(text: str, tables: Mapping[str, Table], frugal: bool) -> Result:
                     file=sys.stderr,
                 )
         return _run_whole(text, tables, frugal)
-    except SqlError as error:
-        # Drop the task's traceback, which tells the user nothing about the query.
-        raise SqlError(str(error)) from None
 
 
-def _suits_threads(tables: Mapping[str, Table]) -> bool:
+def _suits_threads(tables: Tables) -> bool:
     """Return whether to run the query in the threads of one task, instead of in stages.
 
     Threads exchange rows without files, so they are faster if the tables are small and the script
@@ -306,7 +301,7 @@ def _suits_threads(tables: Mapping[str, Table]) -> bool:
     return not _partitions() and size <= THREADS_BYTES_MAX and is_embedded() and grid.slots() > 1
 
 
-def _run_whole(text: str, tables: Mapping[str, Table], frugal: bool, cores: int = 1) -> Result:
+def _run_whole(text: str, tables: Tables, frugal: bool, cores: int = 1) -> Result:
     """Run the entire query in one task that uses `cores` cores."""
     results = grid.options(cpus=cores, tags=local.tags_of(files_of(tables))).map(
         progress.Named("query", tasks.whole_query), [text], [tables], [frugal], [cores]
@@ -350,11 +345,8 @@ def _run_stages(
                     root=runtime_filters.pruned(stages[number].root.with_files(groups)),
                 )
                 plans = stage.tasks(coalesce=not _partitions())
-                splits = (
-                    split for node in stage.root.walk() for each in node.groups for split in each
-                )
                 running[number] = grid.options(
-                    tags=local.tags_of(split.source for split in splits)
+                    tags=local.tags_of(split.source for split in stage.root.splits)
                 ).map(tasks.StageTask(stage.name, text, frugal), plans)
                 titles[number] = f"stage {number + 1} of {len(stages)}: {stage.name}", len(plans)
             number = next(iter(running))

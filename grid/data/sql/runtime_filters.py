@@ -96,8 +96,7 @@ def pruned(node: Node) -> Node:
         return node
     keys, rows = node.inputs
     worth = min(BYTES_MAX, max(BYTES_MIN, rows.input_bytes // rows.partitions // INPUT_RATIO))
-    pieces = sum(len(group) for scan in keys.walk() for group in scan.groups)
-    return node if keys.input_bytes <= worth and pieces <= PIECES_MAX else rows
+    return node if keys.input_bytes <= worth and len(keys.splits) <= PIECES_MAX else rows
 
 
 class _Placer:
@@ -231,7 +230,7 @@ def _filtered(node: Node, column: _Column, keys: _Keys) -> Node:
 def _stage_scan(node: Node) -> Node | None:
     """Return the scan below `node` if `node` only reads a stage's output, and otherwise None."""
     node = node.inputs[0] if node.kind == Kind.COALESCE else node
-    return node.inputs[0] if node.inputs and node.inputs[0].stage is not None else None
+    return node.inputs[0] if node.stage_read is not None else None
 
 
 def _schema(scan: Node) -> bytes:

@@ -179,7 +179,7 @@ class Cutter:
     def _stored(self, node: Node) -> Node:
         """Return a plan that reads the rows of `node` from a stage, adding that stage if needed."""
         below = node.inputs[0] if node.kind == Kind.COALESCE and not node.settings else node
-        return node if below.inputs and below.inputs[0].stage is not None else self._end(node)
+        return node if below.stage_read is not None else self._end(node)
 
     def _end(self, root: Node, shuffles: bool = False) -> Node:
         """Make `root` a stage, and return a plan that reads the stage's output."""

@@ -7,13 +7,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from grid import File
 from grid.data.sql.arrow import pa
 
 NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 """The value that stands for null in a folder name, by Hive's convention."""
+
+
+Partitions: TypeAlias = dict[str, list[Any]]
+"""The columns that are constant within each file of a table, with one value for each file."""
 
 
 @dataclass(frozen=True)
@@ -58,7 +62,7 @@ class Table:
     files: Sequence[File]
     schema: Any = None
     """The table's `pyarrow.Schema`, or None to derive it from the files."""
-    partitions: dict[str, list[Any]] = field(default_factory=dict)
+    partitions: Partitions = field(default_factory=dict)
     """The columns that are constant within each file, with one value for each entry of `files`."""
     view: tuple[str, dict[str, str]] | None = None
     """The view's definition if this table is a view, and otherwise None. A view has no files.
@@ -98,12 +102,16 @@ class Table:
         return self.paths[index] if self.paths else self.files[index].name
 
 
-def queries_of(query: str, tables: Mapping[str, Table]) -> list[str]:
+Tables: TypeAlias = Mapping[str, Table]
+"""The tables and views that a query uses, directly or through views, by their keys."""
+
+
+def queries_of(query: str, tables: Tables) -> list[str]:
     """Return `query` and the queries of the views among its `tables`."""
     return [query, *(table.view[0] for table in tables.values() if table.view)]
 
 
-def files_of(tables: Mapping[str, Table]) -> list[File]:
+def files_of(tables: Tables) -> list[File]:
     """Return the files of all `tables`, in order."""
     return [file for table in tables.values() for file in table.files]
 
@@ -118,3 +126,8 @@ def plain(kind: Any) -> Any:
     if pa.types.is_string_view(kind):
         return pa.string()
     return pa.binary() if pa.types.is_binary_view(kind) else kind
+
+
+def plain_schema(schema: Any) -> Any:
+    """Return a schema with the names of `schema` and its `plain` types."""
+    return pa.schema((each.name, plain(each.type)) for each in schema)

@@ -23,7 +23,7 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.files import listing, partitions, signatures
 from grid.data.sql.reading import copies, findings
 from grid.data.sql.result import Result
-from grid.data.sql.table import Reader, Remark, Table, plain
+from grid.data.sql.table import Reader, Remark, Table, plain_schema
 
 FRAME_ROWS = 65536
 """The number of rows in each slice of a data frame that is written to Parquet.
@@ -176,7 +176,7 @@ def _of_frame(frame: Any) -> Table:
     if "pandas" in sys.modules and isinstance(frame, sys.modules["pandas"].DataFrame):
         frame = pa.Table.from_pandas(frame, preserve_index=any(frame.index.names))
     rows = pa.table(frame)
-    schema = pa.schema((each.name, plain(each.type)) for each in rows.schema)
+    schema = plain_schema(rows.schema)
     with local.scratch() as folder:
         formats.write_parquet(rows.cast(schema).to_reader(FRAME_ROWS), folder / "frame.parquet")
         return Table([grid.store(folder / "frame.parquet", move=True)])

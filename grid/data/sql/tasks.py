@@ -9,7 +9,6 @@ from __future__ import annotations
 import itertools
 import os
 import re
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +20,7 @@ from grid.data.sql.plan import Kind, Node, Split, Unsplittable
 from grid.data.sql.planner import result_schema
 from grid.data.sql.result import Result
 from grid.data.sql.shuffle import Piece
-from grid.data.sql.table import Table, files_of, plain
+from grid.data.sql.table import Tables, files_of, plain_schema
 
 
 class StageTask:
@@ -98,7 +97,7 @@ def _with_paths(root: Node, folder: Path) -> bytes:
     return plan.encode(here, lambda split: str(split.source))
 
 
-def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: int = 1) -> Result:
+def whole_query(query: str, tables: Tables, frugal: bool, cores: int = 1) -> Result:
     """Plan and run an entire query in this process, on `cores` cores.
 
     `frugal` selects DataFusion's low-memory settings. Raises SqlError if the query or its data is
@@ -130,7 +129,7 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
         for path, copy in zip(sparse.values(), local.call_each(local.parquet, calls), strict=True):
             os.replace(copy, path)
         columns = session.schema_of(context, frame)
-        schema = pa.schema((each.name, plain(each.type)) for each in columns)
+        schema = plain_schema(columns)
         if physical.partition_count > 1 and re.search(
             "Join|Repartition", physical.display_indent()
         ):

@@ -10,7 +10,6 @@ from __future__ import annotations
 import datetime
 import decimal
 import math
-import os
 import shutil
 import sys
 from collections.abc import Iterator
@@ -20,6 +19,7 @@ from grid.data.sql import formats
 from grid.data.sql.arrow import pa, pc
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
+from grid.data.sql.formats import StrPath
 
 ROWS_MAX = 1_048_575
 """The most rows below a sheet's header. This and the next three limits are Excel's."""
@@ -45,7 +45,7 @@ class _Float(float):
         return float.__repr__(self).removesuffix(".0")
 
 
-def write(reader: Any, rows: int, path: str | os.PathLike[str]) -> None:
+def write(reader: Any, rows: int, path: StrPath) -> None:
     """Write the `rows` rows of a `RecordBatchReader` to the workbook `path`.
 
     Raises SqlError if they don't fit into a sheet. An existing file then remains as it was.

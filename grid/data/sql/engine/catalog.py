@@ -19,7 +19,7 @@ from grid.data.sql.engine.session import configure, frame_of, register_views
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files import drift, partitions, signatures
 from grid.data.sql.parquet import types
-from grid.data.sql.table import NULL_PARTITION, Table, queries_of
+from grid.data.sql.table import NULL_PARTITION, Table, Tables, queries_of
 
 NAME_BYTES_MAX = 255
 """The longest name that file systems allow for a folder."""
@@ -45,7 +45,7 @@ class Registered(NamedTuple):
 
 def register(
     session: Any,
-    tables: Mapping[str, Table],
+    tables: Tables,
     paths: Sequence[str],
     folder: Path,
     query: str = "",
@@ -68,10 +68,7 @@ def register(
     numbered, first, size = enumerate(paths), 0, 0
     queries = queries_of(query, tables)
     summed = {name for each in queries for name in text.summed(each)}
-    named = list(map(text.columns, queries))
-    read: set[str] = set()
-    if all(named):
-        read = {name for each in named for name in each}
+    read = _read_columns(queries)
     bounds: Counter[str] = Counter()
     misleads = False
     layouts: dict[str, layout.TableLayout] = {}
@@ -127,6 +124,15 @@ def register(
     return Registered(size, huge, check)
 
 
+def _read_columns(queries: list[str]) -> set[str]:
+    """Return lower-case words that include each column that `queries` read.
+
+    The result is empty if they may read any column.
+    """
+    named = list(map(text.columns, queries))
+    return {name for each in named for name in each} if all(named) else set()
+
+
 def _as_declared(table: Table, paths: Sequence[str]) -> Table:
     """Return `table` with its partitions in the types that its first file declares.
 
@@ -159,7 +165,7 @@ def sample(table: Table, column: str) -> list[str]:
             if column in (names := [each.path for each in parquet.schema]):
                 batches = parquet.iter_batches(SAMPLED_ROWS, columns=[column], use_threads=False)
                 values += next((batch[0].to_pylist() for batch in batches), [])
-                groups = map(parquet.metadata.row_group, range(parquet.num_row_groups))
+                groups = footers.row_groups(parquet.metadata)
                 known = (group.column(names.index(column)).statistics for group in groups)
                 values += [value for each in known if each for value in (each.min, each.max)]
     return [each for each in dict.fromkeys(values) if isinstance(each, str)]
@@ -167,7 +173,7 @@ def sample(table: Table, column: str) -> list[str]:
 
 def _add_views(
     session: Any,
-    tables: Mapping[str, Table],
+    tables: Tables,
     query: str,
     found: Registered,
     layouts: dict[str, layout.TableLayout],
@@ -321,14 +327,13 @@ def _refuse_conflicts(
 
 
 def _needed(
-    tables: Mapping[str, Table],
+    tables: Tables,
     layouts: Mapping[str, layout.TableLayout],
     used: list[tuple[str, str]],
     queries: list[str],
 ) -> Exception:
     """Return the exception that asks the script to rewrite files for the `used` columns."""
-    words = list(map(text.columns, queries))
-    named = {word for each in words for word in each}
+    read = _read_columns(queries)
     rows = text.rows(queries[0]) if len(queries) == 1 else None
     orders = {}
     for name in dict.fromkeys(name for name, _ in used):
@@ -341,7 +346,7 @@ def _needed(
         others = [
             column
             for column in found.schema.names
-            if (column.lower() in named or not all(words))
+            if (not read or column.lower() in read)
             and column not in {*found.unfit, *found.conflicts, *tables[name].partitions}
         ]
         order = refit.Order(found.schema, [*needed, *others], rows, found.differences)

@@ -14,16 +14,20 @@ ENTRY_BYTES = 32
 """The memory that a hash table or a sort needs for each row, in addition to the row's values."""
 
 
+def row_groups(footer: Any) -> Iterator[Any]:
+    """Yield the metadata of each row group of the file."""
+    return map(footer.row_group, range(footer.num_row_groups))
+
+
 def memory_bytes(footer: Any, names: Collection[str]) -> int:
     """Estimate the memory that a join, a grouping or a sort of the file's rows takes.
 
     Only the columns in `names` (in lower case) are counted, or all columns if `names` is empty.
     """
-    groups = list(map(footer.row_group, range(footer.num_row_groups)))
+    groups = list(row_groups(footer))
     sizes = (
         max(8 * footer.num_rows, sum(each.column(index).total_uncompressed_size for each in groups))
-        for index, column in enumerate(footer.schema)
-        if not names or column.path.partition(".")[0].lower() in names
+        for index in _indexes(footer, names)
     )
     return int(ENTRY_BYTES * footer.num_rows + sum(sizes))
 
@@ -68,13 +72,12 @@ def has_partial_statistics(footer: Any, names: Collection[str]) -> bool:
     Arrow writes none for a group with a long text. DataFusion then takes the other groups' bounds
     for those of the whole file (apache/datafusion#25226). `names` is as for `has_constant_floats`.
     """
-    groups = [each for each in map(footer.row_group, range(footer.num_row_groups)) if each.num_rows]
+    groups = [each for each in row_groups(footer) if each.num_rows]
     if len(groups) < 2:
         return False
     return any(
         len({_known(group.column(index)) for group in groups} - {None}) > 1
-        for index, column in enumerate(footer.schema)
-        if not names or column.path.partition(".")[0].lower() in names
+        for index in _indexes(footer, names)
     )
 
 
@@ -118,17 +121,24 @@ def is_within(footer: Any, name: str, limit: int) -> bool:
     return all(fits(chunk) for chunk, _ in _chunks(footer, name))
 
 
+def _indexes(footer: Any, names: Collection[str]) -> Iterator[int]:
+    """Yield the index of each leaf within the columns `names`, or of all if `names` is empty."""
+    for index, column in enumerate(footer.schema):
+        if not names or column.path.partition(".")[0].lower() in names:
+            yield index
+
+
 def _chunks(footer: Any, name: str) -> Iterator[tuple[Any, bool]]:
     """Yield the non-empty chunks of the column `name`, each with whether it is a nested member."""
     for index, column in enumerate(footer.schema):
         if column.path == name or column.path.startswith(f"{name}."):
-            for group in map(footer.row_group, range(footer.num_row_groups)):
+            for group in row_groups(footer):
                 if group.num_rows:
                     yield group.column(index), column.path != name
 
 
 def _statistics(footer: Any, column: int) -> Iterator[Any]:
-    for group in range(footer.num_row_groups):
-        statistics = footer.row_group(group).column(column).statistics
+    for group in row_groups(footer):
+        statistics = group.column(column).statistics
         if statistics is not None and statistics.has_min_max:
             yield statistics

@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 import grid
 from grid.api.extension import External, is_at_hand
 from grid.data.sql.arrow import pa, pq
+from grid.data.sql.engine.footers import row_groups
 from grid.data.sql.engine.resources import prepare_worker
 from grid.data.sql.errors import SqlError
 
@@ -137,7 +138,7 @@ def _needed(footer: Any, size: int, span: tuple[int, int], scan: str) -> Iterato
     # A lone scan with a limit and no filter stops reading when it has enough rows.
     limit = None if "predicate=" in scan else re.fullmatch(r".*\], limit=(\d+), .*\s*", scan)
     tail, rows_left = 0, int(limit[1]) if limit else footer.num_rows
-    for group in map(footer.row_group, range(footer.num_row_groups)):
+    for group in row_groups(footer):
         chunks = list(map(group.column, range(group.num_columns)))
         starts = [chunk.dictionary_page_offset or chunk.data_page_offset for chunk in chunks]
         is_read = span[0] <= starts[0] < span[1] and rows_left > 0

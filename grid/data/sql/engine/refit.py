@@ -21,9 +21,10 @@ from grid import GridError
 from grid.data.sql import formats, progress
 from grid.data.sql.arrow import pa, pq
 from grid.data.sql.engine import local
-from grid.data.sql.errors import SqlError
+from grid.data.sql.engine.footers import row_groups
+from grid.data.sql.errors import SqlError, without_traceback
 from grid.data.sql.parquet import nested, types
-from grid.data.sql.table import Table
+from grid.data.sql.table import Partitions, Table
 
 T = TypeVar("T")
 
@@ -59,12 +60,9 @@ def retried(attempt: Callable[[], T], tables: dict[str, Table]) -> T:
         return attempt()
     except Needed as needed:
         orders = needed.args[0]
-    try:
+    with without_traceback():
         for name, (order, indexes) in orders.items():
             tables[name] = _rewritten(tables[name], order, indexes)
-    except SqlError as error:
-        # Drop the task's traceback, which tells the user nothing about the query.
-        raise SqlError(str(error)) from None
     return attempt()
 
 
@@ -85,7 +83,7 @@ def _rewritten(table: Table, order: Order, indexes: list[int]) -> Table:
         files[at] = [*(files[at] if start else ()), file.part()]
     origins = [at for at, each in enumerate(files) for _ in each]
 
-    def repeated(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
+    def repeated(columns: Partitions) -> Partitions:
         return {key: [values[at] for at in origins] for key, values in columns.items()}
 
     return replace(
@@ -114,7 +112,7 @@ def rewrite_file(file: grid.File, path: str, span: tuple[int, int], order: Order
         source = pq.ParquetFile(
             local.parquet(file, folder, span, " ".join(names)), coerce_int96_timestamp_unit="us"
         )
-        firsts = (source.metadata.row_group(at).column(0) for at in range(source.num_row_groups))
+        firsts = (group.column(0) for group in row_groups(source.metadata))
         groups = [
             at
             for at, first in enumerate(firsts)

@@ -19,7 +19,7 @@ from grid.data.sql.engine import messages
 from grid.data.sql.engine.resources import pool_bytes
 from grid.data.sql.errors import SqlError
 from grid.data.sql.language import PARSER_SETTINGS, udfs
-from grid.data.sql.table import Table
+from grid.data.sql.table import Table, Tables
 
 SETTINGS = {
     **PARSER_SETTINGS,
@@ -139,7 +139,7 @@ def explaining(query: str) -> Iterator[None]:
 def frame_of(
     session: Any,
     query: str,
-    tables: Mapping[str, Table],
+    tables: Tables,
     huge: Collection[str] | None = None,
     check: Callable[..., None] | None = None,
     frugal: bool = False,
@@ -193,7 +193,7 @@ def schema_of(session: Any, frame: Any) -> Any:
 
 def register_views(
     session: Any,
-    tables: Mapping[str, Table],
+    tables: Tables,
     huge: Collection[str] | None = None,
     check: Callable[..., None] | None = None,
 ) -> None:

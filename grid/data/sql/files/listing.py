@@ -23,6 +23,7 @@ from grid.api.extension import StoredFile, matcher, script_folder
 from grid.api.extension import split as split_pattern
 from grid.data.sql import formats
 from grid.data.sql.errors import SqlError
+from grid.data.sql.formats import StrPath
 
 TYPED = "/./"
 UNFINISHED = "_temporary"
@@ -39,7 +40,7 @@ class Found(NamedTuple):
     """The folders that lead from the table's own folder to the file."""
 
 
-def find(place: str | os.PathLike[str]) -> list[Found]:
+def find(place: StrPath) -> list[Found]:
     """Return the data files that a path, folder or pattern names.
 
     A relative path is looked up in the working directory first, and then in the script's folder.

@@ -19,7 +19,7 @@ from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files.listing import Found
 from grid.data.sql.parquet import types
-from grid.data.sql.table import NULL_PARTITION
+from grid.data.sql.table import NULL_PARTITION, Partitions
 
 
 def spelled(files: Sequence[Found], everywhere: bool = False) -> dict[str, list[str]]:
@@ -40,7 +40,7 @@ def spelled(files: Sequence[Found], everywhere: bool = False) -> dict[str, list[
     return {key: [row.get(key, NULL_PARTITION) for row in rows] for key in spellings.values()}
 
 
-def columns(texts: dict[str, list[str]]) -> dict[str, list[Any]]:
+def columns(texts: dict[str, list[str]]) -> Partitions:
     """Return the values of the columns from `spelled`, in the types that their texts suggest."""
     return {key: _typed(each) for key, each in texts.items()}
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from grid.data.sql import text
 from grid.data.sql.errors import SqlError
-from grid.data.sql.table import Table, queries_of
+from grid.data.sql.table import Tables, queries_of
 
 REASONS_SHOWN = 3
 """The number of columns that are explained below one error."""
@@ -25,7 +25,7 @@ _PARSING = re.compile(r"(regexp_)?replace|translate|(try_)?strptime|to_(date|tim
 
 
 @contextlib.contextmanager
-def advising(query: str, tables: Mapping[str, Table]) -> Iterator[None]:
+def advising(query: str, tables: Tables) -> Iterator[None]:
     """Print the remarks about `tables` that concern `query`, which the block runs.
 
     If the block raises a SqlError about types, add why the columns that it involves are text.
@@ -109,9 +109,11 @@ def _orders(node: Any) -> bool:
     """Return whether `node` gives another result for a number than for its text."""
     from sqlglot import exp
 
+    from grid.data.sql.language.tree import ORDERINGS
+
     if isinstance(node, exp.EQ | exp.NEQ | exp.In):
         return any(each.is_number for each in node.iter_expressions())
-    kinds = (exp.Ordered, exp.GT, exp.GTE, exp.LT, exp.LTE, exp.Between)
+    kinds = (exp.Ordered, *ORDERINGS)
     return node is None or isinstance(node, kinds) or _function(node) in _ORDERING
 
 
@@ -130,8 +132,10 @@ def _is_quantity(node: Any) -> bool:
     """Return whether `node` takes its column for an amount, whose spelling doesn't matter."""
     from sqlglot import exp
 
-    kinds = (exp.Add, exp.Sub, exp.Mul, exp.Div, exp.Neg, exp.GT, exp.GTE, exp.LT, exp.LTE)
-    return isinstance(node, (*kinds, exp.Between)) or bool(_COMPUTING.fullmatch(_function(node)))
+    from grid.data.sql.language.tree import ORDERINGS
+
+    kinds = (exp.Add, exp.Sub, exp.Mul, exp.Div, exp.Neg, *ORDERINGS)
+    return isinstance(node, kinds) or bool(_COMPUTING.fullmatch(_function(node)))
 
 
 def _needs_spelling(node: Any) -> bool:

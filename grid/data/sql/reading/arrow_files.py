@@ -7,7 +7,7 @@ from typing import Any
 
 from grid.data.sql.arrow import pa
 from grid.data.sql.readers import Chunk
-from grid.data.sql.table import plain
+from grid.data.sql.table import plain_schema
 
 
 def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
@@ -17,7 +17,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
         batches = map(reader.get_batch, range(reader.num_record_batches))
     else:
         batches = reader = pa.ipc.open_stream(data)
-    own = pa.schema((each.name, plain(each.type)) for each in reader.schema)
+    own = plain_schema(reader.schema)
     yield own.empty_table()
     for batch in batches:
         yield pa.table(batch).cast(own)

@@ -33,7 +33,7 @@ from grid.data.sql.reading.notations import (
     Digits,
     Notation,
 )
-from grid.data.sql.reading.options import arrow_type
+from grid.data.sql.reading.options import Options, arrow_type
 
 SAMPLED_CELLS = 32
 """The number of a block's cells that tell whether a column of text is mostly numbers or dates."""
@@ -114,7 +114,7 @@ class Rules(NamedTuple):
     """True if the query treats the column as text, so that no notation is guessed for it."""
 
 
-def rules_of(name: str, options: Mapping[str, Any]) -> Rules:
+def rules_of(name: str, options: Options) -> Rules:
     """Return the rules that the checked `options` of a call such as `read_csv` give a column."""
 
     def own(key: str) -> Any:

@@ -18,7 +18,7 @@ from grid.data.sql.arrow import pa, pq
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Chunk, Note
 from grid.data.sql.reading import blocks
-from grid.data.sql.table import Remark
+from grid.data.sql.table import Partitions, Remark
 
 PAIRS_MAX = 4
 """The number of pairs that are compared by their rows, and again by their bytes."""
@@ -33,7 +33,7 @@ _WORDS = re.compile(r"[^\W_]+")
 
 
 def remarks(
-    kind: str, files: list[grid.File], paths: list[str], partitions: dict[str, list[Any]]
+    kind: str, files: list[grid.File], paths: list[str], partitions: Partitions
 ) -> tuple[Remark, ...]:
     """Return a warning if one of `files`, which the user knows as `paths`, looks like a copy."""
     by_name, by_size = [], []

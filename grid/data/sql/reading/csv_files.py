@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any
 
 from grid.api.extension import plural
@@ -18,7 +18,7 @@ from grid.data.sql.readers import Chunk, Note, opened
 from grid.data.sql.reading import columns, csv_layout, csv_text
 from grid.data.sql.reading.csv_layout import Layout
 from grid.data.sql.reading.csv_text import Tell, shown
-from grid.data.sql.reading.options import OF_871222D, literal
+from grid.data.sql.reading.options import OF_871222D, Options, literal
 from grid.data.sql.reading.schemas import folded
 
 WARNINGS = {
@@ -105,9 +105,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
         yield Note("layout", chunk.file.name, said)
 
 
-def _table(
-    block: bytes, layout: Layout, kept: list[str], options: Mapping[str, Any], tell: Tell
-) -> Any:
+def _table(block: bytes, layout: Layout, kept: list[str], options: Options, tell: Tell) -> Any:
     """Parse the columns `kept` of the well-formed rows in `block`."""
     syntax, width = layout.syntax, len(layout.names)
     if options.get("null_padding"):
@@ -164,7 +162,7 @@ def _check_joined(block: bytes, rows: int, layout: Layout, tell: Tell) -> None:
                 return
 
 
-def _parsed(block: bytes, layout: Layout, kept: list[str], options: Mapping[str, Any]) -> Any:
+def _parsed(block: bytes, layout: Layout, kept: list[str], options: Options) -> Any:
     import pyarrow.csv
 
     syntax, ragged = layout.syntax, []

@@ -9,12 +9,13 @@ from __future__ import annotations
 import itertools
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from grid.data.sql.reading import csv_text, times
 from grid.data.sql.reading.csv_text import Syntax, shown
 from grid.data.sql.reading.notations import MISSING, resembles_value
+from grid.data.sql.reading.options import Options
 from grid.data.sql.reading.schemas import folded
 
 SAMPLE_BYTES = 64 << 10
@@ -47,7 +48,7 @@ class Layout(NamedTuple):
 
 
 def guess(
-    blocks: Iterator[bytes], kind: str, options: Mapping[str, Any], model: Layout | None = None
+    blocks: Iterator[bytes], kind: str, options: Options, model: Layout | None = None
 ) -> tuple[Layout, Iterator[bytes]]:
     """Return the layout of the file whose lines are in `blocks`, and the blocks from its header on.
 
@@ -187,7 +188,7 @@ def _rows(sample: bytes, syntax: Syntax) -> tuple[list[bytes], list[Row]]:
     return texts, [[each.decode().strip() for each in syntax.fields(text)] for text in texts]
 
 
-def _syntax(sample: bytes, delim: str, options: Mapping[str, Any]) -> Syntax:
+def _syntax(sample: bytes, delim: str, options: Options) -> Syntax:
     quote, escape = options.get("quote", '"'), options.get("escape")
     syntax = Syntax(delim or ",", quote, "" if escape == quote else escape or "")
     if not delim and options.get("verbatim"):

@@ -12,7 +12,7 @@ import datetime
 import io
 import re
 import zipfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any
 from xml.etree import ElementTree
 
@@ -20,7 +20,7 @@ from grid.data.sql.arrow import pa
 from grid.data.sql.readers import Chunk, Note
 from grid.data.sql.reading import columns, csv_files, csv_layout
 from grid.data.sql.reading.csv_text import shown
-from grid.data.sql.reading.options import RANGE, literal
+from grid.data.sql.reading.options import RANGE, Options, literal
 from grid.data.sql.reading.schemas import folded
 
 TITLE_ROWS_MAX = 10
@@ -158,7 +158,7 @@ def _valueless(content: bytes, sheet: str, rows: range, places: range) -> dict[s
 
 
 def _layout(
-    rows: list[list[Any]], options: Mapping[str, Any], top: int, said: dict[str, str]
+    rows: list[list[Any]], options: Options, top: int, said: dict[str, str]
 ) -> tuple[int, list[str], bool]:
     """Return the index of the table's first row, the column names, and whether that row has them.
 

@@ -18,8 +18,9 @@ from grid.data.sql.reading import columns, notations, times
 from grid.data.sql.reading.columns import Cell, Evidence, Reading, Rules
 from grid.data.sql.reading.csv_text import shown
 from grid.data.sql.reading.notations import COMMA, EITHER, ORDERS, PLAIN, POINT, Calendar, Digits
-from grid.data.sql.reading.options import literal, sql_type
+from grid.data.sql.reading.options import Options, literal, sql_type
 from grid.data.sql.table import Remark
+from grid.data.sql.text import quoted as quoted_name
 
 LAYOUTS_SHOWN = 5
 """The number of different layouts among a table's files that DESCRIBE prints."""
@@ -38,7 +39,7 @@ def explained(
     readings: Mapping[str, Reading],
     rules: Mapping[str, Rules],
     notes: Sequence[Note],
-    options: Mapping[str, Any],
+    options: Options,
     files: Sequence[Mapping[str, Evidence]],
 ) -> tuple[dict[str, str], tuple[Remark, ...]]:
     """Return why columns of the table `name` stayed text, and the remarks about the table.
@@ -244,7 +245,7 @@ def _invisible(column: str, cell: Cell) -> str:
 
 
 def _as_name(column: str) -> str:
-    return column if column.isidentifier() else '"' + column.replace('"', '""') + '"'
+    return column if column.isidentifier() else quoted_name(column)
 
 
 def _kept(column: str, known: Evidence, function: str) -> str:
@@ -320,7 +321,7 @@ def _calls(
     evidence: Mapping[str, Evidence],
     readings: Mapping[str, Reading],
     notes: Sequence[Note],
-    options: Mapping[str, Any],
+    options: Options,
 ) -> Iterator[str]:
     """Yield the call of `function`, such as `read_csv`, that would leave nothing to guess."""
     parsed = {column: each for column, each in readings.items() if evidence[column].is_text}

@@ -9,10 +9,13 @@ import codecs
 import difflib
 import re
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, TypeAlias
 
 from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
+
+Options: TypeAlias = Mapping[str, Any]
+"""The options of a call such as `read_csv(...)`, by their names."""
 
 ALIASES = {
     **dict.fromkeys(("sep", "delimiter"), "delim"),
@@ -152,10 +155,15 @@ CSV: Checks = {
     "sample_size": (lambda value: type(value) is int, "a number"),
 }
 """The options of `read_csv`, each with a test of its value and a description of valid values."""
+
+
+def _as_in_csv(*keys: str) -> Checks:
+    return {key: CSV[key] for key in keys}
+
+
 _OF_VALUES: Checks = {
     "types": (lambda value: _are_texts(value, dict), CSV["types"][1]),
-    **{key: CSV[key] for key in ("dateformat", "timestampformat", "all_varchar")},
-    **{key: CSV[key] for key in ("decimal_separator", "thousands")},
+    **_as_in_csv("dateformat", "timestampformat", "all_varchar", "decimal_separator", "thousands"),
 }
 JSON: Checks = {
     "format": (
@@ -163,8 +171,7 @@ JSON: Checks = {
         "'auto', 'array', 'newline_delimited' or 'unstructured'",
     ),
     **_OF_VALUES,
-    **{key: CSV[key] for key in ("columns", "encoding", "ignore_errors", "sample_size")},
-    "auto_detect": _FLAG,
+    **_as_in_csv("columns", "encoding", "ignore_errors", "sample_size", "auto_detect"),
     "maximum_object_size": CSV["sample_size"],
 }
 XLSX: Checks = {
@@ -175,12 +182,12 @@ XLSX: Checks = {
         ),
         "cells such as 'B2:D9' or 'B2:D'",
     ),
-    **{key: CSV[key] for key in ("header", "skip")},
+    **_as_in_csv("header", "skip"),
     **_OF_VALUES,
 }
 
 
-def checked(kind: str, given: Mapping[str, Any]) -> dict[str, Any]:
+def checked(kind: str, given: Options) -> dict[str, Any]:
     """Return the options for files of the format `kind` by their main names.
 
     Raises SqlError if one is invalid.

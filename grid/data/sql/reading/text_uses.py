@@ -18,6 +18,7 @@ from collections.abc import Iterator, Sequence
 from sqlglot import exp
 
 from grid.data.sql.language import parsing
+from grid.data.sql.language.tree import ORDERINGS
 
 _TAKES_TEXT = re.compile(
     r"regexp_\w+|(str|string)_(split|to)\w*|(try_)?strptime|split(_part)?|substr(ing)?(_index)?"
@@ -65,7 +66,7 @@ def find(queries: Sequence[str]) -> tuple[str, ...]:
                 if any(_is_spelled(each, node) for each in values):
                     found += names
                 # A range says nothing about spelling, and needs the typed values.
-                if not isinstance(node, exp.GT | exp.GTE | exp.LT | exp.LTE | exp.Between):
+                if not isinstance(node, ORDERINGS):
                     for name in names:
                         links[name] += names
     for name in found:

@@ -46,19 +46,12 @@ from grid.data.sql.tables import resolve, shared
 T = TypeVar("T")
 
 
+@errors.without_traceback()
 def gather(query: str, given: Mapping[str, Any], read: bool = True) -> dict[str, Table]:
     """Return the tables and views that `query` uses, by name. `given` has the user's named tables.
 
     If `read` is false, database tables are left empty. Raises SqlError if a table can't be read.
     """
-    try:
-        return _gather(query, given, read)
-    except SqlError as error:
-        # Drop the task's traceback, which tells the user nothing about the query.
-        raise SqlError(str(error)) from None
-
-
-def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table]:
     from grid.data.sql.reading import text_uses
 
     tables: dict[str, Table] = {}

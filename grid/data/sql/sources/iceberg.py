@@ -22,6 +22,7 @@ import grid
 from grid.data.sql import formats
 from grid.data.sql.arrow import pa, pq
 from grid.data.sql.engine import local
+from grid.data.sql.parquet import nested
 from grid.data.sql.sources.databases import store
 from grid.data.sql.sources.lakes import Files, file_of, reading
 from grid.data.sql.sources.places import Place
@@ -147,10 +148,7 @@ def _id(field: Any) -> int | None:
 
 def _members(kind: Any) -> list[Any]:
     """Return the ids within a nested type, with the names of the members of its structs."""
-    if pa.types.is_map(kind):
-        fields = [kind.key_field, kind.item_field]
-    else:
-        fields = list(map(kind.field, range(kind.num_fields)))
+    fields = nested.members(kind)
     is_struct = pa.types.is_struct(kind)
     return [(_id(each), is_struct and each.name, _members(each.type)) for each in fields]
 

@@ -27,7 +27,7 @@ from grid.data.sql.arrow import pa
 from grid.data.sql.engine import catalog, local, session
 from grid.data.sql.sources.databases import Database, Described, Statement, read_table, warn
 from grid.data.sql.sources.postgres import Postgres
-from grid.data.sql.table import Table, files_of, queries_of
+from grid.data.sql.table import Table, Tables, files_of, queries_of
 
 CLOCKS = frozenset({"now", "today", "current_date", "current_time", "current_timestamp"})
 DEPTH_MAX = 40
@@ -39,9 +39,7 @@ FLOAT_SLACK = 1e-6
 _MIRRORED = {"=": "=", "!=": "!=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 
 
-def plan_reads(
-    query: str, tables: Mapping[str, Table], asked: Mapping[str, Described]
-) -> dict[str, Statement]:
+def plan_reads(query: str, tables: Tables, asked: Mapping[str, Described]) -> dict[str, Statement]:
     """Return the statement to run for each database table in `asked`. This runs as a task.
 
     A table that the optimized query never reads gets no statement. Raises SqlError if the query is
