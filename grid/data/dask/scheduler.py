@@ -20,6 +20,7 @@ import inspect
 import sys
 from collections.abc import Mapping
 from concurrent.futures import Future
+from dataclasses import dataclass
 from typing import Any
 
 from dask import config
@@ -178,13 +179,13 @@ class _Run:
         return _PoolFuture(key, future, self.running)
 
 
+@dataclass(eq=False)
 class _PoolFuture:
     """An adapter that gives a task's future the interface and result format of Dask's pools."""
 
-    def __init__(self, key: Any, future: Future[Any], running: dict[Future[Any], None]) -> None:
-        self._key = key
-        self._future = future
-        self._running = running
+    _key: Any
+    _future: Future[Any]
+    _running: dict[Future[Any], None]
 
     def add_done_callback(self, callback: Any) -> None:
         self._future.add_done_callback(lambda _: callback(self))

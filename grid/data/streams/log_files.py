@@ -19,6 +19,7 @@ import os
 import re
 import stat
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Final
 
 from grid.data.streams.batch import BATCH_BYTES
@@ -187,14 +188,16 @@ class _Decompressor:
             del self._recent[: -max(keep, BATCH_BYTES) - 2 * BLOCK_BYTES]
 
 
+@dataclass(eq=False)
 class _Reopened:
     """A binary file that is opened anew for each read."""
 
-    def __init__(self, path: str, inode: int) -> None:
-        self._path, self._inode, self.offset = path, inode, 0
+    path: str
+    inode: int
+    offset: int = 0
 
     def read(self, size: int) -> bytes:
-        data = _read_at(self._path, self._inode, self.offset, size)
+        data = _read_at(self.path, self.inode, self.offset, size)
         self.offset += len(data)
         return data
 
