@@ -27,6 +27,7 @@ import msgspec
 
 from grid.api.analysis import purity
 from grid.api.analysis.captures import Captures
+from grid.api.call_types import Args, Function, Iterables, Kwargs
 from grid.api.errors import warn
 from grid.api.pickling import serialize, unsendable
 from grid.api.pickling.definitions import SCALARS
@@ -36,7 +37,6 @@ from grid.api.session.current import current
 from grid.api.session.function_table import Fixed, function_name
 from grid.api.session.session import Session
 from grid.api.stages import feed, progress
-from grid.api.stages.call_types import Args, Function, Iterables, Kwargs
 from grid.api.stages.dependent_map import DependentMap, has_futures
 from grid.api.stages.map_stage import MapStage
 from grid.api.stages.submit_stage import GridFuture, SubmitStage

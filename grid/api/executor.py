@@ -38,13 +38,13 @@ from typing import Any, NamedTuple, ParamSpec, TypeAlias, TypedDict, TypeVar, Un
 
 import msgspec
 
+from grid.api.call_types import Args, Deadline, Function, Iterables, Kwargs, deadline_after
 from grid.api.calls import DEFAULT, Options, identity_of, slots
 from grid.api.pickling.main_module import INITIALIZED
 from grid.api.session import initializers, refusals, task_output
 from grid.api.session.current import current
 from grid.api.session.function_table import function_name
 from grid.api.session.session import Session
-from grid.api.stages.call_types import Args, Deadline, Function, Iterables, Kwargs, deadline_after
 from grid.api.stages.dependent_map import DependentMap
 from grid.api.stages.futures import OnDone
 from grid.api.stages.map_stage import MapStage

@@ -28,8 +28,9 @@ import posixpath
 import shlex
 import sys
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, TypeAlias
 
+from grid.api.call_types import Reduced
 from grid.api.folders import large_files, unsent_messages
 from grid.api.pickling import values
 from grid.api.pickling.module_origin import script_path
@@ -63,6 +64,9 @@ HOLDERS_KNOWN_MAX = 200_000
 """The length above which `_holders` is cleared. `grid://` can hold about this many blobs."""
 _holders: dict[str, Holders] = {}
 """The ids of the machines that hold each blob of `grid://`, as of this process's last listing."""
+
+Inputs: TypeAlias = list[tuple[str, int, str]]
+"""The name, the size and the blob's hash of each of a job's input files."""
 
 
 class File(pathlib.PosixPath):
@@ -215,7 +219,7 @@ class File(pathlib.PosixPath):
             else text
         )
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         if not self._blob:
             return File, (str(self), self.size, *(("", self._name) if self._name else ()))
         note_read(self._blob, self.size)
@@ -278,7 +282,7 @@ class StoredFile(_ByContent, File):
     def __repr__(self) -> str:
         return f"<grid.File {self._name}, {self.size} bytes>"
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         for source, size, _, length, holders in self._extents:
             if isinstance(source, str):
                 note_read(source, length, length == size, _near(source, holders), prefetch=False)
@@ -462,7 +466,7 @@ def script_folder() -> str:
 
 
 @functools.cache
-def _manifest(session: Session) -> list[tuple[str, int, str]]:
+def _manifest(session: Session) -> Inputs:
     """Return the name, size and blob hash of each input file in the job's manifest."""
     path = session.requests.ask(wire.ListInputs).path
     with open(path or os.devnull, "rb") as manifest:

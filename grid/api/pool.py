@@ -30,6 +30,7 @@ from functools import partial
 from typing import Any, Final, NoReturn, Self
 
 from grid.api.analysis.uses import is_own, uses_of
+from grid.api.call_types import Args, Function, Kwargs
 from grid.api.calls import Options, slots, submit
 from grid.api.errors import tell, warn
 from grid.api.executor import PREPARED_MAX, Executor
@@ -37,7 +38,6 @@ from grid.api.pickling.definitions import SCALARS
 from grid.api.pool_results import AsyncResult, Callback, IMapIterator, as_in_a_pool
 from grid.api.session.current import current, is_embedded, is_forked
 from grid.api.session.function_table import Fixed, function_name
-from grid.api.stages.call_types import Args, Function, Kwargs
 from grid.api.stages.futures import OnDone
 
 CHUNKS_PER_PROCESS: Final = 4

@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import CancelledError, Future
 from typing import Any, Self, TypeAlias
 
+from grid.api.call_types import Deadline, deadline_after
 from grid.api.channel.condition import Condition
 from grid.api.errors import RemoteTraceback
 from grid.api.session.current import current
-from grid.api.stages.call_types import Deadline, deadline_after
 from grid.api.stages.futures import OnDone
 
 Callback: TypeAlias = Callable[[Any], object] | None

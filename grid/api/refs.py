@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from grid.api.call_types import Function, Reduced
 from grid.api.channel import requests
 from grid.api.pickling import serialize
 from grid.api.pickling.values import holders, note_read
@@ -77,7 +78,7 @@ class Ref(_Argument, Generic[T]):
     def __hash__(self) -> int:
         return hash(self.name)
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         note_read(self.name, self.size)
         return Ref, (self.name, self.size)
 
@@ -99,7 +100,7 @@ def unload_unused() -> None:
     cache.keep({holder.name for holder in list(holders.values()) if isinstance(holder, Ref)})
 
 
-def bind(segment: serialize.Segment, function: Callable[..., Any]) -> Callable[[Any], Any]:
+def bind(segment: serialize.Segment, function: Function) -> Callable[[Any], Any]:
     """Return a function that runs one task of `segment`, a batch of several tasks' arguments.
 
     The returned function takes an item of the segment, replaces the item's Refs with their objects,

@@ -22,6 +22,7 @@ import weakref
 from typing import Final
 
 from grid.api.actors import parcels
+from grid.api.call_types import Args
 from grid.api.channel import open_stages
 from grid.api.channel.flusher import FLUSH_S
 from grid.api.errors import GridError
@@ -29,7 +30,6 @@ from grid.api.folders.effects import TaskEffects
 from grid.api.folders.merging import siblings
 from grid.api.session import task_output
 from grid.api.session.session import Session
-from grid.api.stages.call_types import Args
 from grid.api.stages.outcomes import Loaded, Outcome
 from grid.api.stages.submit_stage import GridFuture
 from grid.ipc import wire

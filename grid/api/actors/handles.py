@@ -14,10 +14,10 @@ from typing import Any, NoReturn
 
 from grid.api.actors import local, parcels, serving
 from grid.api.actors.calls import ActorCalls, ActorFuture, calls_of
+from grid.api.call_types import Args, Function, Kwargs, Reduced
 from grid.api.pickling import serialize
 from grid.api.session.current import current
 from grid.api.session.function_table import function_name
-from grid.api.stages.call_types import Args, Function, Kwargs, Reduced
 from grid.api.stages.outcomes import Outcome
 from grid.ipc import segment_format, wire
 

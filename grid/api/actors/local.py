@@ -13,11 +13,11 @@ from typing import Any
 
 from grid.api.actors import parcels
 from grid.api.actors.serving import finished
+from grid.api.call_types import Function
 from grid.api.errors import TaskError, UnpicklableResult
 from grid.api.pickling import placeholders
 from grid.api.pickling.unsendable import unpicklable
 from grid.api.session.in_process import DoneFuture
-from grid.api.stages.call_types import Function
 from grid.ipc import wire
 
 _objects: list[Future[Any]] = []

@@ -16,13 +16,13 @@ from concurrent.futures import CancelledError, Future
 from typing import Any, Final
 
 from grid.api import refs
+from grid.api.call_types import Args, Kwargs
 from grid.api.channel import requests
 from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.paths import relocatable
 from grid.api.pickling.values import BlobRead, Pickled, pickle_call, pickle_value
-from grid.api.stages.call_types import Args, Kwargs
 from grid.api.stages.outcomes import Failure
 from grid.ipc import segment_format, wire
 

@@ -17,11 +17,12 @@ import time
 import traceback
 import types
 from collections import deque
-from collections.abc import Callable
 from typing import Any, Final, NoReturn
 
 from grid.api.actors import parcels
+from grid.api.call_types import Function, Kwargs
 from grid.api.channel import open_stages
+from grid.api.channel.reading import Ready
 from grid.api.errors import GridError, UnpicklableResult
 from grid.api.pickling import compare, serialize
 from grid.api.pickling.unsendable import unpicklable
@@ -29,7 +30,6 @@ from grid.api.session import interruptions, task_output
 from grid.api.session.attempts import generator_states, restore_generators
 from grid.api.session.current import current
 from grid.api.session.session import Session
-from grid.api.stages.call_types import Function, Kwargs
 from grid.ipc import wire
 
 SAVE_AFTER_S: Final = 1.0
@@ -122,7 +122,7 @@ class _Server(open_stages.Stage):
         self._wait(lambda: self._inbox)
         return self._inbox.popleft()
 
-    def _wait(self, is_ready: Callable[[], object]) -> None:
+    def _wait(self, is_ready: Ready) -> None:
         """Wait until the leader's messages make `is_ready` true. Raises the session's error."""
         session = self._session
         if not is_ready():

@@ -15,6 +15,7 @@ import threading
 import weakref
 from typing import Any
 
+from grid.api.call_types import Body
 from grid.api.errors import GridError
 from grid.ipc import wire
 from grid.ipc.segment_hints import RecordedHints
@@ -37,16 +38,14 @@ class Stage:
         """True if none of the stage's calls is in progress. An unfinished map is never idle."""
         return False
 
-    def on_result(
-        self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0
-    ) -> None:
+    def on_result(self, lo: int, hi: int, body: Body, path: str, skip: int = 0) -> None:
         """Take the results of the tasks [lo, hi).
 
         The pickled results are in `body`, or in the file `path` if that is given. The first `skip`
         values there belong to other tasks.
         """
 
-    def on_failure(self, failure: wire.Failure, body: bytes | bytearray) -> None:
+    def on_failure(self, failure: wire.Failure, body: Body) -> None:
         """Take the error of a task that has failed and will not be retried."""
 
     def on_cancelled(self, lo: int, hi: int) -> None:

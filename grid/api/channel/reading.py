@@ -51,6 +51,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from grid.api.call_types import Deadline
 from grid.api.channel.task_slot import TaskSlot
 from grid.api.errors import GridError
 from grid.ipc import frames, wire
@@ -200,7 +201,7 @@ class Reading:
             left_s = None if deadline is None else deadline - time.monotonic()
             return bool(condition.wait_for(ready, left_s))
 
-    def pump(self, until: Ready, deadline: float | None = None) -> bool:
+    def pump(self, until: Ready, deadline: Deadline = None) -> bool:
         """Read messages in the calling thread until `until()` is true, and return whether it is.
 
         This also returns at the monotonic time `deadline`, when the session fails, or when a

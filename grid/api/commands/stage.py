@@ -22,6 +22,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
+from grid.api.call_types import Deadline
 from grid.api.commands import plan, task
 from grid.api.pickling import serialize
 from grid.api.session.current import current
@@ -85,7 +86,7 @@ class CommandStage(MapStage):
         if current().setup.counts_commands:
             current().send(wire.CommandCounts(self._total, self._failures, done_max))
 
-    def _take(self, deadline: float | None) -> Arrived | None:
+    def _take(self, deadline: Deadline) -> Arrived | None:
         """Return the next result in the order of the items, and hold those that arrive early."""
         while self._next not in self._held and not self._is_stopped:
             if (arrived := super()._take(deadline)) is None:

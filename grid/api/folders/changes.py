@@ -88,6 +88,12 @@ class State(NamedTuple):
         return stat.S_ISLNK(self.mode)
 
 
+States: TypeAlias = dict[str, State]
+"""The state of each file, link and folder, by name."""
+Changed: TypeAlias = dict[str, State | None]
+"""The same for names that may be absent, which have None."""
+
+
 class Change(NamedTuple):
     """A change to one file, link or folder.
 
@@ -196,16 +202,14 @@ def now_ns() -> int:
     return time.clock_gettime_ns(getattr(time, "CLOCK_REALTIME_COARSE", time.CLOCK_REALTIME))
 
 
-def scan(
-    root: str, below: str = "", entering: Callable[[str], None] | None = None
-) -> dict[str, State]:
+def scan(root: str, below: str = "", entering: Callable[[str], None] | None = None) -> States:
     """Return the `State` of everything in the subfolder `below`. The keys are paths relative to
     `root`.
 
     Each folder precedes its contents, and `__pycache__` is skipped. `entering` is called with the
     name of each folder just before that folder is listed.
     """
-    found: dict[str, State] = {}
+    found: States = {}
     left = [below]
     while left:
         folder = left.pop()

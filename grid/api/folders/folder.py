@@ -66,13 +66,16 @@ from grid.api.folders.changes import (
     WHOLE,
     Basis,
     Change,
+    Changed,
     FileChange,
     State,
+    States,
     open_inodes,
 )
 from grid.api.folders.effects import Read, Reading, TaskEffects
+from grid.api.folders.large_files import Blob
 from grid.api.folders.layers import EAGER_BYTES_MAX, LayerBuilder, Layers, written
-from grid.api.folders.local_copy import LocalCopy, removals, replaces_folder
+from grid.api.folders.local_copy import Events, LocalCopy, removals, replaces_folder
 from grid.api.folders.merging import kinds, lookups, temporary
 from grid.api.folders.merging.arrivals import Arrivals
 from grid.api.folders.observer import Action
@@ -117,14 +120,14 @@ class Folder:
         """The sizes of the stubs that tasks have filled, least recently read first."""
         self._digests: dict[str, bytes] = {}
         """The latest known digest of each file that is updated in place and may stay open."""
-        self._stored: dict[str, State | None] = {}
+        self._stored: Changed = {}
         """The files that the task has passed to `grid.store`. Each real path maps to the file's
         state at the time of that call.
         """
         self._logs: dict[str, None] = {}
         """The paths of the SQLite write-ahead logs in the caller's layers."""
         self._locks = contextlib.ExitStack()
-        self.store_file: Callable[[str, int], tuple[str, int] | None] = lambda path, size: None
+        self.store_file: Callable[[str, int], Blob | None] = lambda path, size: None
         """A function that may store a task's whole file as a blob, and return its hash and size."""
 
     # ---- tasks ----
@@ -139,7 +142,7 @@ class Folder:
             return True
         return not self.copy.quiet() or opens.has_news()
 
-    def changed(self) -> dict[str, State | None]:
+    def changed(self) -> Changed:
         """Return the state of each name that has changed since the last `take`. Undo nothing."""
         self.copy.poll()
         return self.copy.changed(self.copy.since_task, self._base)
@@ -202,7 +205,7 @@ class Folder:
         held = open_inodes(self.copy.root)
         read = self._read_first(events, changed)
         known = {name for name in changed if name in read or self.copy.path(name) in opens.opened}
-        kept: dict[str, State] = {}
+        kept: States = {}
         found: list[FileChange] = []
         times: dict[str, int] = {}
         for name, state in changed.items():
@@ -253,7 +256,7 @@ class Folder:
         self._settle()
         return TaskEffects([*gone, *found, *reversed(closing), *damaged.values()], reads)
 
-    def _review(self, events: dict[str, int]) -> list[Read]:
+    def _review(self, events: Events) -> list[Read]:
         """Warn of what the tasks have missed, and return the reads that their caller must check."""
         review_lookups()
         start = len(self.copy.root) + 1
@@ -274,9 +277,7 @@ class Folder:
         # A dependent call has seen the files of some other tasks, which its caller doesn't track.
         return [] if inherited else reads
 
-    def _damaged(
-        self, events: dict[str, int], changed: dict[str, State | None]
-    ) -> dict[str, FileChange]:
+    def _damaged(self, events: Events, changed: Changed) -> dict[str, FileChange]:
         """Return a report on each shared file that the tasks have used, and that was changed."""
         found: dict[str, FileChange] = {}
         if not large_files.has_shared():
@@ -303,7 +304,7 @@ class Folder:
         blob = self.store_file(path, size) if may_store else None
         return change._replace(data=blob or changes.read(path), time_ns=time_ns)
 
-    def _empty_stubs(self, events: dict[str, int]) -> bool:
+    def _empty_stubs(self, events: Events) -> bool:
         """Limit the room for the stubs that tasks have filled, and return True if any went.
 
         The files in `events` stay, because the next task may well read the same ones.
@@ -333,8 +334,8 @@ class Folder:
         return name in self._layered and self._layered[name][-1].kind >= DEFERRED
 
     def _open_denied_folders(
-        self, events: dict[str, int], changed: dict[str, State | None]
-    ) -> tuple[dict[str, State | None], list[FileChange]]:
+        self, events: Events, changed: Changed
+    ) -> tuple[Changed, list[FileChange]]:
         """Make the folders readable on which a task has removed its own permissions.
 
         Returns `changed` with the contents of those folders, and the changes that set their
@@ -352,7 +353,7 @@ class Folder:
             changed = self.copy.changed({**events, watcher.FOLDERS: 0}, self._base)
         return changed, [*closing.values()]
 
-    def _read_first(self, events: dict[str, int], names: Iterable[str]) -> set[str]:
+    def _read_first(self, events: Events, names: Iterable[str]) -> set[str]:
         """Return those of `names` that were read before they were written."""
         # Without inotify, the kernel doesn't report this. Fall back on the module `opens`, which
         # records the files that Python code opens.
@@ -603,13 +604,13 @@ current: Folder | None = None
 """This process's copy of the job's folder, or None if the process works in the user's folder."""
 _user_folder: Arrivals | None = None
 """Applies tasks' changes to the user's own folder in a process that has called `grid.connect`."""
-inherited: list[tuple[str, int]] = []
+inherited: list[Blob] = []
 """The layers that the arguments of a worker's dependent call have named. The worker applies them
 after loading the arguments (see `grid.api.stages.inherited_files`).
 """
 
 
-def load_with_layers(layers: list[tuple[str, int]], segment: bytes) -> Any:
+def load_with_layers(layers: list[Blob], segment: bytes) -> Any:
     """Note a dependent call's layers, and return the value in `segment`. Pickles name this
     function, so it must not be renamed or moved.
     """

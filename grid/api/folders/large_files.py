@@ -27,7 +27,7 @@ import os
 import stat
 from collections.abc import Callable, Iterator
 from io import FileIO
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from grid.api.channel import requests
 from grid.api.folders import digests
@@ -41,6 +41,9 @@ SCRIPT_COPY_BYTES_MAX: Final = 512 << 20
 """The script's process copies at most this much before the script starts, if the disk has room."""
 SHARED: Final = ".shared"
 """The folder, beside the processes' copies, with the shared files that are not inputs."""
+
+Blob: TypeAlias = tuple[str, int]
+"""The hex hash and the size of a blob."""
 
 
 class _Shared(NamedTuple):
@@ -107,7 +110,7 @@ def readable(path: str) -> str:
     return own
 
 
-def stored_as(path: str) -> tuple[str, int] | None:
+def stored_as(path: str) -> Blob | None:
     """Return a blob's hex hash and size if the file at `path` is a stub for all of it."""
     content = content_of(path)
     if content is None or content.blob_size != os.stat(path).st_size:

@@ -36,7 +36,18 @@ from typing import Final, TypeAlias
 
 from grid.api.channel import requests
 from grid.api.folders import changes, large_files
-from grid.api.folders.changes import DEFERRED, FOLDER, LINK, WHOLE, Change, State, open_inodes
+from grid.api.folders.changes import (
+    DEFERRED,
+    FOLDER,
+    LINK,
+    WHOLE,
+    Change,
+    Changed,
+    State,
+    States,
+    open_inodes,
+)
+from grid.api.folders.large_files import Blob
 from grid.api.folders.local_copy import LocalCopy, removals
 from grid.api.pickling import serialize
 from grid.ipc.frames import size_of
@@ -68,11 +79,15 @@ same in every run.
 """
 
 
+_Fingerprints: TypeAlias = dict[str, int]
+"""The result of `_fingerprint` for each name's last change."""
+
+
 @dataclass
 class _LayerFacts:
     """The facts about one layer that are needed to merge it with others."""
 
-    before: dict[str, State | None] = field(default_factory=dict)
+    before: Changed = field(default_factory=dict)
     """Maps each name in the layer to its `State` in the older layers. None means that the name was
     absent there.
     """
@@ -95,7 +110,7 @@ class LayerBuilder:
         """The changes of the next layer. They stay here until the layer has been stored."""
         self.begin(copy.first, ())
 
-    def begin(self, states: dict[str, State], layers: Layers) -> None:
+    def begin(self, states: States, layers: Layers) -> None:
         """Start again from a folder that consists of `layers`. `states` describes its files."""
         self._states, self._layers = states, layers
         self._owns_states = False
@@ -106,9 +121,9 @@ class LayerBuilder:
         """One record for each layer that this process has added. Those layers end `_layers`."""
         self._next = _LayerFacts()
         self._bytes = 0
-        self._own: dict[str, int] = {}
+        self._own: _Fingerprints = {}
         """The fingerprint of each file that this process itself has changed, by name."""
-        self._all: dict[str, int] = {}
+        self._all: _Fingerprints = {}
         """The fingerprint of each name in this process's layers, whoever has changed it."""
         self._files = self._folders = 0
         self._folder_names: set[str] = set()
@@ -120,7 +135,7 @@ class LayerBuilder:
         """The XOR of the fingerprints in `_own` and the fingerprint of the inherited layers."""
 
     @property
-    def own(self) -> dict[str, int]:
+    def own(self) -> _Fingerprints:
         """The fingerprint of each file that the script itself has written, by name.
 
         A checkpoint is a saved state from which the script can resume. It includes this value,
@@ -131,7 +146,7 @@ class LayerBuilder:
         return {name: number for name, number in self._own.items() if number}
 
     @own.setter
-    def own(self, own: dict[str, int]) -> None:
+    def own(self, own: _Fingerprints) -> None:
         self._own, self._written = own, functools.reduce(operator.xor, own.values(), 0)
         self._layers = tuple((blob, size, self._written) for blob, size, _ in self._layers)
 
@@ -245,7 +260,7 @@ class LayerBuilder:
         else:
             self._files ^= new
 
-    def _drop_newest_layers(self, earlier: dict[str, State | None]) -> dict[str, State | None]:
+    def _drop_newest_layers(self, earlier: Changed) -> Changed:
         """Drop the newest layers, which are about to be merged into a new layer.
 
         `earlier` maps each name in the new layer to its previous state. The result also covers the
@@ -314,7 +329,7 @@ def written(layers: Layers) -> int:
     return layers[-1][2] if layers else 0
 
 
-def store(layer: list[Change]) -> tuple[str, int]:
+def store(layer: list[Change]) -> Blob:
     """Store a layer as a blob, and return the blob's hex hash and size."""
     parts, _ = serialize.dump_segment([layer])
     size = size_of(parts)

@@ -39,6 +39,7 @@ from grid.api.folders.changes import (
     open_inodes,
 )
 from grid.api.folders.folder import Folder
+from grid.api.folders.large_files import Blob
 from grid.api.folders.leftovers import BYTES_MAX, listed
 from grid.api.folders.local_copy import removals
 from grid.platform import open_log
@@ -49,7 +50,7 @@ INLINE_BYTES_MAX: Final = 4 << 10
 Each blob costs two fsyncs on each machine that keeps a copy.
 """
 
-Chunk: TypeAlias = bytes | tuple[str, int]
+Chunk: TypeAlias = bytes | Blob
 """A piece of a file: either its bytes, or the hex hash and size of a blob that holds them."""
 
 

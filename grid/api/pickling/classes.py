@@ -28,6 +28,7 @@ from typing import Any
 
 from cloudpickle import cloudpickle
 
+from grid.api.call_types import Args
 from grid.api.pickling import foreign, main_module
 
 _namespace = ""
@@ -113,7 +114,7 @@ def class_at(key: bytes) -> type:
     return class_
 
 
-def find_class(identity: str, make: Any, arguments: tuple[Any, ...], name: str = "") -> Any:
+def find_class(identity: str, make: Any, arguments: Args, name: str = "") -> Any:
     """Return the class with this identifier. If there is none, create an empty class with
     `make(*arguments)`.
 
@@ -125,7 +126,7 @@ def find_class(identity: str, make: Any, arguments: tuple[Any, ...], name: str =
     return found
 
 
-def _create(make: Any, arguments: tuple[Any, ...]) -> Any:
+def _create(make: Any, arguments: Args) -> Any:
     """Create an empty class, without repeating the script's hooks for new classes.
 
     The hooks are `__init_subclass__` and the constructor of a metaclass. They ran when the script
@@ -163,7 +164,7 @@ def _is_done_already(owner: type, hook: Any) -> bool:
     )
 
 
-def find_definition(identity: str, make: Any, arguments: tuple[Any, ...]) -> Any:
+def find_definition(identity: str, make: Any, arguments: Args) -> Any:
     """Return the type parameter or NewType with this identifier. If there is none, create it with
     `make(*arguments)`.
     """

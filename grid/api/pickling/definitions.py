@@ -31,9 +31,10 @@ from cloudpickle import cloudpickle
 from grid.api.bounded_buffer import BoundedBuffer
 from grid.api.errors import warn
 from grid.api.pickling import main_module, paths
-from grid.api.pickling.main_module import Rest, Script
+from grid.api.pickling.main_module import Missing, Namespace, Rest, Script
 from grid.api.pickling.main_module import nested as nested
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
+from grid.api.pickling.reducers import ImportName
 
 VALUE_BYTES_MAX = 16 << 10
 """The size limit for the pickle of one data global in the snapshot."""
@@ -88,7 +89,7 @@ class _Snapshot:
         }
         self._watched = {**self.definitions, **self.data}
         # A value that failed to pickle is not tried again until its name is rebound.
-        missing: dict[str, str] = {
+        missing: Missing = {
             name: why
             for name, why in (before._omitted_data if before else {}).items()
             if before and self.data.get(name) is before.data[name]
@@ -96,7 +97,7 @@ class _Snapshot:
         self._pickled = _dump_values(
             {name: value for name, value in self.data.items() if name not in missing}, missing
         )
-        self._omitted_data: dict[str, str] = dict(missing)
+        self._omitted_data: Missing = dict(missing)
         self._mutable = {
             name: self.data[name] for name in self._pickled if type(self.data[name]) not in SCALARS
         }
@@ -105,7 +106,7 @@ class _Snapshot:
         """A pickler's memo with the definitions to which data refers by name alone."""
         self._confirmed: object = None
         """The last result of `_fingerprint` for which the data was found to match `_pickled`."""
-        self._dumped: tuple[bytes, dict[str, str], bytes] = (
+        self._dumped: tuple[bytes, Missing, bytes] = (
             known._dumped if known else _dump_definitions(self.definitions)
         )
         definitions, refused, code = self._dumped
@@ -246,7 +247,7 @@ def same_objects(one: list[Any], other: list[Any]) -> bool:
     return len(one) == len(other) and all(map(is_, one, other))
 
 
-def _import_name(name: str, value: Any) -> tuple[str, str] | None:
+def _import_name(name: str, value: Any) -> ImportName | None:
     """Return the module and attribute from which another process can import `value`, or None.
 
     The attribute is "" if the value is itself a module.
@@ -300,7 +301,7 @@ def mentioned(codes: Iterable[types.CodeType]) -> set[str]:
     return {name for code in codes for part in nested(code) for name in part.co_names}
 
 
-def _submodules(packages: Iterable[tuple[str, str]], used: set[str]) -> tuple[str, ...]:
+def _submodules(packages: Iterable[ImportName], used: set[str]) -> tuple[str, ...]:
     """Return the loaded submodules that the script's functions may reach as attributes of a
     package.
 
@@ -327,7 +328,7 @@ def _users_of(missing: Iterable[str], definitions: Mapping[str, Any]) -> set[str
     return found
 
 
-def _describe(values: Mapping[str, Any]) -> dict[str, Any]:
+def _describe(values: Mapping[str, Any]) -> Namespace:
     """Return the module attributes of `__main__`, such as `__file__`, in a form that is valid on
     every machine.
     """
@@ -358,7 +359,7 @@ def _dump(value: Any, size: int, part: str, memo: dict[int, Any] | None = None) 
     return paths.relocatable(out.getvalue())
 
 
-def _dump_values(data: Mapping[str, Any], missing: dict[str, str]) -> dict[str, bytes]:
+def _dump_values(data: Mapping[str, Any], missing: Missing) -> dict[str, bytes]:
     """Pickle each data global separately. For each failure, add the name and the reason to
     `missing`.
     """
@@ -372,13 +373,13 @@ def _dump_values(data: Mapping[str, Any], missing: dict[str, str]) -> dict[str, 
     return found
 
 
-def _dump_definitions(definitions: dict[str, Any]) -> tuple[bytes, dict[str, str], bytes]:
+def _dump_definitions(definitions: Namespace) -> tuple[bytes, Missing, bytes]:
     """Pickle all definitions together, so that objects which they share stay shared.
 
     Return the pickle, the reason for each definition that was left out, and a hash of the code of
     all definitions.
     """
-    missing: dict[str, str] = {}
+    missing: Missing = {}
     codes = cloud_dumps([(name, list(_codes(value, 0))) for name, value in definitions.items()])
     digest = hashlib.blake2b(codes, digest_size=16).digest()
     # If the first attempt fails, drop the definitions that fail individually and try once more.

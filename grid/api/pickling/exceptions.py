@@ -31,6 +31,7 @@ from collections.abc import Callable, Generator, Iterator
 from typing import Any, NamedTuple
 
 from grid.api import patches
+from grid.api.call_types import Args
 from grid.api.errors import RemoteTraceback, TaskError
 from grid.api.pickling import paths
 
@@ -279,7 +280,7 @@ def _part(value: Any, dumps: Callable[[Any], bytes]) -> Any:
     return LeftBehind(value)
 
 
-def _make(kind: type[BaseException], arguments: tuple[Any, ...]) -> BaseException:
+def _make(kind: type[BaseException], arguments: Args) -> BaseException:
     """Create an empty exception without calling the constructor of its class. Pickles call this
     function by name.
     """

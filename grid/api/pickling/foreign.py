@@ -13,8 +13,9 @@ from __future__ import annotations
 import ctypes
 import functools
 import operator
-from collections.abc import Callable
 from typing import Any, Final
+
+from grid.api.call_types import Args, Function, Kwargs, Reduced
 
 _ctypes: Any = ctypes
 """The same module, with the private names that its type stubs omit."""
@@ -42,19 +43,19 @@ _MADE_BY_LOADING: Final = ("_name", "_handle", "_FuncPtr")
 class _Call:
     """An object that unpickles as the result of a call. One pickle makes the call only once."""
 
-    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
+    def __init__(self, function: Function, *arguments: Any) -> None:
         self._reduced = function, arguments
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return self._reduced
 
 
-def _after(made: _Call, *steps: _Call) -> tuple[Any, ...]:
+def _after(made: _Call, *steps: _Call) -> Reduced:
     """Return a reduction that calls `made` and then the `steps`, and gives `made`'s result."""
     return operator.getitem, ((made, *steps), 0)
 
 
-def _options(function_type: Any) -> dict[str, Any]:
+def _options(function_type: Any) -> Kwargs:
     return {"use_errno": bool(function_type._flags_ & _ctypes._FUNCFLAG_USE_ERRNO)}
 
 
@@ -81,14 +82,14 @@ def reduce_object(value: Any) -> Any:
     return _after(made, *(_Call(setattr, made, *item) for item in (parts | vars(value)).items()))
 
 
-def reduce_type(kind: Any) -> tuple[Any, ...] | None:
+def reduce_type(kind: Any) -> Reduced | None:
     """Reduce a pointer, array or callback type that ctypes has derived from other types.
 
     Return None for any other class, including a subclass of such a type.
     """
     own = vars(kind)
     make: Any
-    arguments: tuple[Any, ...]
+    arguments: Args
     if kind.__base__ is ctypes._Pointer and "_type_" in own:
         make, arguments = ctypes.POINTER, (kind._type_,)
     elif kind.__base__ is ctypes.Array:

@@ -13,9 +13,10 @@ from __future__ import annotations
 
 import pickle
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, TypeAlias
 
+from grid.api.call_types import Function
 from grid.api.pickling import main_module, repeated, unloadable
 from grid.api.pickling.pickler import cloud_dumps
 from grid.api.pickling.unsendable import explain
@@ -31,7 +32,7 @@ entry "main" holds the script's globals.
 """
 
 
-def dump_function(function: Callable[..., Any], states: States | None = None) -> bytes:
+def dump_function(function: Function, states: States | None = None) -> bytes:
     """Pickle a callable, the objects that it captures, and the process `states` that it needs.
 
     If pickling fails, raise a TypeError that names the callable and explains the cause.
@@ -58,12 +59,12 @@ def _wrapped(function: bytes, states: States) -> bytes:
     return last[2]
 
 
-def load_function(data: Buffer) -> Callable[..., Any]:
+def load_function(data: Buffer) -> Function:
     """Load a callable without applying its states. Import errors are propagated."""
     pickled = unwrap(data)[1]
     main_module.prepare_subclasses(pickled)
     try:
-        function: Callable[..., Any] = pickle.loads(pickled)
+        function: Function = pickle.loads(pickled)
     except Exception as error:
         unloadable.explain(error, "the task's function", pickled)
         raise

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from grid.api.call_types import Reduced
 from grid.api.errors import warn
 
 _DETACHED: Final = (
@@ -19,7 +20,7 @@ _warn_of_backward: Any = lambda _: warn(_DETACHED, about=_DETACHED)  # noqa: E73
 _warn_of_backward.__torch_unserializable__ = True
 
 
-def reduce_tensor(value: Any) -> tuple[Any, ...] | None:
+def reduce_tensor(value: Any) -> Reduced | None:
     """Reduce a PyTorch tensor that is part of a graph of operations. Return None for other values.
 
     The graph can't be pickled, so the copy is a leaf, on which `backward` succeeds and does

@@ -35,11 +35,14 @@ from typing import Any, TypeAlias
 
 from cloudpickle import cloudpickle
 
+from grid.api.call_types import Args, Function, Reduced
 from grid.api.pickling import paths
-from grid.api.pickling.reducers import constant_name, is_bare
+from grid.api.pickling.reducers import ImportName, constant_name, is_bare
 
 Namespace: TypeAlias = dict[str, Any]
 """Variables or attributes, by name."""
+Missing: TypeAlias = dict[str, str]
+"""The reason why each global is unavailable in a task, by the global's name."""
 
 _dict_of: Callable[[types.ModuleType], Namespace] = vars(types.ModuleType)["__dict__"].__get__
 _REDUCE: Any = object.__reduce__
@@ -76,7 +79,7 @@ with an argument must not replace the values in those globals.
 class Rest(typing.NamedTuple):
     """The script's globals that are loaded only on demand. Each part can be loaded separately."""
 
-    imported: dict[str, tuple[str, str]]
+    imported: dict[str, ImportName]
     """The module and attribute that each imported name refers to. The attribute is "" if the name
     refers to the module itself.
     """
@@ -88,7 +91,7 @@ class Rest(typing.NamedTuple):
     """The pickle of each global variable that the script's functions use, by name."""
     definitions: bytes
     """The pickle of a dictionary of the script's functions, classes and similar named objects."""
-    missing: dict[str, str]
+    missing: Missing
     """The globals that could not be sent. Each key is a global's name, and its value is the
     reason.
     """
@@ -111,7 +114,7 @@ class Script:
         self.code = code
         self.module: TaskMain | None = None
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return _load_script, (self.attributes, self.names, self.rest, self.code)
 
 
@@ -165,7 +168,7 @@ class TaskMain(types.ModuleType):
         """The ids of the objects that existed before the remaining globals (the `Rest`) began to
         load. These objects must keep their state. The attribute is None except during that loading.
         """
-        self.missing: dict[str, str] | None = None
+        self.missing: Missing | None = None
         """The reason why a global is unavailable, by name. It is None until the rest is loaded."""
         self.definitions = b""
         """The pickle of the script's functions and classes, while it is waiting to be loaded."""
@@ -360,7 +363,7 @@ class Globals:
     def __init__(self, base: Namespace) -> None:
         self._base = base
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return _globals, (self._base,)
 
 
@@ -374,7 +377,7 @@ def named(name: str) -> Any:
     return getattr(sys.modules["__main__"], name)
 
 
-def define(name: str, make: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
+def define(name: str, make: Function, arguments: Args) -> Any:
     """Create one of the script's named objects with `make(*arguments)`. In a worker, also bind it
     to `name` in `__main__`.
 

@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple
 
 from cloudpickle import cloudpickle
 
+from grid.api.call_types import Reduced
 from grid.api.errors import GridError
 from grid.api.pickling.fingerprint import ANY_OBJECT, dump
 from grid.api.pickling.module_origin import is_user_code
@@ -69,7 +70,7 @@ class _Name:
     def __init__(self, module: str, name: str, is_imported: bool = False) -> None:
         self._arguments = module, name, is_imported
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return own_value, (*self._arguments,)
 
 

@@ -28,6 +28,7 @@ import pathlib
 import sys
 from typing import Any
 
+from grid.api.call_types import Reduced
 from grid.platform.proxies import without_password
 
 _SCRIPT, _WORK, _PATH = "{script}", "{work}", "{path}"
@@ -66,7 +67,7 @@ class PortablePath:
     def __init__(self, text: str) -> None:
         self.text = text
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return resolve, (self.text,)
 
 
@@ -186,7 +187,7 @@ def set_models(folder: str) -> None:
     _models, _models_bytes = folder, os.fsencode(folder)
 
 
-def reduce_path(value: Any) -> tuple[Any, ...] | None:
+def reduce_path(value: Any) -> Reduced | None:
     """Return a `__reduce__` value that pickles a `Path` as a single string, so that `relocatable`
     can find the job's folder in it.
 

@@ -31,6 +31,7 @@ from typing import Any
 
 from cloudpickle import cloudpickle
 
+from grid.api.call_types import Reduced
 from grid.api.errors import warn
 from grid.api.pickling import (
     classes,
@@ -63,7 +64,7 @@ _HOOKS = frozenset({main_module.define, main_module.settle_function, cloudpickle
 """Helper functions that are called during unpickling. They are always pickled by name."""
 
 
-def _make_values_portable(values: dict[str, Any]) -> None:
+def _make_values_portable(values: main_module.Namespace) -> None:
     """Replace the paths among a dictionary's values with portable paths, in place."""
     for name, value in values.items():
         if type(value) is str:
@@ -90,7 +91,7 @@ class _Source:
         self.name = name
         self.lines = lines
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return _add_source, (self.name, "".join(self.lines))
 
 
@@ -328,7 +329,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return reducers.reduce_dispatcher(func)
         self.by_value.append(func)
         is_main = self._table is None and func.__globals__ is main_module.namespace()
-        used: dict[str, Any] = {}
+        used: main_module.Namespace = {}
         if not is_main or self.part is not main_module.DEFINITIONS:
             values = func.__globals__
             used = {

@@ -18,6 +18,7 @@ import pickle
 from bisect import bisect_right
 from typing import Any, NamedTuple
 
+from grid.api.call_types import BlobNames, Reduced
 from grid.api.channel import requests
 from grid.api.pickling import serialize, values
 from grid.api.pickling.unsendable import FUTURE_ADVICE
@@ -30,7 +31,7 @@ _CLASS_AT = b"class_at"
 """These bytes appear in every pickle that refers to its segment's table of classes."""
 
 
-def reduce_future(future: Any) -> tuple[Any, ...]:
+def reduce_future(future: Any) -> Reduced:
     """Implement `__reduce__` for a future. Raises TypeError unless it is part of an argument."""
     if not values.is_in_call():
         raise TypeError(MISPLACED)
@@ -44,7 +45,7 @@ def futures_in(item: Pickled) -> list[Any]:
     return [view.obj.future for view in item.buffers if type(view.obj) is FutureBuffer]
 
 
-def filled(item: Pickled, segments: list[bytes], refs: tuple[str, ...] = ()) -> Pickled:
+def filled(item: Pickled, segments: list[bytes], refs: BlobNames = ()) -> Pickled:
     """Return `item` with one of `segments` for each future. `refs` names their blobs."""
     each = iter(segments)
     buffers = [
@@ -74,7 +75,7 @@ class Stored(NamedTuple):
     size: int
     position: int
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return load_stored, tuple(self)
 
 

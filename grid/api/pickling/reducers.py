@@ -29,13 +29,18 @@ import types
 import typing
 import weakref
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, TypeAlias
 
 from cloudpickle import cloudpickle
 
+from grid.api.call_types import Args, Function, Kwargs
 from grid.api.pickling.module_origin import is_own_module
 
 Reduced = str | tuple[Any, ...]
+_Reducer: TypeAlias = Callable[[Any], Reduced]
+ImportName: TypeAlias = tuple[str, str]
+"""The name of a module, and the name under which that module has an object."""
+_NamesById: TypeAlias = dict[int, list[ImportName]]
 
 
 def _is_importable(thing: Any, name: str) -> bool:
@@ -57,7 +62,7 @@ def _reduce_cache(wrapper: Any) -> Reduced:
     )
 
 
-def _make_cache(function: Callable[..., Any], maxsize: int | None, typed: bool) -> Any:
+def _make_cache(function: Function, maxsize: int | None, typed: bool) -> Any:
     return functools.lru_cache(maxsize, typed)(function)
 
 
@@ -119,7 +124,7 @@ def _make_alias(name: str, value: Any, parameters: tuple[Any, ...], module: str)
     return eval("make()", {"__name__": module, "make": make})
 
 
-def reduce_type_parameter(parameter: Any) -> tuple[Callable[..., Any], tuple[Any, ...]] | None:
+def reduce_type_parameter(parameter: Any) -> tuple[Function, Args] | None:
     """Return a callable and arguments that rebuild a TypeVar, ParamSpec, TypeVarTuple or NewType.
 
     Return None if the object can be imported and should be pickled by name.
@@ -153,9 +158,7 @@ def _make_new_type(name: str, qualname: str, module: str, supertype: Any) -> Any
     return made
 
 
-def _make_type_parameter(
-    kind: Any, arguments: tuple[Any, ...], options: dict[str, Any], module: str
-) -> Any:
+def _make_type_parameter(kind: Any, arguments: Args, options: Kwargs, module: str) -> Any:
     made = kind(*arguments, **options)
     made.__module__ = module
     return made
@@ -301,7 +304,7 @@ def _cursor(names: tuple[str, ...]) -> Any:
 # ---- constants ----
 
 
-def reduce(value: Any, table: Mapping[type, Callable[[Any], Reduced]]) -> Reduced:
+def reduce(value: Any, table: Mapping[type, _Reducer]) -> Reduced:
     """Reduce the value of one of the script's globals to a call that creates the value.
 
     The reducer in `table` is used if there is one. Some objects pickle themselves as just the name
@@ -347,7 +350,7 @@ def reduce_constant(value: Any) -> Reduced | None:
     return None if name is None else (_find_constant, name)
 
 
-def constant_name(value: Any) -> tuple[str, str] | None:
+def constant_name(value: Any) -> ImportName | None:
     """Return the module and name under which a stateless object can be imported, or None.
 
     If there are several names, choose one in a way that does not depend on the order of imports.
@@ -376,11 +379,11 @@ def constant_name(value: Any) -> tuple[str, str] | None:
     return min(known[id(value)]) if id(value) in known else None
 
 
-def _names_in(modules: Mapping[str, Any], kind: type) -> dict[int, list[tuple[str, str]]]:
+def _names_in(modules: Mapping[str, Any], kind: type) -> _NamesById:
     """Find the globals of type `kind` in `modules`, ignoring instances of subclasses. Return a map
     from each object's `id` to its (module, name) pairs.
     """
-    found: dict[int, list[tuple[str, str]]] = {}
+    found: _NamesById = {}
     for module_name, module in modules.items():
         for name, member in (
             list(vars(module).items()) if isinstance(module, types.ModuleType) else ()
@@ -425,15 +428,13 @@ def _find_constant(module: str, name: str) -> Any:
     return getattr(importlib.import_module(module), name)
 
 
-_sentinel_names: dict[int, tuple[Any, tuple[str, str] | None]] = {}
+_sentinel_names: dict[int, tuple[Any, ImportName | None]] = {}
 """The result of `constant_name` for each plain `object()`, by `id`. Each entry keeps its object
 alive, so that the id can't be reused.
 """
-_constants: weakref.WeakKeyDictionary[type, dict[int, list[tuple[str, str]]]] = (
-    weakref.WeakKeyDictionary()
-)
+_constants: weakref.WeakKeyDictionary[type, _NamesById] = weakref.WeakKeyDictionary()
 """The result of `_names_in` for each type, searched in the module that defines the type."""
-_singletons: weakref.WeakKeyDictionary[type, dict[int, tuple[tuple[str, str], bool | None]]] = (
+_singletons: weakref.WeakKeyDictionary[type, dict[int, tuple[ImportName, bool | None]]] = (
     weakref.WeakKeyDictionary()
 )
 """The candidates for singletons, by type and `id`. Each entry holds the object's module and name,
@@ -441,18 +442,18 @@ and whether it is a singleton (None if that has not been checked yet).
 """
 
 
-class _Table(dict[type, Callable[[Any], Reduced]]):
+class _Table(dict[type, _Reducer]):
     """A table of reducers by type. It also recognizes `sqlite3.Row` without importing sqlite3,
     which few scripts need.
     """
 
-    def __missing__(self, kind: type) -> Callable[[Any], Reduced]:
+    def __missing__(self, kind: type) -> _Reducer:
         if kind is getattr(sys.modules.get("sqlite3"), "Row", None):
             return _reduce_row
         raise KeyError(kind)
 
 
-TABLE: dict[type, Callable[[Any], Reduced]] = _Table()
+TABLE: dict[type, _Reducer] = _Table()
 TABLE |= {
     types.MethodType: _reduce_method,
     type(functools.lru_cache(_is_importable)): _reduce_cache,

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import sys
 import types
-from collections.abc import Callable
 from itertools import chain
 from typing import Any, Final
 
 from cloudpickle import cloudpickle
 
+from grid.api.call_types import Function
 from grid.api.pickling import main_module, own_variables
 from grid.api.pickling.definitions import SCALARS, same_objects
 from grid.api.pickling.pickler import cloud_dumps
@@ -33,7 +33,7 @@ _known: dict[types.CodeType, tuple[list[Any], tuple[int, int], bytes]] = {}
 """The ingredients, the context and the pickle of the latest function with each code object."""
 
 
-def dumps(function: Callable[..., Any]) -> bytes:
+def dumps(function: Function) -> bytes:
     """Return the same as `cloud_dumps(function)`."""
     if type(function) is not types.FunctionType or (found := _ingredients(function)) is None:
         return cloud_dumps(function)

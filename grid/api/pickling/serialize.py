@@ -23,8 +23,9 @@ import pickle
 import struct
 import types
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
+from grid.api.call_types import BlobNames, Function
 from grid.api.errors import UnpicklableResult
 from grid.api.pickling import unloadable
 from grid.api.pickling.class_table import ClassTable
@@ -72,6 +73,10 @@ costs as much as copying a few megabytes.
 GENERATORS = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
 _RESULT = "the task's result", UnpicklableResult
 _ARGUMENT = "the task's input", TypeError
+
+
+_Rows: TypeAlias = list[tuple[int, int, int]]
+"""A segment's chunk table, with each pickle's length, number of scalars and number of buffers."""
 
 
 class SegmentError(ValueError):
@@ -185,7 +190,7 @@ class SegmentWriter:
                 self.reads.append((self.count - 1, *name.read))
 
     @property
-    def refs(self) -> tuple[str, ...]:
+    def refs(self) -> BlobNames:
         """The hex names of the blobs that must be fetched before the segment's tasks run."""
         return tuple(self._refs)
 
@@ -223,7 +228,7 @@ class SegmentWriter:
         return [front, *self._parts, *tail, bytes(padding)], end + padding
 
 
-def dump_segment(items: Iterable[Any], kind: int = ONE) -> tuple[list[Buffer], tuple[str, ...]]:
+def dump_segment(items: Iterable[Any], kind: int = ONE) -> tuple[list[Buffer], BlobNames]:
     """Return the parts of a segment that holds `items`, and the blobs that the items need."""
     writer = SegmentWriter(kind)
     for item in items:
@@ -250,7 +255,7 @@ class Segment(NamedTuple):
     items: Sequence[Any]
     has_refs: bool
 
-    def bind(self, function: Callable[..., Any]) -> Callable[[Any], Any]:
+    def bind(self, function: Function) -> Callable[[Any], Any]:
         """Return a callable that takes one item and calls `function` with the item's arguments.
 
         An argument may be a `Ref`, the handle of an object that `grid.put` has stored. The callable
@@ -271,7 +276,7 @@ class Segment(NamedTuple):
 
 def read_tables(
     view: memoryview,
-) -> tuple[int, int, list[tuple[int, int, int]], list[memoryview], int, int]:
+) -> tuple[int, int, _Rows, list[memoryview], int, int]:
     """Parse a segment's header and tables. Raise SegmentError if they are invalid.
 
     Return the kind, the flags, the rows of the chunk table, the out-of-band buffers, and the offset
@@ -350,7 +355,7 @@ def load_segment(
 def _load_chunks(
     view: memoryview,
     start: int,
-    rows: list[tuple[int, int, int]],
+    rows: _Rows,
     out_of_band: list[memoryview],
     lo: int,
     hi: int | None,

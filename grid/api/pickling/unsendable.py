@@ -17,7 +17,7 @@ import threading
 import types
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, TypeAlias
 
 from cloudpickle import cloudpickle
 
@@ -39,6 +39,9 @@ FUTURE_ADVICE = (
     "pass a future of the grid as an argument of submit, as in grid.submit(function, future), "
     "or give map a list that holds only futures, and use future.result() anywhere else"
 )
+
+_Step: TypeAlias = tuple[str, Any]
+"""One reference on the way to the offending object: its description, and the object it leads to."""
 
 
 def explain(function: Any, error: Exception) -> str:
@@ -62,7 +65,7 @@ def explain(function: Any, error: Exception) -> str:
     return f"it uses {words}{_culprit(chain, error, todo)}{_sharing_hint(chain)}"
 
 
-def _sharing_hint(chain: list[tuple[str, Any]]) -> str:
+def _sharing_hint(chain: list[_Step]) -> str:
     """Return `SHARING_ADVICE` if the culprit is one of Python's means of sharing, like a queue."""
     packages = {str(type(part).__module__).partition(".")[0] for _, part in chain}
     is_shared = packages & {"_queue", "multiprocessing", "queue", "threading"}
@@ -101,7 +104,7 @@ def add_note(error: BaseException, text: str) -> None:
     vars(error).setdefault("__notes__", []).append(f"grid: {text}")
 
 
-def _culprit(chain: list[tuple[str, Any]], error: BaseException, todo: str = ADVICE) -> str:
+def _culprit(chain: list[_Step], error: BaseException, todo: str = ADVICE) -> str:
     place, value = chain[-1]
     if isinstance(value, Future):
         return f"{place}, which is a future: {FUTURE_ADVICE}"
@@ -109,12 +112,12 @@ def _culprit(chain: list[tuple[str, Any]], error: BaseException, todo: str = ADV
     return f"{place}, a {type_name(type(value))}, which can't be pickled ({why}): {todo}"
 
 
-def _search(value: Any, place: str) -> list[tuple[str, Any]]:
+def _search(value: Any, place: str) -> list[_Step]:
     """Return the (description, object) of each step from `value` to the part that can't be pickled.
 
     `place` is the description of `value`. The list is empty if `value` itself is at fault.
     """
-    chain: list[tuple[str, Any]] = []
+    chain: list[_Step] = []
     seen = {id(value)}
     # Looking at a proxy runs its `__getattr__`, which may raise anything.
     with contextlib.suppress(Exception):
@@ -148,7 +151,7 @@ def _failure(part: Any) -> Exception | None:
     return None
 
 
-def _parts(value: Any, place: str) -> Iterator[tuple[str, Any]]:
+def _parts(value: Any, place: str) -> Iterator[_Step]:
     """Yield (description, part) for each part that is pickled together with `value`.
 
     `place` is the description of `value` itself.

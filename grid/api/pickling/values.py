@@ -23,6 +23,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from grid.api.call_types import Args, BlobNames, Kwargs
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.exceptions import limit
@@ -128,7 +129,7 @@ class Pickled:
         self,
         parts: list[Buffer],
         buffers: list[memoryview],
-        refs: tuple[str, ...],
+        refs: BlobNames,
         classes: tuple[bytes, ...] = (),
     ) -> None:
         self.parts = parts
@@ -278,9 +279,7 @@ def _pickle_by_value(
     return Pickled([relocatable(out.getvalue())], buffers, tuple(_state.refs), tuple(pickler.used))
 
 
-def pickle_call(
-    args: tuple[Any, ...], kwargs: dict[str, Any] | None, table: ClassTable
-) -> bytes | Pickled:
+def pickle_call(args: Args, kwargs: Kwargs | None, table: ClassTable) -> bytes | Pickled:
     """Pickle the arguments of one submitted call as the pair `(args, kwargs or None)`.
 
     This is the format of an item in a segment of kind `segment_format.CALL`.

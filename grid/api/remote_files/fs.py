@@ -303,7 +303,7 @@ class Upload(io.BufferedWriter):
 
 
 def put(
-    files: Iterable[tuple[Any, str]],
+    files: Iterable[packs.Source],
     overwrite: bool = True,
     done: Callable[[int, int], object] | None = None,
     *,
@@ -348,7 +348,7 @@ def check_packs() -> None:
     link.ask(file_requests.WritePacked((), True, {}))
 
 
-def _batches(files: Iterable[tuple[Any, str]]) -> Iterator[tuple[list[tuple[Any, str]], int]]:
+def _batches(files: Iterable[packs.Source]) -> Iterator[tuple[list[packs.Source], int]]:
     batch, size = [], 0
     for source, path in files:
         batch.append((source, normal(path)))

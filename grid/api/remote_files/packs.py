@@ -11,15 +11,18 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Any, Final, TypeAlias
 
 import msgspec
 
 LENGTH_BYTES: Final = 4
 
+Source: TypeAlias = tuple[Any, str]
+"""The local path of a file, and the path that it gets in `grid://`."""
+
 
 def write(
-    pack: str, files: Iterable[tuple[Any, str]], digest: Callable[[bytes], bytes]
+    pack: str, files: Iterable[Source], digest: Callable[[bytes], bytes]
 ) -> dict[str, tuple[int, int]]:
     """Create the file `pack` from pairs of a local path and a path in `grid://`.
 

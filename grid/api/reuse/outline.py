@@ -22,7 +22,7 @@ import types
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from grid.api.stages.call_types import Args
+from grid.api.call_types import Args
 from grid.ipc.wire import Buffer
 
 DIGEST_BYTES: Final = 16

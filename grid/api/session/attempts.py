@@ -15,6 +15,7 @@ import importlib
 import sys
 from typing import Any, Final, NamedTuple
 
+from grid.api.call_types import BlobNames
 from grid.api.pickling import serialize
 from grid.api.session.call_counts import Caller
 from grid.api.session.seeds import GENERATORS
@@ -31,7 +32,7 @@ class LoopCheckpoint(NamedTuple):
     place: str
     """The function and line that called `grid.resume`."""
     data: bytes
-    refs: tuple[str, ...]
+    refs: BlobNames
     """The hex hashes of the stored objects and files that the state refers to."""
 
 

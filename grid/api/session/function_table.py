@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 from grid.api.analysis import lost_updates
 from grid.api.analysis.uses import uses_of
+from grid.api.call_types import BlobNames, Function, Iterables, Reduced
 from grid.api.channel import requests
 from grid.api.errors import GridError, warn
 from grid.api.pickling import serialize
@@ -63,7 +64,7 @@ class Defined(NamedTuple):
     """Keep this for as long as the peer may look up the function's number. In a replay, it does so
     as late as at a stage's first page.
     """
-    refs: tuple[str, ...]
+    refs: BlobNames
     """The hashes of the blobs that a worker needs to load the function."""
     script: Script
     """The definitions in `__main__` that the function's tasks will see."""
@@ -89,8 +90,8 @@ class Functions:
 
     def define(
         self,
-        function: Callable[..., Any],
-        given: tuple[Any, ...] = (),
+        function: Function,
+        given: Iterables = (),
         inline_bytes_max: int = wire.INLINE_BYTES_MAX,
     ) -> Defined:
         """Pickle `function`, and send it unless the same bytes were sent before.
@@ -113,7 +114,7 @@ class Functions:
             states[initializers.POOL] = function.pool
         data = dump_function(function, states)
         pickled = data
-        refs: tuple[str, ...] = ()
+        refs: BlobNames = ()
         name = function_name(function)
         for feature in process_state.features(states):
             self._requests.need(feature)
@@ -151,7 +152,7 @@ class Fixed(functools.partial[Any]):
     pool: tuple[int, ...] = ()
     """The key of its pool's initializer, if there is one."""
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return functools.partial, *super().__reduce__()[1:]
 
 
@@ -183,7 +184,7 @@ def fetched(data: wire.Buffer) -> wire.Buffer:
         raise GridError(f"the stored function can't be read: {error}") from error
 
 
-def function_name(function: Callable[..., Any]) -> str:
+def function_name(function: Function) -> str:
     """Return the name of a callable for messages and status displays. Partials are unwrapped."""
     inner: Any = function
     while not hasattr(inner, "__qualname__") and hasattr(inner, "func"):

@@ -24,11 +24,12 @@ import secrets
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
+from grid.api.call_types import Args, Deadline, Function, Iterables, Kwargs, Reduced
 from grid.api.channel.requests import Requests
 from grid.api.errors import GridError, UnpicklableResult, report_unread
 from grid.api.pickling import placeholders, serialize
@@ -92,7 +93,7 @@ class DoneFuture(Future[Any]):
     segment = b""
     """The value as the call returned it, whatever the script does to its own copy."""
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return placeholders.reduce_future(self)
 
 
@@ -144,10 +145,10 @@ class InProcess(Session):
 
     def submit(
         self,
-        function: Callable[..., Any],
+        function: Function,
         options: wire.Options,
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
+        args: Args,
+        kwargs: Kwargs,
     ) -> Any:
         """Run the call, and return a future that is already done."""
         table = ClassTable()
@@ -176,9 +177,9 @@ class InProcess(Session):
 
     def map(
         self,
-        function: Callable[..., Any],
+        function: Function,
         options: wire.Options,
-        iterables: tuple[Iterable[Any], ...],
+        iterables: Iterables,
         safe: bool,
     ) -> Any:
         """Return a map whose calls run later. If `safe` is true, the map yields a call's exception
@@ -190,7 +191,7 @@ class InProcess(Session):
 
     def run(
         self,
-        function: Callable[..., Any],
+        function: Function,
         writer: serialize.SegmentWriter,
         options: wire.Options,
         stage: int,
@@ -257,9 +258,9 @@ class InProcessMap:
         self,
         session: InProcess,
         number: int,
-        function: Callable[..., Any],
+        function: Function,
         options: wire.Options,
-        iterables: tuple[Iterable[Any], ...],
+        iterables: Iterables,
         safe: bool,
     ) -> None:
         self._session = session
@@ -274,7 +275,7 @@ class InProcessMap:
         self._values = self._run()
         self._begun = False
 
-    def results(self, deadline: float | None = None) -> Iterator[Any]:
+    def results(self, deadline: Deadline = None) -> Iterator[Any]:
         """Run each call when its result is requested. Raises TimeoutError after `deadline`."""
         self._begun = True
         try:

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
+from grid.api.call_types import Args
 from grid.api.settings.process import PROCESS
 
 POOL: Final = "pool"
@@ -24,7 +25,7 @@ on_end: Callable[[], object] = int
 """A function that a worker wants to have called after an initializer."""
 
 
-def run(initializer: Callable[..., object], args: tuple[Any, ...]) -> Callable[[], None]:
+def run(initializer: Callable[..., object], args: Args) -> Callable[[], None]:
     """Call `initializer`, and return a function that makes its changes to the settings again."""
     before, streams = PROCESS.read_all(), {name: vars(sys)[name] for name in ("stdout", "stderr")}
     initializer(*args)

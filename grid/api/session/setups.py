@@ -24,7 +24,7 @@ import threading
 import types
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from cloudpickle import cloudpickle
 
@@ -63,6 +63,7 @@ class Step(NamedTuple):
 
 
 State = tuple[tuple[Any, ...], ...]
+_SetUp: TypeAlias = Callable[[], object]
 
 
 class Setups:
@@ -100,7 +101,7 @@ class Setups:
         """True if this thread is in a set-up."""
         return getattr(self._thread, "is_running", False)
 
-    def add(self, function: Callable[[], object], name: str) -> None:
+    def add(self, function: _SetUp, name: str) -> None:
         """Call a function, and register it if it succeeds.
 
         Raises TypeError before the call if the function can't be pickled.
@@ -119,7 +120,7 @@ class Setups:
             _record_variables(step)
         self._register(step, snapshot, getattr(function, "__code__", None))
 
-    def add_import(self, function: Callable[[], object], name: str, top: types.FrameType) -> None:
+    def add_import(self, function: _SetUp, name: str, top: types.FrameType) -> None:
         """Call a function for a module that is being imported, whose top-level frame is `top`."""
         module = top.f_globals["__name__"]
         code, count = self._imports.get(module, (None, 0))
@@ -168,7 +169,7 @@ class Setups:
             self._task, self._steps, self._snapshots, self._codes = task, [], {}, {}
         return self._steps
 
-    def _call(self, key: str, function: Callable[[], object]) -> None:
+    def _call(self, key: str, function: _SetUp) -> None:
         """Call a set-up, and record its threads and its effect on the process's settings."""
         threads = set(threading.enumerate())
         self._thread.is_running = True
@@ -259,7 +260,7 @@ def _redefines(code: types.CodeType | None, earlier: types.CodeType | None) -> b
     return not os.path.isfile(earlier.co_filename)
 
 
-def _namespace(module: str) -> dict[str, Any]:
+def _namespace(module: str) -> main_module.Namespace:
     if module == "__main__":
         return main_module.namespace()
     return getattr(sys.modules.get(module), "__dict__", {})
@@ -274,7 +275,7 @@ def _record_variables(step: Step) -> None:
 class _Globals:
     """The globals of the script and of its own modules, just before `function` is called."""
 
-    def __init__(self, function: Callable[[], object]) -> None:
+    def __init__(self, function: _SetUp) -> None:
         code = getattr(getattr(function, "func", function), "__code__", None)
         codes = list(nested(code)) if isinstance(code, types.CodeType) else []
         named = mentioned(codes)

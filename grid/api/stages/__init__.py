@@ -4,7 +4,6 @@ A stage holds the calls of one `map`, or the submitted calls of one function. `g
 creates the stages. Start with `stage.py`.
 
 - `stage.py` is the base class, which batches pickled arguments and sends them.
-- `call_types.py` names the types of a call's function, arguments, results and deadline.
 - `map_stage.py` is the stage of a `map`, and `feed.py` fills it from the map's iterables.
 - `input_reads.py` finds the input files that a task's arguments name.
 - `previews.py` gives the small maps of a restarted script their recorded results.

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from concurrent.futures import Future
 from typing import Any
 
-from grid.api.stages.call_types import Deadline, Iterables
+from grid.api.call_types import Deadline, Iterables
 
 
 def has_futures(iterables: Iterables) -> bool:

@@ -22,8 +22,8 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
+from grid.api.call_types import Deadline, Iterables
 from grid.api.errors import GridError
-from grid.api.stages.call_types import Deadline, Iterables
 from grid.api.stages.map_stage import SEGMENT_TASKS_MAX, MapStage
 from grid.api.stages.stage import SEGMENT_BYTES
 

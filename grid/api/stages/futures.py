@@ -20,11 +20,11 @@ from collections.abc import Callable
 from concurrent.futures._base import CANCELLED_AND_NOTIFIED, FINISHED, LOGGER, PENDING, RUNNING
 from typing import Any, TypeAlias
 
+from grid.api.call_types import Reduced
 from grid.api.channel.condition import Condition
 from grid.api.errors import TaskError
 from grid.api.pickling import exceptions, placeholders
 from grid.api.session import task_output
-from grid.api.stages.call_types import Reduced
 from grid.api.stages.outcomes import CANCELLED, Outcome
 
 _settled = itertools.count()

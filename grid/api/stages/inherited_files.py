@@ -18,10 +18,10 @@ import stat
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from grid.api.call_types import Reduced
 from grid.api.folders import effects, folder, layers
 from grid.api.folders.changes import APPENDED, EDIT, FOLDER, WHOLE, Change
 from grid.api.refs import Ref
-from grid.api.stages.call_types import Reduced
 from grid.api.stages.futures import OrderedFuture
 
 

@@ -49,7 +49,7 @@ paths_in: Callable[[Any], Iterable[str]] = _paths_in
 
 
 @functools.cache
-def _inputs(session: Session) -> list[tuple[str, int, str]]:
+def _inputs(session: Session) -> files.Inputs:
     """Return the sorted absolute paths of the inputs, with their sizes and packs.
 
     The list is empty if the inputs are so small that every machine has them.
@@ -91,7 +91,7 @@ class InputReads:
         return [(task, pack, size, size >= PACK_BYTES, ()) for pack, size in sizes.items()]
 
 
-def _rows_named(inputs: list[tuple[str, int, str]], path: str) -> range:
+def _rows_named(inputs: files.Inputs, path: str) -> range:
     """Return the positions in `inputs` of the file at `path`, or of the files in that folder."""
     try:
         path = os.path.abspath(path)

@@ -26,6 +26,7 @@ from collections.abc import Generator, Iterable, Sequence
 from itertools import chain, repeat
 from typing import Any, NamedTuple
 
+from grid.api.call_types import Body, Deadline, Function, Iterables
 from grid.api.channel.flusher import FLUSH_S
 from grid.api.errors import GridError, report_unread
 from grid.api.folders import changes, effects
@@ -33,7 +34,6 @@ from grid.api.folders.merging import siblings
 from grid.api.pickling import exceptions, serialize, unsendable
 from grid.api.session import refusals, task_output
 from grid.api.session.session import Session
-from grid.api.stages.call_types import Body, Deadline, Function, Iterables
 from grid.api.stages.outcomes import Failure, Outcome, open_results
 from grid.api.stages.previews import Preview
 from grid.api.stages.stage import PAGE_INPUT_READS_MAX, SEGMENT_BYTES, Stage

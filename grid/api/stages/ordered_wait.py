@@ -20,7 +20,7 @@ from concurrent.futures import _base as _standard
 from typing import Any
 
 from grid.api import patches
-from grid.api.stages.call_types import deadline_after
+from grid.api.call_types import deadline_after
 from grid.api.stages.futures import OrderedFuture
 from grid.api.stages.submit_stage import GridFuture
 

@@ -19,6 +19,7 @@ import weakref
 from _thread import RLock
 from typing import Any, TypeAlias
 
+from grid.api.call_types import Body
 from grid.api.channel import open_stages
 from grid.api.channel.requests import Requests
 from grid.api.errors import BY_KIND, GridError, RemoteTraceback, TaskError
@@ -27,7 +28,6 @@ from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.values import OUT_OF_BAND_BYTES
 from grid.api.refs import Ref
 from grid.api.session.session import Session
-from grid.api.stages.call_types import Body
 from grid.api.stages.setup_hints import add_hint
 from grid.ipc import wire
 from grid.ipc.segment_format import CHUNK, HEAD

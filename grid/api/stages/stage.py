@@ -30,13 +30,13 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Any
 
+from grid.api.call_types import BlobNames, Function, Iterables
 from grid.api.channel import open_stages
 from grid.api.channel.condition import Condition
 from grid.api.errors import GridError
 from grid.api.pickling import serialize
 from grid.api.pickling.class_table import ClassTable
 from grid.api.session.session import Session
-from grid.api.stages.call_types import Function, Iterables
 from grid.ipc import wire
 
 PAGE_READS_MAX = 2048
@@ -105,7 +105,7 @@ class Stage(open_stages.Stage):
         self._lock = RLock()
         self.changed = Condition()
         self._writer = serialize.SegmentWriter(kind, self.classes)
-        self._segments: list[tuple[list[wire.Buffer], int, int, tuple[str, ...]]] = []
+        self._segments: list[tuple[list[wire.Buffer], int, int, BlobNames]] = []
         self._segment_bytes = 0
         self._reads: list[wire.Read] = []
         self._input_reads: list[wire.Read] = []
@@ -176,7 +176,7 @@ class Stage(open_stages.Stage):
         )
         parts = [*chain.from_iterable(buffers)]
         common = self._function_refs
-        refs: tuple[tuple[Any, ...], ...] = ()
+        refs: tuple[BlobNames, ...] = ()
         if common or any(named):
             refs = tuple((*common, *each) for each in named)
         reads = (*self._reads, *self._input_reads[:PAGE_INPUT_READS_MAX])

@@ -16,11 +16,11 @@ import weakref
 from collections import deque
 from typing import Any
 
+from grid.api.call_types import Body
 from grid.api.channel import open_stages
 from grid.api.pickling import placeholders, serialize
 from grid.api.refs import Ref
 from grid.api.session.session import Session
-from grid.api.stages.call_types import Body
 from grid.api.stages.outcomes import Refs, Unloaded, open_file
 from grid.ipc import wire
 

@@ -29,6 +29,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from grid.api.analysis.captures import Captures
+from grid.api.call_types import Args, Body, Function, Kwargs
 from grid.api.channel.flusher import FLUSH_S
 from grid.api.errors import GridError
 from grid.api.folders import effects, folder
@@ -37,7 +38,6 @@ from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.values import Pickled, pickle_call
 from grid.api.session import refusals, task_output
 from grid.api.session.session import Session
-from grid.api.stages.call_types import Args, Body, Function, Kwargs
 from grid.api.stages.dependents import Dependents
 from grid.api.stages.futures import OrderedFuture, next_settled
 from grid.api.stages.outcomes import CANCELLED, Failure, Outcome, Unloaded, Values, can_map

@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from grid.api.channel import requests
 from grid.api.errors import GridError, tell
 from grid.api.folders import changes, opens
-from grid.api.folders.changes import APPENDED, EDIT, WHOLE, Basis, FileChange, Key, State
+from grid.api.folders.changes import APPENDED, EDIT, WHOLE, Basis, Changed, FileChange, Key
 from grid.api.folders.merging import kinds
 from grid.api.folders.merging.siblings import Siblings
 from grid.platform import open_log
@@ -59,7 +59,7 @@ class Arrivals:
         """
         self.root = root
         self.below = f"{below}/" if below else ""
-        self.made: dict[str, State | None] = {}
+        self.made: Changed = {}
         """The state of each name right after a task's change was applied to it."""
         self.lock = threading.Lock()
         """The lock that is held while changes are being applied."""

@@ -1,4 +1,4 @@
-"""The types in which stages, executors, pools and actors pass calls and their results on."""
+"""The types in which the parts of the API pass calls and their results on."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ Args: TypeAlias = tuple[Any, ...]
 Kwargs: TypeAlias = dict[str, Any]
 Iterables: TypeAlias = tuple[Iterable[Any], ...]
 """The inputs of a map, one for each argument of its function."""
+BlobNames: TypeAlias = tuple[str, ...]
+"""The hex hashes of the blobs that a pickle refers to."""
 Body: TypeAlias = bytes | bytearray
 """The pickled results or error in a message from the peer."""
 Deadline: TypeAlias = float | None
