@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import sys
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 from cli.display.console import console, is_terminal, size, stdout_width
 from cli.display.links import alone_warning
-from cli.display.overview import floor_advice, in_order, overview, plain_jobs, plain_machines
+from cli.display.overview import in_order, overview, plain_jobs, plain_machines, upgrade_line
 from cli.display.text import Lines, unfolded
 from cli.options import JOB, JSON, job_rows, open_client, resolve_job
 from cli.parameters import option
@@ -88,7 +89,7 @@ def show(answer: dict[str, Any]) -> None:
         console.lines(jobs + plain_machines(found))
         if found.alone:
             console.warn(f"{alone_warning(found.alone)}. See: grid doctor")
-        if advice := floor_advice(found.updates):
+        if advice := upgrade_line(found.updates):
             console.warn(advice)
 
 
@@ -117,12 +118,12 @@ class Rate:
     """Measures how many tasks finish per second, over the last five status replies."""
 
     def __init__(self) -> None:
-        self._samples: list[tuple[float, dict[str, int]]] = []
+        self._samples: deque[tuple[float, dict[str, int]]] = deque(maxlen=5)
 
     def update(self, found: Status, now_s: float) -> float:
         """Record the status reply `found` from the monotonic time `now_s`, and return the rate."""
         done = {job.id: job.done for job in found.jobs}
-        self._samples = [*self._samples[-4:], (now_s, done)]
-        (first_s, before), (last_s, _) = self._samples[0], self._samples[-1]
+        self._samples.append((now_s, done))
+        first_s, before = self._samples[0]
         gained = sum(max(count - before.get(job, 0), 0) for job, count in done.items())
-        return gained / (last_s - first_s) if last_s > first_s else 0.0
+        return gained / (now_s - first_s) if now_s > first_s else 0.0

@@ -128,11 +128,11 @@ def _updates(updates: Sequence[Update], width: int, room: int) -> Lines:
         for line in wrap_line([(one_line(each.text), "yellow")], width)
     ]
     general = f"To update {plural(len(updates), 'machine')}, see: grid doctor"
-    last = wrap_line([(floor_advice(updates) or general, "dim")], width)
+    last = wrap_line([(upgrade_line(updates) or general, "dim")], width)
     return [[], *lines[: max(0, room - len(last))], *last]
 
 
-def floor_advice(updates: Sequence[Update]) -> str:
+def upgrade_line(updates: Sequence[Update]) -> str:
     """Return the line with the command that upgrades the machines below the floor, or ""."""
     names = [each.name for each in updates if each.below_floor]
     return one_line(release.floor_advice(names)) if names else ""

@@ -12,7 +12,7 @@ from typing import Any, Final
 from cli.commands.jobs import findings_of
 from cli.commands.results import ending_lines
 from cli.commands.watching.tasks import task_lines, task_name
-from cli.display.overview import LIVE_STATES, floor_advice
+from cli.display.overview import LIVE_STATES, upgrade_line
 from cli.display.text import Line, Lines, format_age, listed, one_line, short, unfolded, wrap_line
 from cli.records import NotableTasks, Notified, OfJob, TaskRun
 from grid.ipc.answers.jobs import Description, Explanation
@@ -38,7 +38,7 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
         lines = [*_live_lines(shown, explanation), *_warnings(tasks, shown)]
     else:
         lines = ending_lines(client, job, shown)
-    if advice := floor_advice(explanation.updates or ()):
+    if advice := upgrade_line(explanation.updates or ()):
         lines.append([(advice, "yellow")])
     # The warnings already name a slow task that is still running.
     if not (tasks.slow_tasks and findings.advice and findings.advice.code == "slow_task"):
