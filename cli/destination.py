@@ -57,6 +57,9 @@ FOLDERS_CACHED: Final = 1024
 folders are needed again.
 """
 
+Bounds = Callable[[str], str]
+"""Takes a file's name, and returns the folder that the file must not leave."""
+
 
 def lies_within(path: str, folder: str) -> bool:
     """Return whether a normalized absolute path is this folder or lies below it."""
@@ -117,12 +120,9 @@ def written_whole(path: str | Path) -> Iterator[BinaryIO]:
 
 
 class Destination:
-    """Writes files whose names are relative to the folder `into`.
+    """Writes files whose names are relative to the folder `into`."""
 
-    `bounds` takes a file's name and returns the folder that the file must not leave.
-    """
-
-    def __init__(self, into: str, bounds: Callable[[str], str]) -> None:
+    def __init__(self, into: str, bounds: Bounds) -> None:
         self._into = into
         self._bounds = bounds
         self._home = home_folder()

@@ -19,7 +19,7 @@ import os
 import posixpath
 import stat
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from cli.aside import Aside, unseen_flag
 from cli.dead_paths import DeadPaths
-from cli.destination import Destination, has_content, home_folder, lies_within, names_inside
+from cli.destination import Bounds, Destination, has_content, home_folder, lies_within, names_inside
 from cli.display.console import console
 from cli.display.text import clean, files_line, listed
 from cli.errors import DETACHED, GRID_FAILED, Failure
@@ -174,7 +174,7 @@ def _fetch(
     files: FileList,
     names: list[str],
     into: str,
-    bounds: Callable[[str], str],
+    bounds: Bounds,
     starts: Sequence[str],
 ) -> None:
     """Download `files` under `names`, which are relative to the folder `into`.
@@ -264,7 +264,7 @@ class _Download:
         files: FileList,
         names: list[str],
         into: str,
-        bounds: Callable[[str], str],
+        bounds: Bounds,
         starts: Sequence[str],
     ) -> None:
         """Write all files that are allowed and available. The arguments are those of `_fetch`."""

@@ -60,9 +60,7 @@ def _run(name: str, argv: list[str], *, owns_process: bool) -> int:
 
     console.json, console.debug = _wants_json(name, argv), False
     usual_show = NOTICE.show
-    NOTICE.show = lambda text: (
-        None if COMPLETING in os.environ else console.say(f"warning: {text}", "yellow")
-    )
+    NOTICE.show = lambda text: None if COMPLETING in os.environ else console.warn(text)
     try:
         return _dispatch(name, argv, owns_process=owns_process)
     except Exit as leaving:

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from cli.display.console import console
 from cli.display.text import clean, short
-from cli.options import JSON, connect, unless_json
+from cli.options import JSON, connect, show_notes, unless_json
 from cli.parameters import argument
-from grid.ipc.answers.following import Note
 from grid.ipc.answers.members import Newcomer
-from grid.ipc.control_client import typed
 from grid.peer.home import parse_remote
 
 
@@ -24,9 +22,10 @@ def admit(
     """
     parse_remote(address)
     with connect() as client:
-        for _name, data, _body in (stream := client.stream("admit", address=address)):
-            if not json:
-                console.note(typed(Note, data).text)
-    done = unless_json(Newcomer, stream.result)
+        stream = client.stream("admit", address=address)
+        if not json:
+            show_notes(stream)
+        answer = stream.finish()
+    done = unless_json(Newcomer, answer)
     what = "has joined the grid" if done.joined else "is a member already, and is connected"
     console.say(f"{clean(done.name)} ({short(done.id)}) {what}")

@@ -29,6 +29,9 @@ from grid.ipc.phrases import format_size, plural
 URLS = argument(metavar="grid://PATH...", help="Paths or patterns, such as 'grid://logs/*.txt'.")
 NO_CLOBBER = option("--no-clobber", "--if-absent", "-n", help="Fail rather than replace a file.")
 
+Matches = dict[str, list[fs.Info]]
+"""Maps each path that a pattern matches to the files at or below it."""
+
 
 def remote(url: str) -> str:
     """Return the path in a grid:// URL. Raises UsageError if `url` has no such prefix.
@@ -49,17 +52,16 @@ def is_folder(path: str) -> bool:
         return False
 
 
-def matches(url: str) -> dict[str, list[fs.Info]]:
+def matches(url: str) -> Matches:
     """Return the files and folders that the path or pattern `url` matches.
 
-    The result maps each matching path to the files at or below it. Raises FileNotFoundError if
-    nothing matches.
+    Raises FileNotFoundError if nothing matches.
     """
     pattern = remote(url)
     files, fits = _noted(fs.glob(pattern)), matcher(pattern, whole=True)
     if pattern and not files:
         raise fs.error(errno.ENOENT, pattern)
-    found: dict[str, list[fs.Info]] = {}
+    found: Matches = {}
     for info in files:
         top = pattern
         if pattern and not f"{info.path}/".startswith(f"{pattern}/"):
@@ -154,7 +156,7 @@ def rm(
     json: bool = JSON,
 ) -> None:
     """Permanently remove files from the grid. Their space is freed in about a minute."""
-    found: dict[str, list[fs.Info]] = {}
+    found: Matches = {}
     for url in urls:
         if not remote(url):
             raise UsageError(

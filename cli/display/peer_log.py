@@ -46,7 +46,6 @@ class LogHandler(logging.Handler):
         now: Clock = time.monotonic,
     ) -> None:
         super().__init__(logging.DEBUG if console.debug else logging.INFO)
-        self.setFormatter(logging.Formatter("%(message)s"))
         self._report = report
         self._now = now
         self._warnings, self._notes = Buckets(*WARNINGS), Buckets(*NOTES)

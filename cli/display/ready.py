@@ -35,8 +35,7 @@ def remark(ready: Ready) -> None:
     if ready.note:
         console.say(ready.note)
     if ready.alone:
-        text = f"warning: {alone_warning(ready.alone)}. It keeps trying. See: grid doctor"
-        console.alert(text)
+        console.warn(f"{alone_warning(ready.alone)}. It keeps trying. See: grid doctor")
     if ready.warning:
         console.warn(f"{ready.warning}. See: grid doctor, grid trust")
 

@@ -163,11 +163,11 @@ def _script(job: _Job) -> _Charges:
     for lane in job.trace.lanes:
         steps = [
             (lane, span)
-            for span in lane.lane.spans
-            if span.kind == kinds.SCRIPT and span.busy_us >= span.count * SCRIPT_STEP_MIN_S * 1e6
+            for _, span in lane.spans(kinds.SCRIPT)
+            if span.busy_us >= span.count * SCRIPT_STEP_MIN_S * 1e6
         ]
         if steps:
-            downloads = ((lane, span) for span in lane.lane.spans if span.kind == kinds.DOWNLOAD)
+            downloads = lane.spans(kinds.DOWNLOAD)
             runs[lane.peer] += job.total(job.profile(steps), unless=job.profile(downloads))
     # Each new leader runs the script again. The longest run shows what the script costs by itself,
     # and the others are the cost of the takeovers.
@@ -294,7 +294,7 @@ def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
     lanes = [lane for lane in job.trace.lanes if lane.peer == peer]
     if not lanes:
         return job.total(moving, unless=job.working)
-    work = [(each, s) for each in lanes for s in each.lane.spans if s.kind in kinds.ROW_KINDS]
+    work = [each for lane in lanes for each in lane.spans(*kinds.ROW_KINDS)]
     rows = len({span.track for _, span in work}) or 1
     # Workers whose results only queue up behind earlier ones are as good as idle.
     queued = job.profile(

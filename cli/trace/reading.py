@@ -49,6 +49,10 @@ class PlacedLane(NamedTuple):
         """Return the start and the end of one of the lane's spans, on the trace's clock."""
         return self.offset_s + span.start_us / 1e6, self.offset_s + span.end_us / 1e6
 
+    def spans(self, *kinds: str) -> list[PlacedSpan]:
+        """Return the lane's spans of these kinds, each with the lane."""
+        return [(self, span) for span in self.lane.spans if span.kind in kinds]
+
     def function_of(self, span: Span) -> str:
         """Return the name of a span's function, or "?" if the lane does not have it."""
         functions = self.lane.functions
@@ -93,7 +97,7 @@ class JobTrace:
     def spans(self, *kinds: str) -> Iterator[PlacedSpan]:
         """Yield the spans of these kinds, each with its lane."""
         for each in self.lanes:
-            yield from ((each, span) for span in each.lane.spans if span.kind in kinds)
+            yield from each.spans(*kinds)
 
     def tasks(self) -> list[TaskRun]:
         """Return the recorded runs of tasks as `grid tasks --json` lists them, in order of task."""
