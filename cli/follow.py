@@ -42,6 +42,9 @@ RECONNECT_S = 15.0
 """The time to keep trying to reconnect. A peer needs a few seconds after a restart or a wake-up."""
 RETRY_INTERVAL_S = 0.25
 
+OnAccepted = Callable[[str], None]
+"""A function that is called with a job's id when the peer accepts the job."""
+
 
 class Detached(Exception):
     """The command stopped following the job, because of Ctrl-C or because stdout was closed."""
@@ -60,14 +63,13 @@ class Follower:
         self._shown = {"stdout": Transcript(1), "stderr": Transcript(2)}
         self._print_at = {"from_print": 0, "by": ""}
         self._outcome: Ending | None = None
-        self._progress = Progress(console)
-        self._prints = Prints(console, "")
+        self._progress = Progress()
+        self._prints = Prints("")
 
-    def run(self, stream: Stream, on_accepted: Callable[[str], None]) -> Ending:
+    def run(self, stream: Stream, on_accepted: OnAccepted) -> Ending:
         """Show the events of a `submit` or `follow` request, and return the job's outcome.
 
-        `on_accepted` is called with the job's id when the peer accepts the job. Raises Detached if
-        the user stops watching, and ControlError if the request fails.
+        Raises Detached if the user stops watching, and ControlError if the request fails.
         """
         try:
             while True:
@@ -91,9 +93,7 @@ class Follower:
             )
         return self._outcome
 
-    def _show(
-        self, name: str, data: object, body: bytes, on_accepted: Callable[[str], None]
-    ) -> None:
+    def _show(self, name: str, data: object, body: bytes, on_accepted: OnAccepted) -> None:
         if name in ("stdout", "stderr"):
             write = console.raw if name == "stdout" else console.raw_stderr
             write(self._unseen(name, typed(Piece, data).offset, body))
@@ -101,7 +101,7 @@ class Follower:
             self._show_print(typed(Printed, data), body)
         elif name == "accepted":
             self.job = typed(Accepted, data).job
-            self._prints = Prints(console, self.job)
+            self._prints = Prints(self.job)
             on_accepted(self.job)
         elif name == "final":
             self._outcome = typed(Ending, data)

@@ -79,7 +79,7 @@ class Staging:
             )
         missing = [each for each in blobs.items() if self.path(each[0]) is None]
         later = sum(size for _, size in missing)
-        progress = Transfer(console, sum(blobs.values()))
+        progress = Transfer(sum(blobs.values()))
         for at in range(0, len(missing), BLOBS_PER_REQUEST):
             part = missing[at : at + BLOBS_PER_REQUEST]
             later -= sum(size for _, size in part)

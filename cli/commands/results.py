@@ -82,7 +82,7 @@ def _watch(
         client.reopen()
         return ask()
 
-    progress = Progress(console, lasting=False)
+    progress = Progress(lasting=False)
     stream, shown = ask(), {"stdout": 0, "stderr": 0}
     skipped = dict(shown)
     try:

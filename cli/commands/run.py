@@ -79,6 +79,8 @@ def _prepare(
     Raises PackError if the script or its requirements are invalid, and Failure if the packages
     can't be installed.
     """
+    from dataclasses import replace
+
     from grid.ipc import script_header
     from grid.packing import implied, imports
     from grid.packing.auto_files import FileCollector
@@ -99,17 +101,8 @@ def _prepare(
     lacking = {
         name: where for name, where in found.foreign.items() if not find_spec(name.split(".")[0])
     }
-    wanted = Wanted(
-        script,
-        header,
-        options,
-        needed,
-        lacking,
-        any_python=False,
-        conditional=found.conditional,
-        eager=found.eager,
-        runs_script=True,
-    )
+    unmet = replace(found, foreign=lacking, mentioned=set())
+    wanted = Wanted(script, header, options, unmet, needed, any_python=False, runs_script=True)
     choice = choose(wanted)
     if not choice.packages and choice.conda is None:
         return sys.executable, found

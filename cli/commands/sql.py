@@ -19,7 +19,6 @@ import subprocess
 import sys
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
 from cli.commands.sql_tables import Tables
 from cli.destination import written_whole
@@ -34,6 +33,7 @@ from grid.ipc.answers.following import Result
 from grid.ipc.control_client import Client, NoPeer
 from grid.ipc.errors import PackError
 from grid.ipc.temporary import TemporaryFolder
+from grid.packing.terms import OptionValues
 from grid.peer.home import Home, parse_size
 from grid.protocol import features
 from grid.protocol.job import JobKind
@@ -212,7 +212,7 @@ def _run_on_grid(
     home: Home,
     client: Client,
     script: Path,
-    options: dict[str, Any],
+    options: OptionValues,
     result: str,
     output: str | None,
 ) -> int:

@@ -30,10 +30,14 @@ from grid.ipc.control_client import home_folder
 from grid.ipc.errors import PackError
 from grid.ipc.patterns import ZARR_METADATA
 from grid.ipc.temporary import TemporaryFolder
+from grid.packing.terms import Notes
 from grid.platform.files import names_descriptor
 
 STDIN = ("-", "/dev/stdin")
 """The paths that name the command's standard input."""
+
+Locations = dict[str, list[str]]
+"""The paths or URLs of each table, by the table's name."""
 
 
 class Tables:
@@ -84,7 +88,7 @@ class Tables:
                 )
 
     @property
-    def texts(self) -> dict[str, list[str]]:
+    def texts(self) -> Locations:
         """Each table's locations as strings, in the form that `grid.sql` accepts."""
         return {name: list(map(str, each)) for name, each in self.places.items()}
 
@@ -182,9 +186,9 @@ class Tables:
         return copy
 
 
-def _used(query: str, given: list[str]) -> dict[str, list[str]]:
+def _used(query: str, given: list[str]) -> Locations:
     """Return the locations of each table that the query uses, by the table's name."""
-    tables: dict[str, list[str]] = {}
+    tables: Locations = {}
     for word in given:
         places.refuse_password(word)
         name, _, place = word.partition("=")
@@ -212,7 +216,7 @@ def _marked(absolute: str, given: str) -> str:
     return here.rstrip("/") + TYPED + os.path.normpath(given)
 
 
-def table_files(pattern: str, notes: list[str]) -> list[str]:
+def table_files(pattern: str, notes: Notes) -> list[str]:
     """Return the local files that a query may read for a path or pattern. Raises PackError."""
     from grid.packing.inputs import expand
 
@@ -225,7 +229,7 @@ def _absolute(place: str, query: str) -> str:
     path = os.path.abspath(place)
     if not os.path.exists(path):
         path = os.path.normpath(os.path.join(glob.escape(os.getcwd()), place))
-    notes: list[str] = []
+    notes: Notes = []
     try:
         count = len(table_files(path, notes)) if place else 0
     except PackError as error:

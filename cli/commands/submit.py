@@ -19,10 +19,9 @@ import re
 import select
 import shlex
 import shutil
-import stat
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -33,7 +32,7 @@ from cli.display.console import console, is_terminal
 from cli.display.progress import Transfer
 from cli.display.text import listed, short
 from cli.errors import DETACHED, GRID_FAILED, Exit, Failure, UsageError, status_of_outcome
-from cli.follow import Detached, Follower
+from cli.follow import Detached, Follower, OnAccepted
 from cli.interrupts import termination_raises
 from cli.options import resolve_job
 from cli.parameters import options_of
@@ -47,6 +46,7 @@ from grid.ipc.answers.following import Accepted, Copying, Note, PackageIndex, Re
 from grid.ipc.control_client import Client, ControlError, NoPeer, Stream, plain, typed
 from grid.packing.commands import gnu_parallel
 from grid.packing.commands.command import Command
+from grid.packing.terms import Notes, OptionValues
 from grid.peer.home import Home
 
 if TYPE_CHECKING:
@@ -105,13 +105,13 @@ class Job:
 
     script: Path
     arguments: list[str]
-    options: dict[str, Any]
+    options: OptionValues
     stdin: str | None
     detach: bool
     output: Path | None
     # The notes are messages for the user. They are collected and printed later, because the job's
     # id must come first on stderr.
-    notes: list[str] = field(default_factory=list)
+    notes: Notes = field(default_factory=list)
     option_names: Sequence[str] = ()
     command: Command | None = None
     """The command to run, or None if `script` is a Python script that runs as the job's script."""
@@ -151,7 +151,7 @@ class Job:
             console.say(note, "yellow" if note.startswith("warning:") else "dim")
 
 
-def _job_of(flags: SubmitFlags, options: dict[str, Any], line: Sequence[str]) -> Job:
+def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> Job:
     """Return the script, module or command that the user has named. Raises as `command_of`."""
     from cli.submitting import slurm_scripts
 
@@ -244,12 +244,10 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
             Client.open(grid.home) as client,
             notifying(notify, job.called, grid.home, throwaway=True) as on_accepted,
         ):
-            return _follow(job, grid.home, client, submission, on_accepted, throwaway=True)
+            return _follow(job, grid.home, client, submission, on_accepted, home=None)
 
 
-def _run(
-    job: Job, home: Home, client: Client, staging: Path, on_accepted: Callable[[str], None]
-) -> int:
+def _run(job: Job, home: Home, client: Client, staging: Path, on_accepted: OnAccepted) -> int:
     """Submit the job to this machine's peer. `on_accepted` gets its id before the user does."""
     earlier = job.reuse is not None and resolve_job(home, client, job.reuse, own=True)
     if job.after:
@@ -277,7 +275,7 @@ def _stock(client: Client, hashes: Path, size: int) -> bytes:
     return b"".join(body for *_, body in client.stream("stock", hashes=str(hashes), size=size))
 
 
-def _detached(job: Job, home: Home, stream: Stream, on_accepted: Callable[[str], None]) -> int:
+def _detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> int:
     """Show the progress of `--detach`, and return the exit status once the job is accepted.
 
     The peer accepts the job as soon as this machine can be switched off. If the peer can't ensure
@@ -285,7 +283,7 @@ def _detached(job: Job, home: Home, stream: Stream, on_accepted: Callable[[str],
     id is printed to stdout, and all messages go to stderr.
     """
     submitted = warning = ""
-    transfer = Transfer(console)
+    transfer = Transfer()
     try:
         for name, data, _body in stream:
             if name == "submitted":
@@ -332,10 +330,10 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
     if console.json:
         console.record(Submitted(id_, accepted.can_close))
         if warning:
-            console.say(f"warning: {warning}", "yellow")
+            console.warn(warning)
         for note in job.notes:
             if note.startswith("warning:"):
-                console.say(note, "yellow")
+                console.alert(note)
         return
     for_people = is_terminal(sys.stderr)
     # On a terminal, the message below already includes the id.
@@ -372,14 +370,17 @@ def _follow(
     path: Path,
     client: Client,
     submission: Any,
-    on_accepted: Callable[[str], None],
+    on_accepted: OnAccepted,
     *,
-    throwaway: bool = False,
-    home: Home | None = None,
+    home: Home | None,
 ) -> int:
-    """Submit the job, show it until it ends, download its files, and return the exit status."""
+    """Submit the job, show it until it ends, download its files, and return the exit status.
+
+    `path` is the folder of the peer. `home` is None if that peer belongs to a throwaway grid.
+    """
     from cli.staging import Staging
 
+    throwaway = home is None
     chosen = job.output or submission["options"].get("output")
     output = Path(chosen) if chosen else None
 
@@ -462,10 +463,9 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     from grid.packing.pack import pack
     from grid.packing.staging import Recipient
 
-    peers_index = partial(_peers_index, client) if client else None
-    recipient = (
-        Recipient(console.busy, partial(_stock, client)) if client else Recipient(console.busy)
-    )
+    recipient = Recipient(console.busy)
+    if client:
+        recipient = Recipient(console.busy, partial(_stock, client), partial(_peers_index, client))
     options = dict(job.options)
     stdin = "-" if job.stdin is None and _is_given_input(job) else job.stdin
     if stdin is not None:
@@ -475,7 +475,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     if job.in_place:
         from grid.packing.in_place import InPlacePacker
 
-        packer = InPlacePacker(options, staging, peers_index, recipient)
+        packer = InPlacePacker(options, staging, recipient)
         if job.command:
             submission = packer.command(job.command)
         else:
@@ -483,9 +483,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     elif job.command:
         from grid.packing.commands.pack import pack_command
 
-        submission = pack_command(
-            job.command, options, staging, job.option_names, peers_index, recipient
-        )
+        submission = pack_command(job.command, options, staging, job.option_names, recipient)
     else:
         submission = pack(
             job.script,
@@ -493,7 +491,6 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
             options,
             staging,
             option_names=job.option_names,
-            peers_index=peers_index,
             module=job.module,
             recipient=recipient,
         )
@@ -518,18 +515,14 @@ def _is_given_input(job: Job) -> bool:
     """
     if job.command:
         return command_jobs.is_given_input(job.command, job.notes)
+    if not command_jobs.is_stdin_redirected():
+        return False
     try:
-        mode = os.fstat(sys.stdin.fileno()).st_mode
         text = job.script.read_text("utf-8", "replace")
-    # stdin is closed or has no file descriptor, or the script can't be read.
     except (OSError, ValueError):
         return False
     reads = READS_STDIN.search(text) or ("-" in job.arguments and READS_DASH.search(text))
-    return (
-        (stat.S_ISREG(mode) or stat.S_ISFIFO(mode))
-        and bool(reads)
-        and not HEADER_STDIN.search(text)
-    )
+    return bool(reads) and not HEADER_STDIN.search(text)
 
 
 def _stdin_file(text: str, staging: Path) -> Path:

@@ -15,7 +15,7 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING
 
-from cli.display.console import Console, is_terminal
+from cli.display.console import console, is_terminal
 from cli.display.text import Line, one_line
 from grid.ipc.answers import following
 from grid.ipc.answers.jobs import Stage
@@ -52,13 +52,10 @@ shown dimmed, and all others in yellow.
 class Progress:
     """Shows the progress of one job's stages."""
 
-    def __init__(
-        self, console: Console, now: Clock = time.monotonic, *, lasting: bool = True
-    ) -> None:
+    def __init__(self, now: Clock = time.monotonic, *, lasting: bool = True) -> None:
         """If `lasting` is false, only the temporary progress display is drawn on a terminal. The
         periodic progress lines and the summaries of finished stages are not printed.
         """
-        self._console = console
         self._now = now
         self._lasting = lasting
         self._began: dict[int, tuple[float, int]] = {}
@@ -78,11 +75,11 @@ class Progress:
         elif name == "waiting":
             self._wait(typed(following.Waiting, data))
         elif name == "note":
-            self._console.note(typed(following.Note, data).text)
+            console.note(typed(following.Note, data).text)
 
     def close(self) -> None:
         """Remove the progress bars from the terminal."""
-        self._console.live([])
+        console.live([])
 
     def _update(self, event: following.Progress) -> None:
         now_s = self._now()
@@ -101,13 +98,13 @@ class Progress:
             if _complete(stage) and index not in self._ended:
                 self._ended.add(index)
                 if self._lasting and now_s - started_s >= LONG_S:
-                    self._console.say_line(self._line(stage, now_s))
+                    console.say_line(self._line(stage, now_s))
         if is_terminal(sys.stderr):
             if now_s >= self._next_s:
                 self._next_s = now_s + REDRAW_INTERVAL_S
-                self._console.live([self._line(stage, now_s) for stage in self._running()])
+                console.live([self._line(stage, now_s) for stage in self._running()])
         elif self._time_for_a_line(now_s):
-            self._console.say_line(*[self._line(stage, now_s) for stage in self._running()])
+            console.say_line(*[self._line(stage, now_s) for stage in self._running()])
 
     def _wait(self, event: following.Waiting) -> None:
         lines = [self._line(stage, self._now()) for stage in self._running()]
@@ -115,9 +112,9 @@ class Progress:
             waited = format_duration(max(round(event.for_s), 1))
             style = "dim" if event.code in USUAL else "yellow"
             lines.append([(f"{text[:1].upper()}{text[1:]} … {waited}", style)])
-        self._console.live(lines)
+        console.live(lines)
         if text and not is_terminal(sys.stderr) and self._time_for_a_line(self._now()):
-            self._console.say_line(lines[-1])
+            console.say_line(lines[-1])
 
     def _time_for_a_line(self, now_s: float) -> bool:
         if not self._lasting or now_s < self._next_line_s:
@@ -153,8 +150,7 @@ class Progress:
 class Prints:
     """Shows the lines that tasks print, with a [stage:index] prefix and a rate limit."""
 
-    def __init__(self, console: Console, job: str, now: Clock = time.monotonic) -> None:
-        self._console = console
+    def __init__(self, job: str, now: Clock = time.monotonic) -> None:
         self._job = job
         self._now = now
         self._tokens = float(PRINT_LINES_BURST)
@@ -174,15 +170,13 @@ class Prints:
                 continue
             self.close()
             self._tokens -= 1
-            self._console.say_line(
-                [(f"[{stage}:{index}] ", "dim"), (line[:PRINT_LINE_CHARS_MAX], "")]
-            )
+            console.say_line([(f"[{stage}:{index}] ", "dim"), (line[:PRINT_LINE_CHARS_MAX], "")])
 
     def close(self) -> None:
         """Report how many lines were omitted since the last one that was shown."""
         if self._left_out:
             left_out = plural(self._left_out, "printed line")
-            self._console.note(
+            console.note(
                 f"… {left_out} left out. To see all output of a task: "
                 f"grid logs {self._job[:8]} --task STAGE:INDEX"
             )
@@ -192,8 +186,7 @@ class Prints:
 class Transfer:
     """Turns reports of the bytes that a transfer still lacks into a rate and the time left."""
 
-    def __init__(self, console: Console, total: int = 0, now: Clock = time.monotonic) -> None:
-        self._console = console
+    def __init__(self, total: int = 0, now: Clock = time.monotonic) -> None:
         self._total = total
         self._now = now
         self._samples: deque[tuple[float, int]] = deque(maxlen=RATE_SAMPLES_MAX)
@@ -217,10 +210,10 @@ class Transfer:
             (bar(self._total - missing, self._total, BAR_CHARS), "cyan"),
             (f"  {self.remaining(missing)}", ""),
         ]
-        self._console.live([line] if missing else [])
+        console.live([line] if missing else [])
         if not is_terminal(sys.stderr) and self._now() >= self._next_line_s:
             self._next_line_s = self._now() + LINE_INTERVAL_S
-            self._console.say_line(line)
+            console.say_line(line)
 
 
 def _complete(stage: Stage) -> bool:

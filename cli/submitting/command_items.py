@@ -17,6 +17,7 @@ from grid.packing.commands import items, tables
 from grid.packing.commands.command import Command
 from grid.packing.commands.items import Items
 from grid.packing.commands.programs import Program
+from grid.packing.terms import Notes
 
 if TYPE_CHECKING:
     from cli.submitting.submit_options import SubmitFlags
@@ -25,9 +26,7 @@ LATER_COLUMN: Final = re.compile(r"(?<!\$)\{[2-9][./]*\}")
 """Matches a placeholder for any column but the first."""
 
 
-def with_items(
-    program: Program, flags: SubmitFlags, line: Sequence[str], notes: list[str]
-) -> Command:
+def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes: Notes) -> Command:
     """Return the job that runs `program` for each item. Raises UsageError or PackError.
 
     `line` is the command line. It gives the order of the options, which `flags` has lost.

@@ -25,6 +25,7 @@ from grid.ipc.control_client import Client
 from grid.ipc.errors import PackError
 from grid.packing.commands import gnu_parallel
 from grid.packing.commands.command import Command
+from grid.packing.terms import Notes, Words
 
 STDIN_SILENT_S = 3.0
 """A pipe that stays silent for this long is not taken as a command's input. ssh and many other
@@ -32,12 +33,12 @@ programs give their children a pipe that they never write to or close.
 """
 
 
-CommandOrScript = Command | list[str]
+CommandOrScript = Command | Words
 """A job of commands, or the words of a Python job: its script and the script's arguments."""
 
 
 def command_of(
-    words: list[str], has_dashes: bool, flags: SubmitFlags, line: Sequence[str], notes: list[str]
+    words: Words, has_dashes: bool, flags: SubmitFlags, line: Sequence[str], notes: Notes
 ) -> CommandOrScript:
     """Interpret the words that follow the options of `grid submit`, whose whole `line` is given.
 
@@ -126,14 +127,19 @@ def _is_stray_match(match: str, word: str) -> bool:
     return not is_marked(word) or Path(word).suffix == Path(match).suffix != ""
 
 
-def is_given_input(command: Command, notes: list[str]) -> bool:
-    """Return whether to send this process's stdin with a command, although `--stdin` is absent."""
+def is_stdin_redirected() -> bool:
+    """Return whether this process's stdin is a file or a pipe."""
     try:
         mode = os.fstat(sys.stdin.fileno()).st_mode
     # stdin is closed or has no file descriptor.
     except (OSError, ValueError, AttributeError):
         return False
-    if command.items is not None or not (stat.S_ISREG(mode) or stat.S_ISFIFO(mode)):
+    return stat.S_ISREG(mode) or stat.S_ISFIFO(mode)
+
+
+def is_given_input(command: Command, notes: Notes) -> bool:
+    """Return whether to send this process's stdin with a command, although `--stdin` is absent."""
+    if command.items is not None or not is_stdin_redirected():
         return False
     if select.select([sys.stdin], [], [], STDIN_SILENT_S)[0]:
         return True

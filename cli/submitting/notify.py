@@ -11,13 +11,14 @@ import os
 import re
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from cli.display.console import console
 from cli.errors import UsageError
+from cli.follow import OnAccepted
 from grid.ipc.answers.following import Ending
 from grid.ipc.control_client import Client, ControlError
 from grid.peer.notification import FOLDER, WAITING, Notification, load, store
@@ -49,7 +50,7 @@ def check(command: str) -> None:
 @contextmanager
 def notifying(
     command: str | None, name: str, home: Path, *, throwaway: bool
-) -> Iterator[Callable[[str], None]]:
+) -> Iterator[OnAccepted]:
     """Yield a function that stores the command for the job whose id it is given.
 
     A file lock keeps the command from starting while the caller saves the job's files in the block.

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from cli.errors import UsageError
+from grid.packing.terms import Notes
 
 if TYPE_CHECKING:
     from grid.packing.commands.command import Command
@@ -29,7 +30,7 @@ def check_options(reuse: str | None, kept: Sequence[str] | None, local: int | No
 
 
 def check_programs(
-    command: Command | None, reuse: str | None, kept: Sequence[str], notes: list[str]
+    command: Command | None, reuse: str | None, kept: Sequence[str], notes: Notes
 ) -> None:
     """Raise UsageError if `--keep-results-of` names a program that `command` doesn't run.
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from cli.submitting import steps
 from cli.submitting.command_jobs import CommandOrScript
-from cli.submitting.submit_options import JobOptions, SubmitFlags
+from cli.submitting.submit_options import SubmitFlags
 from grid.ipc import release
 from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.status import Status
@@ -20,6 +20,7 @@ from grid.packing.commands import programs
 from grid.packing.commands.command import Command
 from grid.packing.commands.slurm.directives import Directives
 from grid.packing.commands.slurm.inputs import text_of
+from grid.packing.terms import Notes, OptionValues
 from grid.peer.home import Home
 
 INDEX_VARIABLE = "SLURM_ARRAY_TASK_ID"
@@ -30,8 +31,8 @@ GRID_BY_NAME = re.compile(r"""grid://|(?:backend|scheduler|filesystem)\W+["']gri
 def adapt(
     found: CommandOrScript,
     flags: SubmitFlags,
-    options: JobOptions,
-    notes: list[str],
+    options: OptionValues,
+    notes: Notes,
     after: list[steps.Wanted],
 ) -> CommandOrScript:
     """Make a script that was written for Slurm run as it would there. Return other jobs unchanged.

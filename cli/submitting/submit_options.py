@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from cli.errors import UsageError
 from cli.options import requirements_option
@@ -14,6 +13,7 @@ from cli.submitting import notify
 from cli.submitting.reuse import check_options
 from grid.ipc.units import GPUS_MAX, PRIORITY_MAX, checked_gpus
 from grid.ipc.verification import parse_mode
+from grid.packing.terms import JobOptions, OptionValues
 from grid.peer.home import parse_duration, parse_size
 
 SEED_MAX = (1 << 63) - 1
@@ -27,10 +27,6 @@ _items = partial(
     option,
     rich_help_panel="Run a command for each item (in it: {} {.} {/} {//} {/.} {#} {1} {name})",
 )
-
-
-JobOptions = dict[str, Any]
-"""A job's options, by their names in a script's header."""
 
 
 class SubmitFlags(Flags, frozen=True):
@@ -233,12 +229,12 @@ class SubmitFlags(Flags, frozen=True):
         if inputs.count("-") > 1:
             raise UsageError("two options can't both read stdin", "give one of them a file")
 
-    def job_options(self) -> JobOptions:
+    def job_options(self) -> OptionValues:
         """Return the options that were given for the job, by their names in a script's header."""
         options = {
-            "files": self.file or None,
-            "with": self.requirement or None,
-            "requirements": self.requirements or None,
+            "files": self.file,
+            "with": self.requirement,
+            "requirements": self.requirements,
             "env": _environment(self.env or []),
             "network": self.network or None,
             "timeout": parse_duration(self.timeout) if self.timeout else None,
@@ -248,7 +244,7 @@ class SubmitFlags(Flags, frozen=True):
             "memory": parse_size(self.memory) if self.memory else None,
             "gpus": None if self.gpus is None else _gpus(self.gpus),
             "priority": self.priority,
-            "tags": self.tag or None,
+            "tags": self.tag,
             "replicas": self.replicas,
             "strict": self.strict or None,
             "alone-after": parse_duration(self.alone_after) if self.alone_after else None,

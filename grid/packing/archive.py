@@ -39,10 +39,9 @@ class FolderSnapshot:
         folders: Iterable[Path],
         files: Iterable[Path],
         empty: Iterable[Path],
-        left: list[str],
         has_steps: bool = False,
     ) -> None:
-        """Describe a tarball that contains `files`. All paths are absolute, except those in `left`.
+        """Describe a tarball that contains `files`. All paths are absolute.
 
         The tarball's root lies above all the paths in `folders`. The first of those paths must be
         the working folder. The working folder and the folders in `empty` are created even if no
@@ -54,10 +53,6 @@ class FolderSnapshot:
         """The folder below which the job's own files lie."""
         self.root = Path("/") if has_steps else self.top
         self.files = {*files}
-        self.left = left
-        """Folders that the script may read but that were too large to send, relative to the working
-        folder.
-        """
         self.substitutes: NamedFiles = {}
         """Maps names in the tarball to files that are packed under them, in place of any others."""
         self.folders = {folders[0], *empty}

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable
 from fnmatch import fnmatch
 from itertools import islice
 from pathlib import Path
@@ -16,7 +16,7 @@ from pathlib import Path
 from grid.ipc.errors import PackError
 from grid.packing import locale
 from grid.packing.auto_files import SHOWN_MAX, FileCollector
-from grid.packing.terms import JobOptions, Notes, Sizes
+from grid.packing.terms import JobOptions, Notes, Sizes, Variables
 from grid.platform import proxies
 
 GIVEN_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD", "_")
@@ -32,7 +32,7 @@ PARSERS = re.compile(
 """Matches source code that uses an argument parser, which rejects unknown options by itself."""
 
 
-def check_dotenv(collector: FileCollector, env: Mapping[str, str], inputs: Container[str]) -> None:
+def check_dotenv(collector: FileCollector, env: Variables, inputs: Container[str]) -> None:
     """Raise PackError if the script mentions `.env`, but gets neither it nor any variables.
 
     The script would otherwise silently run without its settings.

@@ -42,6 +42,7 @@ from grid.packing.own_code.import_path import (
     has_python,
     is_regular,
 )
+from grid.packing.own_code.metadata import Texts
 from grid.packing.own_code.runnable import Runnable
 from grid.packing.packages.provided import candidates
 from grid.packing.packages.resolver import name_of
@@ -86,7 +87,7 @@ class Imports:
     """
     path: list[Path] = field(default_factory=list)
     """The folders that contain those places, in the order of the import path."""
-    metadata: dict[str, str] = field(default_factory=dict)
+    metadata: Texts = field(default_factory=dict)
     """The metadata of the user's own projects, as the text of each file by its relative path."""
     notes: Notes = field(default_factory=list)
     uses_grid: bool = False
@@ -202,7 +203,7 @@ class _Walk:
     def _uses_path(self) -> bool:
         return bool(self._found.places or self._collector.module)
 
-    def _metadata(self) -> dict[str, str]:
+    def _metadata(self) -> Texts:
         folders = [*self._folders, *(place.parent for _, place in self._found.places)]
         return metadata.files(self._path, [self._collector.script, *self._found.files], folders)
 

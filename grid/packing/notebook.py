@@ -56,7 +56,7 @@ _Pinned: TypeAlias = dict[str, Distribution]
 """The distributions that other machines install from an index, by their names."""
 
 
-def pack(path: Sequence[str], python: str, tarball: Path, *, alone: bool) -> tuple[str, list[str]]:
+def pack(path: Sequence[str], python: str, tarball: Path, *, alone: bool) -> tuple[str, Notes]:
     """Write a process's modules to `tarball`, and return its lock file and notes for the user.
 
     `path` is the process's `sys.path`, and `python` is its Python version (major.minor). If `alone`

@@ -38,17 +38,11 @@ from grid.packing import (
 )
 from grid.packing.auto_files import FileCollector, Group
 from grid.packing.own_code.runnable import Runnable
-from grid.packing.packages.choose import declared_by
+from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
-from grid.packing.staging import Recipient, stage
-from grid.packing.submission import (
-    TARBALL,
-    Submission,
-    assemble,
-    wanted_by,
-    with_header,
-)
-from grid.packing.terms import FileSpec, InputPaths, JobOptions, Notes, PeersIndex, Sizes
+from grid.packing.staging import NOBODY, Recipient, stage
+from grid.packing.submission import TARBALL, Submission, assemble, with_header
+from grid.packing.terms import FileSpec, InputPaths, JobOptions, Notes, Sizes
 
 __all__ = ["PackError", "Submission", "pack"]
 
@@ -59,25 +53,22 @@ def pack(
     options: JobOptions,
     staging: Path,
     *,
-    cache: Path | None = None,
     option_names: Container[str] = (),
-    peers_index: PeersIndex = None,
     module: Runnable | None = None,
-    recipient: Recipient | None = None,
+    recipient: Recipient = NOBODY,
 ) -> Submission:
     """Check the script, resolve its packages, and write its files to the folder `staging`.
 
     `options` are the options from the command line. They override those in the script's header
     comment, except that "files", "with" and "requirements" of both apply, and "env" is merged.
-    `cache` is the folder for cached lock files, and defaults to the user's cache. `option_names`
-    lists the options of `grid submit`, such as "--verify", so that the user can be warned if one of
-    them appears in `args`. `peers_index` is passed to `shipment.ship`. If the job is run with `-m`,
-    then `script` is the file of `module`. `recipient` is passed to `add_inputs`.
+    `option_names` lists the options of `grid submit`, such as "--verify", so that the user can be
+    warned if one of them appears in `args`. If the job is run with `-m`, then `script` is the file
+    of `module`.
 
     Raises PackError if the script can't be submitted as it is.
     """
-    text, collector, found, code, specs, submission = prepare(
-        Path(script), args, options, staging, cache, peers_index, module
+    text, collector, found, code, specs, submission, _ = prepare(
+        Path(script), args, options, staging, recipient, module
     )
     real, notes = collector.script, submission.notes
     for word in submission.argv:
@@ -95,8 +86,7 @@ def pack(
     checks.check_variables(collector, submission.options | {"env": submission.env}, notes)
 
     sent: list[str] = []
-    has_steps = "after" in submission.options
-    snapshot, large, oversized = _snapshot(collector, code, placed, sent, notes, has_steps)
+    snapshot, large, oversized = _snapshot(collector, code, placed, sent, submission)
     copies = databases.Copies([*map(str, snapshot.files), *large, *input_files.values()], staging)
     large |= copies.into_tarball(snapshot)
     scan = unsent.Scan(snapshot, collector.bases, [*large, *copies.superseded], oversized=oversized)
@@ -111,7 +101,6 @@ def pack(
         cwd=snapshot.name(collector.cwd),
         lay_out=_must_lay_out(collector, large),
         models=inputs.models(specs),
-        left=snapshot.left,
         platforms=libraries.platforms([*snapshot.files, *placed]),
     )
     if specs or large:
@@ -121,9 +110,10 @@ def pack(
 
 
 class Prepared(NamedTuple):
-    """A script whose imports and packages are known, but whose files have not been chosen."""
+    """A job whose imports and packages are known, but whose files have not been chosen."""
 
     text: str
+    """The source of the Python script, or "" if there is none."""
     collector: FileCollector
     found: imports.Imports
     code: list[Path]
@@ -131,7 +121,8 @@ class Prepared(NamedTuple):
     specs: list[FileSpec]
     """The input files of the command line and of the header, as `inputs.find` takes them."""
     submission: Submission
-    """The submission so far, whose `script` is still an absolute path."""
+    """The submission so far. In a Python job, its `script` is still an absolute path."""
+    has_conda: bool
 
 
 def prepare(
@@ -139,8 +130,7 @@ def prepare(
     args: Iterable[str],
     options: JobOptions,
     staging: Path,
-    cache: Path | None,
-    peers_index: PeersIndex,
+    recipient: Recipient,
     module: Runnable | None,
 ) -> Prepared:
     """Take the steps of `pack` that a job with `--in-place` needs too. Raises PackError."""
@@ -152,24 +142,23 @@ def prepare(
     collector = FileCollector(Path.cwd(), real, module.name if module else "")
     found = imports.walk(tree, collector, declared_by(header, options), module)
     code = list(found.files) if is_installed else [real, *found.files]
-    wanted = wanted_by(path, header, options, found, implied.requirements(code))
-    wanted.typed = collector.typed if module else ""
-    wanted.runs_script = True
-    shipment = pack_packages(wanted, staging, cache, peers_index)
+    typed = collector.typed if module else ""
+    needed = implied.requirements(code)
+    wanted = Wanted(path, header, options, found, needed, typed=typed, runs_script=True)
+    shipment = pack_packages(wanted, staging, peers_index=recipient.peers_index)
     name = str(merged.get("name") or collector.module or path.name)
     submission = assemble(name, str(real), list(args), merged, shipment, staging)
-    submission.notes = [*shipment.notes, *found.notes]
-    return Prepared(text, collector, found, code, specs, submission)
+    submission.notes += found.notes
+    return Prepared(text, collector, found, code, specs, submission, shipment.has_conda)
 
 
 def add_inputs(
-    submission: Submission, files: InputPaths, staging: Path, recipient: Recipient | None
+    submission: Submission, files: InputPaths, staging: Path, recipient: Recipient
 ) -> None:
     """Stage the submission's models and `files`, which maps names in the manifest to paths.
 
-    Without a `recipient`, all files are copied and no progress is shown. Raises PackError.
+    Raises PackError.
     """
-    recipient = recipient or Recipient()
     if submission.models:
         from grid.packing.models.attach import attach
 
@@ -194,10 +183,9 @@ def _snapshot(
     modules: Iterable[Path],
     placed: Sizes,
     sent: list[str],
-    notes: Notes,
-    has_steps: bool,
+    submission: Submission,
 ) -> tuple[archive.FolderSnapshot, Sizes, set[str]]:
-    """Choose the files for the tarball. Describe the choice in `sent`, and its gaps in `notes`.
+    """Choose the files for the tarball. Describe the choice in `sent`, and gaps in `submission`.
 
     The second result has the sizes of the files that go into packs instead (see `inputs.bulky`).
     The third has the files and folders that are too large to send.
@@ -207,6 +195,7 @@ def _snapshot(
     the source mentions. PackError is also raised if the script lists a folder that is too large for
     the tarball. The script would otherwise silently give a wrong result.
     """
+    notes = submission.notes
     code = {path for path in modules if path.suffix in inputs.CODE or path == collector.script}
     room = archive.BYTES_MAX - sum(map(os.path.getsize, code))
     if room < 0:
@@ -225,7 +214,7 @@ def _snapshot(
     chosen = [path for path in chosen if path not in bulky]
     large = {path: size for path, size in placed.items() if path not in known}
     large |= {path: mentioned[path] for path in sorted(bulky)}
-    chosen += add_libraries(collector, {*known, *chosen}, placed, (included, omitted), notes)
+    chosen += add_libraries(collector, {*known, *chosen}, placed, included, omitted, notes)
     if included:
         sent.append(auto_files.listed(included))
     for group in omitted:
@@ -249,10 +238,10 @@ def _snapshot(
         *map(Path, sorted({*map(os.path.dirname, (*known, *chosen, *large))})),
     ]
     left = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
-    left_names = list(map(collector.shown, left))
+    submission.left = list(map(collector.shown, left))
     oversized = {*map(str, left), *(path for group in omitted for path in group.files or ())}
     snapshot = archive.FolderSnapshot(
-        folders, files, [*collector.folders, *left], left_names, has_steps
+        folders, files, [*collector.folders, *left], "after" in submission.options
     )
     return snapshot, large, oversized
 
@@ -265,19 +254,19 @@ def add_libraries(
     collector: FileCollector,
     packed: set[str],
     placed: Iterable[str],
-    groups: tuple[list[Group], list[Group]],
+    included: list[Group],
+    omitted: list[Group],
     notes: Notes,
 ) -> list[str]:
     """Return the shared libraries that the job's files need, as far as they fit beside `packed`.
 
-    Each is added to one of the two lists in `groups`: the included files, or the omitted ones.
+    Those that fit are added to `included`, and the others to `omitted`.
     """
     needed = libraries.neighbours([*packed, *placed], collector.cwd, notes, collector.groups)
     if not needed:
         return []
     sizes = {path: os.path.getsize(path) for path in needed}
     taken, _ = archive.fit(sizes, archive.BYTES_MAX - sum(map(os.path.getsize, packed)))
-    included, omitted = groups
     for path, size in sizes.items():
         group = Group(path, collector.shown(path), {path: size})
         (included if path in taken else omitted).append(group)

@@ -25,6 +25,7 @@ from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import plural
 from grid.packing import unsent
 from grid.packing.auto_files import FileCollector
+from grid.packing.terms import Notes
 
 COMPANIONS_MAX: Final = 6
 """The line names this many files that share a stem with an input. An index of bwa has six."""
@@ -49,7 +50,7 @@ class _Rank(enum.IntEnum):
     OTHER = enum.auto()
 
 
-def describe(sent: Sequence[str], scan: unsent.Scan, collector: FileCollector) -> list[str]:
+def describe(sent: Sequence[str], scan: unsent.Scan, collector: FileCollector) -> Notes:
     """Return the line as a list of notes, which is empty if there is nothing to say.
 
     `sent` describes the files that are sent although the user has not asked for them.

@@ -20,7 +20,7 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from concurrent import futures
 from contextlib import closing
 from dataclasses import dataclass
@@ -36,6 +36,7 @@ from grid.packing import borders, databases
 from grid.packing.archive import refuse_key
 from grid.packing.hash_cache import FileState, HashCache
 from grid.packing.submission import Submission
+from grid.packing.terms import InputPaths, PeersIndex, Show
 from grid.platform.files import copy_some
 from grid.storage.blobs.blob import BLOB_ID_BYTES
 from grid.storage.blobs.manifest import DIGEST_BYTES, names_in
@@ -53,12 +54,16 @@ PROGRESS_S: Final = 0.5
 
 @dataclass(frozen=True)
 class Recipient:
-    """The callbacks through which staging talks to the user and to this machine's peer."""
+    """The callbacks through which packing talks to the user and to this machine's peer."""
 
-    show: Callable[[str], None] = lambda text: None
-    """Receives a line that describes the progress."""
+    show: Show = lambda text: None
     stock: Callable[[Path, int], bytes] = lambda hashes, size: b""
     """Makes the request `Submissions.stock`, which returns the hashes of the peer's packs."""
+    peers_index: PeersIndex = None
+
+
+NOBODY: Final = Recipient()
+"""Shows no progress, and has all files copied, because there is no peer to ask."""
 
 
 class _File(NamedTuple):
@@ -90,9 +95,7 @@ class _Pack:
         return sum(file.state.size for file in self.files)
 
 
-def stage(
-    submission: Submission, found: Mapping[str, str], staging: Path, recipient: Recipient
-) -> None:
+def stage(submission: Submission, found: InputPaths, staging: Path, recipient: Recipient) -> None:
     """Write the manifest and the packs that the peer lacks, and enter them into `submission`.
 
     `found` maps the name of each input file in the manifest to its path. Raises PackError, and
@@ -137,7 +140,7 @@ def _is_users(file: _File, generated: str) -> bool:
     return not file.name.startswith(MODELS)
 
 
-def _group(found: Mapping[str, str], generated: str) -> Iterator[list[_File]]:
+def _group(found: InputPaths, generated: str) -> Iterator[list[_File]]:
     """Yield the files of each pack.
 
     A model's file is always alone, so that its blob is the same in every job. So is a file that was
@@ -182,7 +185,7 @@ class _Copier:
         self._folder = folder
         self._is_stopped = False
 
-    def run(self, packs: list[_Pack], show: Callable[[str], None]) -> None:
+    def run(self, packs: list[_Pack], show: Show) -> None:
         """Write the packs, and set their `hashes`. Raises PackError or OSError."""
         total, free = _total(packs), shutil.disk_usage(self._folder).free
         if total > free:

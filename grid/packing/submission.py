@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from grid.ipc.script_header import Header
-from grid.packing.imports import Imports
-from grid.packing.packages.choose import Wanted
 from grid.packing.packages.shipment import Shipment
-from grid.packing.terms import FileSpec, JobOptions, Notes
+from grid.packing.terms import FileSpec, JobOptions, Notes, OptionValues
 from grid.protocol import features
 from grid.protocol.job import InPlace, JobKind
 
@@ -45,7 +41,7 @@ class Submission:
     packs that the peer lacks are in the same folder, under their hashes in hex.
     """
     env: dict[str, str] = field(default_factory=dict)
-    options: dict[str, Any] = field(default_factory=dict)
+    options: OptionValues = field(default_factory=dict)
     """The options of `grid submit` by name. Durations are in seconds and sizes are in bytes."""
     notes: Notes = field(default_factory=list)
     """Messages to show to the user, for example about files that were not sent."""
@@ -79,8 +75,8 @@ class Submission:
 
 
 def with_header(
-    header: Header, line: Mapping[str, Any], folder: Path
-) -> tuple[dict[str, Any], list[FileSpec]]:
+    header: Header, line: JobOptions, folder: Path
+) -> tuple[OptionValues, list[FileSpec]]:
     """Combine the options in a script's header with those on the command line.
 
     The command line overrides the header, except that the variables of "env" are merged. The second
@@ -93,26 +89,6 @@ def with_header(
         merged["stdin"] = str(folder / merged["stdin"])
     specs = [(spec, Path.cwd()) for spec in line.get("files") or ()]
     return merged, specs + [(spec, folder) for spec in header.options.get("files", ())]
-
-
-def wanted_by(
-    script: Path,
-    header: Header,
-    options: JobOptions,
-    found: Imports,
-    implied: Sequence[str] = (),
-) -> Wanted:
-    """Return all that says which packages a script needs. `found` holds its imports."""
-    return Wanted(
-        script,
-        header,
-        options,
-        implied,
-        found.foreign,
-        found.mentioned,
-        conditional=found.conditional,
-        eager=found.eager,
-    )
 
 
 def assemble(
@@ -132,6 +108,7 @@ def assemble(
         python=shipment.python,
         lock=shipment.lock,
         wheels=shipment.wheels,
+        notes=shipment.notes,
         env={**shipment.env, **options.get("env", {})},
         options={key: value for key, value in options.items() if key not in NOT_PASSED_ON},
     )

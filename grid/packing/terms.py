@@ -18,14 +18,20 @@ NamedFiles: TypeAlias = dict[str, Path]
 """Maps each name in a tarball, a wheel or a model to the file on this machine."""
 Notes: TypeAlias = list[str]
 """Remarks and warnings for the user. Each step of packing appends its own."""
+OptionValues: TypeAlias = dict[str, Any]
+"""`JobOptions` to which entries may be added."""
 OrderedSet: TypeAlias = dict[str, None]
 """Strings without repetitions, in the order in which they were added."""
 PeersIndex: TypeAlias = Callable[[], str] | None
 """Returns the fingerprint of the default index of this machine's peer, or "" if it is unknown."""
+Show: TypeAlias = Callable[[str], None]
+"""Receives a line that describes the progress."""
 Sizes: TypeAlias = dict[str, int]
 """Maps the path or name of each file to its size in bytes."""
 TomlTable: TypeAlias = dict[str, Any]
 """A table of a TOML file."""
+Variables: TypeAlias = Mapping[str, str]
+"""Environment variables by their names."""
 Words: TypeAlias = list[str]
 """A command, or a part of one, with one string for each argument."""
 

@@ -19,7 +19,6 @@ from trio.testing import MockClock
 from cli import download, staging
 from cli.destination import Destination
 from cli.display import progress
-from cli.display.console import console
 from cli.staging import Staging
 from dht.core.identity import PeerId
 from grid.ipc.answers.following import File
@@ -292,7 +291,7 @@ def test_long_download_prints_its_rate_and_the_time_left(
 ) -> None:
     monkeypatch.setattr(progress, "LINE_INTERVAL_S", 10.0)
     now_s = 0.0
-    transfer = progress.Transfer(console, 4 * GIB, lambda: now_s)
+    transfer = progress.Transfer(4 * GIB, lambda: now_s)
     transfer.show(3 * GIB)
     assert not capsys.readouterr().err
     now_s = 16.0

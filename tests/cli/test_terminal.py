@@ -197,7 +197,7 @@ def test_progress_numbers_only_stages_of_the_same_function(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     clock = [0.0]
-    progress = Progress(Console(), lambda: clock[0])
+    progress = Progress(lambda: clock[0])
     for done in (0, 1):
         stages = [
             {"index": index, "name": name, "total": 1, "done": done, "failed": 0}
@@ -293,7 +293,7 @@ def progress_event(**changes: object) -> dict[str, object]:
 
 def test_open_stage_is_not_done_when_it_has_caught_up(capsys: pytest.CaptureFixture[str]) -> None:
     clock = iter(range(100))
-    progress = Progress(Console(), now=lambda: float(next(clock)))
+    progress = Progress(now=lambda: float(next(clock)))
     progress.take("progress", progress_event(open=True))
     assert capsys.readouterr().err == ""
     progress.take("progress", progress_event())
@@ -303,7 +303,7 @@ def test_open_stage_is_not_done_when_it_has_caught_up(capsys: pytest.CaptureFixt
 
 def test_running_stage_says_so_now_and_then_in_a_file(capsys: pytest.CaptureFixture[str]) -> None:
     now_s = 0.0
-    progress = Progress(Console(), now=lambda: now_s)
+    progress = Progress(now=lambda: now_s)
     for now_s in range(35):
         progress.take("progress", progress_event(total=100, done=now_s, failed=1))
     lines = capsys.readouterr().err.splitlines()
@@ -313,7 +313,7 @@ def test_running_stage_says_so_now_and_then_in_a_file(capsys: pytest.CaptureFixt
 
 def test_reason_to_wait_is_told_now_and_then_in_a_file(capsys: pytest.CaptureFixture[str]) -> None:
     now_s = 0.0
-    progress = Progress(Console(), now=lambda: now_s)
+    progress = Progress(now=lambda: now_s)
     for now_s in range(25):
         progress.take(
             "waiting",
@@ -340,7 +340,7 @@ def test_words_begin_a_line_of_their_own_in_a_file(capfd: pytest.CaptureFixture[
 
 def test_prints_left_out_are_counted(capsys: pytest.CaptureFixture[str]) -> None:
     now_s = 0.0
-    prints = Prints(Console(), "abcdef0123", now=lambda: now_s)
+    prints = Prints("abcdef0123", now=lambda: now_s)
     prints.show(1, 2, b"x\n" * 210)
     now_s = 1.0
     prints.show(1, 3, b"y\n")

@@ -44,7 +44,6 @@ def packed(desk: Path, text: str, args: tuple[str, ...] = (), **options: Any) ->
         args,
         {key.replace("_", "-"): value for key, value in options.items()},
         staging,
-        cache=desk.parent,
     )
 
 

@@ -11,7 +11,7 @@ import re
 from typing import Final
 
 from grid.packing.commands.command import Command
-from grid.packing.terms import Words
+from grid.packing.terms import Notes, Words
 
 OPTIONS: Final = {
     "--colsep -C --header --csv --link": "for a CSV or TSV table, write: --each-row FILE",
@@ -72,7 +72,7 @@ def advice(option: str) -> str:
     return next((text for names, text in OPTIONS.items() if option in names.split()), "")
 
 
-def warnings(words: Words, command: Command | None) -> list[str]:
+def warnings(words: Words, command: Command | None) -> Notes:
     """Return a warning for each piece of GNU parallel's syntax in the words after the options.
 
     `command` is None for a Python job.

@@ -132,6 +132,6 @@ def as_argument(text: str) -> str:
 
 def _is_peers_home(folder: str) -> bool:
     """Return whether the folder is, or lies in, a peer's home, which holds its secret key."""
-    if all(os.path.exists(os.path.join(folder, name)) for name in patterns.PEER_HOME):
+    if patterns.is_peer_home(folder or "."):
         return True
     return folder.strip("/") != "" and _is_peers_home(os.path.dirname(folder))

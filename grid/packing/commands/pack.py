@@ -13,15 +13,14 @@ As for a script, absolute paths are never sent, and a dotfile needs `--file`.
 
 from __future__ import annotations
 
-import dataclasses
 import os
 import re
 import shlex
 import shutil
 import stat
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from grid.api.commands import plan
 from grid.ipc import patterns, script_header
@@ -40,16 +39,26 @@ from grid.packing import (
     unsent,
 )
 from grid.packing.auto_files import FileCollector
-from grid.packing.commands import placeholders, programs, shell_lines
+from grid.packing.commands import placeholders, programs, shell_lines, shells
 from grid.packing.commands.command import Command
 from grid.packing.commands.placeholders import Template
 from grid.packing.commands.programs import Program
-from grid.packing.pack import add_inputs, add_libraries
+from grid.packing.pack import Prepared, add_inputs, add_libraries
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
-from grid.packing.staging import Recipient
-from grid.packing.submission import TARBALL, Submission, assemble, wanted_by, with_header
+from grid.packing.staging import NOBODY, Recipient
+from grid.packing.submission import TARBALL, Submission, assemble, with_header
+from grid.packing.terms import (
+    FileSpec,
+    InputPaths,
+    JobOptions,
+    Notes,
+    OptionValues,
+    OrderedSet,
+    Sizes,
+    Words,
+)
 from grid.protocol import features
 from grid.protocol.job import JobKind
 from grid.worker.processes.conda import home
@@ -81,31 +90,29 @@ def imports_grid(program: Program) -> bool:
 
 def pack_command(
     command: Command,
-    options: Mapping[str, Any],
+    options: JobOptions,
     staging: Path,
     option_names: Container[str] = (),
-    peers_index: Callable[[], str] | None = None,
-    recipient: Recipient | None = None,
+    recipient: Recipient = NOBODY,
 ) -> Submission:
     """Write the files of a job of commands to the folder `staging`, and return its submission.
 
     The other arguments are as for `pack`, and `options` must include the job's "name". Raises
     PackError.
     """
-    program, cwd = command.program, Path.cwd()
-    script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
-    collector = FileCollector(cwd, script)
-    merged, specs, wanted, found = python_needs(program, options, collector)
-    code = [script, *found.files] if program.file else []
-    shipment = pack_packages(wanted, staging, peers_index=peers_index)
-    notes = [*shipment.notes, *found.notes]
+    _, collector, found, code, specs, submission, has_conda = prepare(
+        command, options, staging, recipient
+    )
+    program, cwd = command.program, collector.cwd
+    merged, notes = submission.options, submission.notes
+
     has_items = command.items is not None
     template = Template(program.words, command.headings, command.named)
     varies = template.varies if has_items else lambda word: False
     scripts = _collect(command, collector, varies)
     if command.lines_file:
         scripts += [row[0] for row in command.items or ()]
-    notes += _about_conda("\n".join(scripts), shipment.has_conda)
+    notes += _about_conda("\n".join(scripts), has_conda)
     if code:
         misplaced = [word for word in program.words if word in option_names]
         checks.check_misplaced(misplaced, code, notes)
@@ -140,11 +147,11 @@ def pack_command(
     apart = [*linked, *map(os.path.abspath, own.files), *copies.superseded]
     own_folders = map(os.path.abspath, own.folders)
     scan = unsent.Scan(snapshot, [cwd], apart, folders=own_folders, logs=command.logs)
-    unsent_list = scan.write(staging)
+    submission.unsent = scan.write(staging)
     notes += sent_line.describe(sent, scan, collector)
     add_script(snapshot, staging)
     if program.file in in_tarball and (runnable := runnable_copy(program, staging, notes)):
-        snapshot.substitutes[snapshot.name(script)] = runnable
+        snapshot.substitutes[snapshot.name(collector.script)] = runnable
     job_path.add(snapshot, collector, found, staging)
     if program.is_python:
         snapshot.hide_header_urls(collector.script, staging)
@@ -153,23 +160,16 @@ def pack_command(
     names = {plan.input_name(path): os.path.abspath(path) for path in own.files}
     names |= generated
     names |= {patterns.manifest_name(f"../{snapshot.name(Path(path))}"): path for path in linked}
-    submission = dataclasses.replace(
-        assemble(str(merged["name"]), SCRIPT, required_by(command), merged, shipment, staging),
-        notes=notes,
-        cwd=snapshot.name(cwd),
-        models=inputs.models(specs),
-        lay_out=True,
-        unsent=unsent_list,
-        kind=JobKind.COMMANDS,
-    )
-    submission.needs.append(features.COMMANDS)
+    submission.cwd = snapshot.name(cwd)
+    submission.models = inputs.models(specs)
+    submission.lay_out = True
     add_inputs(submission, copies.among_inputs(names), staging, recipient)
     return submission
 
 
 def write_plan(
-    command: Command, calls: list[plan.Call], options: dict[str, Any], staging: Path
-) -> dict[str, str]:
+    command: Command, calls: list[plan.Call], options: OptionValues, staging: Path
+) -> InputPaths:
     """Write the plan, and take the commands' stdin out of `options`.
 
     Return those files by their names in the manifest.
@@ -191,7 +191,7 @@ def add_script(snapshot: archive.FolderSnapshot, staging: Path) -> None:
     snapshot.substitutes[SCRIPT] = staging / "commands.py"
 
 
-def required_by(command: Command) -> list[str]:
+def _required_by(command: Command) -> list[str]:
     """Return the programs that a machine must have, without those that differ among the items."""
     program = command.program
     if command.items is None:
@@ -237,21 +237,20 @@ def _snapshot(
         [collector.cwd, *empty, *found.path, *map(Path, parents)],
         map(Path, in_tarball),
         empty,
-        [],
         has_steps,
     )
 
 
-def python_needs(
-    program: Program, options: Mapping[str, Any], collector: FileCollector
-) -> tuple[dict[str, Any], list[tuple[str, Path]], Wanted, imports.Imports]:
-    """Return the job's options and input files, the packages that it wants, and its imports.
+def prepare(command: Command, options: JobOptions, staging: Path, recipient: Recipient) -> Prepared:
+    """Take the steps of `pack_command` that a job with `--in-place` needs too. Raises PackError.
 
     A Python script brings its modules, and the packages, files and options in its header. Any other
     program gets only the packages of `--with` and `-r`.
     """
-    script, found = collector.script, imports.Imports()
-    header = script_header.Header(exists=False)
+    program, cwd = command.program, Path.cwd()
+    script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
+    collector, found = FileCollector(cwd, script), imports.Imports()
+    text, header = "", script_header.Header(exists=False)
     if program.is_python:
         text, tree = imports.parse(script)
         header = script_header.read(script, text)
@@ -262,7 +261,16 @@ def python_needs(
                 "have the script call grid.map, and submit it by itself",
             )
     merged, specs = with_header(header, options, script.parent)
-    return merged, specs, wanted_by(Path(os.path.relpath(script)), header, options, found), found
+    wanted = Wanted(Path(os.path.relpath(script)), header, options, found)
+    shipment = pack_packages(wanted, staging, peers_index=recipient.peers_index)
+
+    argv = _required_by(command)
+    submission = assemble(str(merged["name"]), SCRIPT, argv, merged, shipment, staging)
+    submission.notes += found.notes
+    submission.kind = JobKind.COMMANDS
+    submission.needs.append(features.COMMANDS)
+    code = [script, *found.files] if program.file else []
+    return Prepared(text, collector, found, code, specs, submission, shipment.has_conda)
 
 
 def _collect(
@@ -273,7 +281,7 @@ def _collect(
     Return the texts of the command's shell scripts.
     """
     program = command.program
-    scripts = placeholders.shell_scripts(program.words)
+    scripts = [*shells.scripts(program.words)]
     fixed = [word for word in program.words[0 if program.file else 1 :] if not varies(word)]
     for word in shell_lines.shared_paths(command.items or []) if command.lines_file else fixed:
         collector.take_argument(word)
@@ -293,7 +301,7 @@ def _collect(
     return scripts
 
 
-def _about_conda(script: str, has_conda: bool) -> list[str]:
+def _about_conda(script: str, has_conda: bool) -> Notes:
     """Return a warning if a shell script relies on a conda that other machines lack."""
     script = home.PROVIDED.sub("", script) if has_conda else script
     found = LOADS_CONDA.search(script) or (not has_conda and ACTIVATES.search(script))
@@ -306,7 +314,7 @@ def _about_conda(script: str, has_conda: bool) -> list[str]:
     return [f"warning: `{found[1]}` needs conda on each machine: {advice}"] if found else []
 
 
-def _about_absolute(paths: list[str], arguments: list[str]) -> list[str]:
+def _about_absolute(paths: list[str], arguments: Words) -> Notes:
     """Return a note about the first of the absolute `paths`, or of those among the `arguments`."""
     typed = [
         word
@@ -323,10 +331,10 @@ def _about_absolute(paths: list[str], arguments: list[str]) -> list[str]:
 
 def _choose(
     collector: FileCollector,
-    specs: list[tuple[str, Path]],
+    specs: list[FileSpec],
     code: list[Path],
     sent: list[str],
-    notes: list[str],
+    notes: Notes,
     own_paths: list[str],
 ) -> tuple[list[str], list[str]]:
     """Return the shared files that go into the tarball, and those that are too large for it.
@@ -347,7 +355,7 @@ def _choose(
     in_tarball, room = archive.fit(sizes, archive.BYTES_MAX)
     chosen, included, omitted = collector.choose(room, sizes)
     large = dict.fromkeys(sorted(sizes.keys() - in_tarball))
-    chosen += add_libraries(collector, {*in_tarball, *chosen}, large, (included, omitted), notes)
+    chosen += add_libraries(collector, {*in_tarball, *chosen}, large, included, omitted, notes)
     for group in omitted:
         label = shlex.quote(group.label.rstrip("/"))
         if Path(group.path) in collector.argument_paths:
@@ -397,7 +405,7 @@ def is_shell_script(program: Program) -> bool:
     return any(programs.SHELL.fullmatch(os.path.basename(word)) for word in program.interpreter)
 
 
-def runnable_copy(program: Program, staging: Path, notes: list[str]) -> Path | None:
+def runnable_copy(program: Program, staging: Path, notes: Notes) -> Path | None:
     """Return a copy of the program that will run, or None if the program runs as it is."""
     copy = staging / "program"
     if not program.interpreter and not os.stat(program.file).st_mode & stat.S_IXUSR:
@@ -417,9 +425,9 @@ def runnable_copy(program: Program, staging: Path, notes: list[str]) -> Path | N
 class _OwnFiles:
     """Finds each command's own files. Paths are relative to the working folder."""
 
-    def __init__(self, shared: set[str], hidden: dict[str, None]) -> None:
+    def __init__(self, shared: set[str], hidden: OrderedSet) -> None:
         """`hidden` gets the absolute paths of the dotfiles that the commands name."""
-        self.files: dict[str, int] = {}
+        self.files: Sizes = {}
         """Maps the own files of all commands to their sizes."""
         self.folders: set[str] = set()
         self.shared = shared
@@ -437,7 +445,7 @@ class _OwnFiles:
         file, only the folder above it is created, because the word may name an output.
         """
         files: dict[str, int] = {}
-        folders: dict[str, None] = {}
+        folders: OrderedSet = {}
         for word in filter(None, words):
             path = os.path.normpath(word)
             if os.path.isabs(path):

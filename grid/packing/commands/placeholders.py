@@ -156,11 +156,6 @@ def without_outputs(script: str) -> str:
     return OVERWRITTEN.sub(r"\1new-output", script)
 
 
-def shell_scripts(words: Words) -> Words:
-    """Return the words that a shell in the command may run as a script, as in `sh -c SCRIPT`."""
-    return [*shells.scripts(words)]
-
-
 def _modified(value: str, modifier: str) -> str:
     if modifier == "//":
         return os.path.dirname(value) or "."

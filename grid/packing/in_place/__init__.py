@@ -16,26 +16,23 @@ from pathlib import Path
 from grid.api.commands import plan
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import first_few
-from grid.packing import imports, inputs, job_path
+from grid.packing import inputs, job_path
 from grid.packing.archive import FolderSnapshot
-from grid.packing.auto_files import FileCollector
 from grid.packing.commands import pack as commands
 from grid.packing.commands.command import Command
 from grid.packing.own_code.runnable import Runnable
-from grid.packing.pack import add_inputs, prepare
-from grid.packing.packages.shipment import pack_packages
+from grid.packing.pack import Prepared, add_inputs, prepare
 from grid.packing.staging import Recipient
-from grid.packing.submission import TARBALL, Submission, assemble
-from grid.packing.terms import FileSpec, InputPaths, JobOptions, PeersIndex
-from grid.protocol import features
-from grid.protocol.job import InPlace, JobKind
+from grid.packing.submission import TARBALL, Submission
+from grid.packing.terms import InputPaths, JobOptions, Notes
+from grid.protocol.job import InPlace
 
 
 class _Folders(FolderSnapshot):
     """A tarball that has none of the user's files, and names them by their own paths."""
 
     def __init__(self) -> None:
-        super().__init__([Path("/")], (), (), [])
+        super().__init__([Path("/")], (), ())
 
     def name(self, path: Path) -> str:
         return str(path)
@@ -47,58 +44,43 @@ class InPlacePacker:
 
     options: JobOptions
     staging: Path
-    peers_index: PeersIndex
     recipient: Recipient
 
     def script(self, path: Path, args: list[str], module: Runnable | None) -> Submission:
         """Return the submission of a Python job. Raises PackError."""
-        _, collector, found, code, specs, submission = prepare(
-            path, args, self.options, self.staging, None, self.peers_index, module
-        )
-        submission.notes += _outside(code)
-        return self._finish(submission, _Folders(), collector, found, specs, {})
+        prepared = prepare(path, args, self.options, self.staging, self.recipient, module)
+        prepared.submission.notes += _outside(prepared.code)
+        return self._finish(prepared, _Folders(), {})
 
     def command(self, command: Command) -> Submission:
         """Return the submission of a job of commands. Raises PackError."""
-        program, cwd, staging = command.program, Path.cwd(), self.staging
-        collector = FileCollector(cwd, Path(program.file) if program.file else cwd / "-")
-        merged, specs, wanted, found = commands.python_needs(program, self.options, collector)
-        shipment = pack_packages(wanted, staging, peers_index=self.peers_index)
-        notes = [*shipment.notes, *found.notes]
+        program, staging = command.program, self.staging
+        prepared = commands.prepare(command, self.options, staging, self.recipient)
+        submission = prepared.submission
         calls, files = [*commands.calls_of(command)], {}
         if command.adjust and commands.is_shell_script(program):
-            runnable = commands.runnable_copy(program, staging, notes)
+            runnable = commands.runnable_copy(program, staging, submission.notes)
             name = plan.SCRIPTS + os.path.basename(program.file)
             files[name] = str(runnable or program.file)
             for call in calls:
                 call.argv[len(program.interpreter)] = name
-        elif program.file:
-            notes += _outside([Path(program.file), *found.files])
-        generated = commands.write_plan(command, calls, merged, staging)
+        else:
+            submission.notes += _outside(prepared.code)
+
+        files |= commands.write_plan(command, calls, submission.options, staging)
         snapshot = _Folders()
         commands.add_script(snapshot, staging)
-        argv = commands.required_by(command)
-        submission = assemble(str(merged["name"]), commands.SCRIPT, argv, merged, shipment, staging)
-        submission.notes, submission.kind = notes, JobKind.COMMANDS
-        submission.needs.append(features.COMMANDS)
-        return self._finish(submission, snapshot, collector, found, specs, files | generated)
+        return self._finish(prepared, snapshot, files)
 
-    def _finish(
-        self,
-        submission: Submission,
-        snapshot: _Folders,
-        collector: FileCollector,
-        found: imports.Imports,
-        specs: list[FileSpec],
-        files: InputPaths,
-    ) -> Submission:
-        """Write the tarball, stage `files` and the models in `specs`, and name the folder."""
+    def _finish(self, prepared: Prepared, snapshot: _Folders, files: InputPaths) -> Submission:
+        """Write the tarball, stage `files` and the job's models, and name the folder."""
+        submission, specs = prepared.submission, prepared.specs
         if submission.options.get("verify", "none") != "none":
             raise PackError(
                 "--verify runs tasks twice, and in place both runs would write the same files",
                 "leave out --verify or --in-place",
             )
-        job_path.add(snapshot, collector, found, self.staging, in_place=True)
+        job_path.add(snapshot, prepared.collector, prepared.found, self.staging, in_place=True)
         snapshot.write(self.staging / TARBALL)
         submission.in_place = InPlace(os.getcwd(), os.stat(os.curdir).st_ino)
         submission.models = inputs.models(specs)
@@ -109,7 +91,7 @@ class InPlacePacker:
         return submission
 
 
-def _outside(code: list[Path]) -> list[str]:
+def _outside(code: list[Path]) -> Notes:
     """Return a note if some of the job's code lies outside its folder."""
     paths = [str(path) for path in code if not path.is_relative_to(Path.cwd())]
     if not paths:

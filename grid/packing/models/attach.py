@@ -6,7 +6,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -17,7 +16,7 @@ from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size, plural
 from grid.packing.models import hub, urls
 from grid.packing.submission import Submission
-from grid.packing.terms import InputPaths, NamedFiles, OrderedSet
+from grid.packing.terms import InputPaths, NamedFiles, OrderedSet, Show
 from grid.protocol import features
 
 FILES_MAX: Final = 2000
@@ -28,7 +27,7 @@ SHOWN_MAX: Final = 8
 """The number of a model's files that an error lists by name."""
 
 
-def attach(submission: Submission, staging: Path, show: Callable[[str], None]) -> InputPaths:
+def attach(submission: Submission, staging: Path, show: Show) -> InputPaths:
     """Return the paths of the files that `submission.models` names, by their names in the manifest.
 
     The submission gets a note for each model, and the settings that models need.
@@ -68,7 +67,7 @@ def attach(submission: Submission, staging: Path, show: Callable[[str], None]) -
 
 
 def _download(
-    client: hub.Hub, model: str, listing: hub.Listing, globs: list[str], show: Callable[[str], None]
+    client: hub.Hub, model: str, listing: hub.Listing, globs: list[str], show: Show
 ) -> NamedFiles:
     """Return the local path of each of the model's files that one of the patterns matches."""
     # Dotfiles such as .gitattributes are left out, as they are from all inputs.

@@ -14,7 +14,8 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
@@ -22,6 +23,7 @@ from typing import IO, Any, Final, NamedTuple
 from packaging.requirements import Requirement
 
 from grid.ipc.errors import PackError
+from grid.packing.terms import Variables, Words
 
 LIBRARY: Final = Requirement("huggingface_hub>=1.1,<3")
 """The releases that the program works with. Earlier ones can't report a download's progress."""
@@ -41,12 +43,12 @@ class Listing(NamedTuple):
     """True if the hub was not reached. `names` then has only the files in this machine's cache."""
 
 
+@dataclass
 class Hub:
     """A running `hub_client.py`. Its methods raise PackError."""
 
-    def __init__(self, process: subprocess.Popen[str], stderr: IO[bytes]) -> None:
-        self._process = process
-        self._stderr = stderr
+    _process: subprocess.Popen[str]
+    _stderr: IO[bytes]
 
     def list_files(self, model: str, revision: str) -> Listing:
         """Return the commit that `revision` names at this moment, and its files."""
@@ -116,7 +118,7 @@ def connect() -> Iterator[Hub]:
     )
 
 
-def _interpreters() -> Iterator[tuple[list[str], Mapping[str, str]]]:
+def _interpreters() -> Iterator[tuple[Words, Variables]]:
     """Yield commands that may start a Python with the library, each with its variables.
 
     The fastest comes first. Only the last one needs a package index.

@@ -17,7 +17,7 @@ from packaging.utils import canonicalize_name
 
 from grid.api.pickling.module_origin import editable_root
 from grid.packing.own_code.import_path import ImportPath, is_peergrid
-from grid.packing.terms import TomlTable
+from grid.packing.terms import ImportSites, TomlTable
 
 ENTRY_POINTS: Final = "entry_points.txt"
 ENTRY_MODULE: Final = re.compile(r"(?m)^[^\[=\n]+=\s*([\w.]+)")
@@ -73,7 +73,7 @@ def entry_modules(texts: Texts) -> list[str]:
     ]
 
 
-def plugins(path: ImportPath, texts: Texts) -> dict[str, str]:
+def plugins(path: ImportPath, texts: Texts) -> ImportSites:
     """Return the modules that the projects in a result of `files` may load as plugins.
 
     These are the entry points, other than programs, of the projects and of their installed

@@ -9,14 +9,13 @@ from __future__ import annotations
 import os
 import shlex
 from collections import deque
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 from grid.ipc.errors import PackError
 from grid.packing import project as projects
 from grid.packing.own_code.import_path import is_peergrid, is_regular
-from grid.packing.terms import top_level
+from grid.packing.terms import ImportSites, top_level
 
 DEPTH_MAX: Final = 3
 """The search descends this many folders, which is enough for `libs/NAME/src`."""
@@ -24,7 +23,7 @@ FOLDERS_MAX: Final = 500
 """The search ends after this many folders, because the user is waiting for an error message."""
 
 
-def imports(script: Path, typed: str, missing: Mapping[str, str]) -> PackError | None:
+def imports(script: Path, typed: str, missing: ImportSites) -> PackError | None:
     """Return the error for the first missing module that is the user's own, or None.
 
     `missing` maps dotted names to the "file:line" of an import. `typed` is the script as it is

@@ -33,13 +33,14 @@ from grid.ipc.errors import PackError
 from grid.ipc.phrases import series
 from grid.ipc.script_header import Header
 from grid.packing import project as projects
+from grid.packing.imports import Imports
 from grid.packing.own_code.import_path import compiles
 from grid.packing.packages import provided, settings, sources, wheels
 from grid.packing.packages.installed import Installed
 from grid.packing.packages.pinned import OWN_NAME, Package, Packages, names_in
 from grid.packing.packages.resolver import Request, Resolver, name_of
 from grid.packing.packages.sources import Source
-from grid.packing.terms import ImportSites, JobOptions, Notes, TomlTable, top_level
+from grid.packing.terms import ImportSites, JobOptions, Notes, TomlTable, Variables, top_level
 
 if TYPE_CHECKING:
     from grid.packing.packages.conda import Solved
@@ -57,20 +58,14 @@ class Wanted:
     header: Header
     options: JobOptions = field(default_factory=dict)
     """The options of the command line, of which "with" and "requirements" matter."""
+    imports: Imports = field(default_factory=Imports)
+    """Packages must provide the `foreign` modules, though the job may lack `conditional` ones."""
     implied: Sequence[str] = ()
     """The requirements of `grid.sql`, if the script uses it."""
-    imported: ImportSites = field(default_factory=dict)
-    """Maps each module that a package must provide to the "file:line" of an import."""
-    optional: Collection[str] = ()
-    """The modules that the script imports only if they are installed."""
     any_python: bool = True
     """False if the job must run on this process's version of Python."""
     typed: str = ""
     """The script as it is given to `grid submit`, if that is not its path."""
-    conditional: Collection[str] = ()
-    """The part of `imported` that the job may never reach. It runs even if nothing provides it."""
-    eager: Collection[str] = ()
-    """The modules that the job imports for certain, as soon as it starts."""
     runs_script: bool = False
     """True for a Python job, whose processes import peergrid. False for a job of commands."""
 
@@ -88,11 +83,11 @@ class Choice:
     packages: Packages = field(default_factory=list)
     notes: Notes = field(default_factory=list)
     absent: ImportSites = field(default_factory=dict)
-    """The part of `Wanted.imported` that nothing provides."""
+    """The part of `Imports.foreign` that nothing provides."""
     private: Collection[str] = ()
     """The packages that would provide `absent` modules, but that the default index doesn't have."""
     conda: Solved | None = None
-    variables: Mapping[str, str] = field(default_factory=dict)
+    variables: Variables = field(default_factory=dict)
     """The `variables:` of conda's environment files."""
 
 
@@ -107,6 +102,7 @@ def choose(wanted: Wanted, cache: Path | None = None) -> Choice:
 class _Chooser:
     def __init__(self, wanted: Wanted, resolver: Resolver) -> None:
         self._wanted, self._resolver = wanted, resolver
+        self._imports = wanted.imports
         self._script = wanted.script.absolute()
         header = wanted.header
         in_header = [*header.dependencies, *header.options.get("with", ())]
@@ -197,7 +193,7 @@ class _Chooser:
         for file in self._files:
             settings.text_of(file)
         is_named = self._named or self._files
-        if not is_named and not wanted.imported:
+        if not is_named and not self._imports.foreign:
             return Choice(resolver)
         resolver.settings = self._settings()
         packages = self._add_named(self._pins()) if is_named else []
@@ -207,14 +203,14 @@ class _Chooser:
                 packages = self._as_installed(packages, chosen)
         absent, is_certain = self._absent_from_named(packages)
         # If the job may well run as it is, only an import that is sure to fail adds packages.
-        may_run = not is_certain and absent.keys().isdisjoint(wanted.eager)
+        may_run = not is_certain and absent.keys().isdisjoint(self._imports.eager)
         for part in self._attempts(absent) if absent and not header.exists and not may_run else ():
             if part and (found := self._from_surroundings(part, is_certain)):
                 packages = self._add_named(found, keep_all=True) if is_named else found
                 rest = {name: absent[name] for name in absent if name not in part}
                 absent = provided.missing(rest, names_in(packages))
                 break
-        if absent and (may_run or all(name in wanted.conditional for name in absent)):
+        if absent and (may_run or all(name in self._imports.conditional for name in absent)):
             names = series(list(dict.fromkeys(map(top_level, absent))))
             self._notes.append(
                 f"the job gets no package for {names}, so it must not reach imports such as the "
@@ -228,7 +224,7 @@ class _Chooser:
     def _attempts(self, absent: ImportSites) -> Iterator[ImportSites]:
         """Yield the parts of `absent` to find packages for, with ever fewer conditional modules."""
         yield absent
-        required = {name: absent[name] for name in absent if name not in self._wanted.conditional}
+        required = {name: absent[name] for name in absent if name not in self._imports.conditional}
         if required == absent:
             return
         if (environment := self._environment(required)) is not None:
@@ -262,7 +258,7 @@ class _Chooser:
         if self._wanted.header.exists:
             return sources.of_script(self._script, self._resolver)
         names = {*map(name_of, self._named)}
-        environment = self._environment(self._wanted.imported)
+        environment = self._environment(self._imports.foreign)
         pins: dict[str, Packages] = {}
         locked: set[str] = set()
         for source in self._sources(environment, names):
@@ -364,7 +360,7 @@ class _Chooser:
         It is none if a named package matches no import. Such a package may provide the module in a
         way that not even its files show.
         """
-        imported = self._wanted.imported
+        imported = self._imports.foreign
         declared = {*map(name_of, self._declared)}
         absent = provided.missing(imported, declared | names_in(packages))
         # A path or URL has the name "", which matches no import.
@@ -434,7 +430,7 @@ class _Chooser:
     ) -> Packages:
         if unowned := {top_level(name) for name in absent if not environment.owners(name)}:
             raise environment.not_on_index(sorted(unowned))
-        modules = (*self._wanted.imported, *self._wanted.optional)
+        modules = (*self._imports.foreign, *self._imports.mentioned)
         names = environment.needed_by(environment.owners(*modules))
         found = environment.packages(names - self._specified, self._resolver)
         self._notes.append(
@@ -445,7 +441,7 @@ class _Chooser:
 
     def _compare(self, found: Sequence[Package], environment: Installed) -> None:
         """Add a warning for each imported package that `python` would run in another version."""
-        owners = environment.owners(*self._wanted.imported) - self._specified
+        owners = environment.owners(*self._imports.foreign) - self._specified
         for installed in environment.versions():
             versions = [each.version for each in found if each.name == installed.name]
             if installed.name in owners and any(versions) and installed.version not in versions:

@@ -21,11 +21,11 @@ import tempfile
 import time
 import weakref
 import zipfile
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 from urllib.parse import unquote
 
 import platformdirs
@@ -39,6 +39,7 @@ from grid.packing.packages import pinned, settings
 from grid.packing.packages.pinned import OWN_NAME, Package, Packages
 from grid.packing.packages.settings import Settings
 from grid.packing.project import PYPROJECT
+from grid.packing.terms import Variables
 from grid.worker.processes import indexes
 from grid.worker.processes.indexes import PYPI, Indexes, without_credentials
 
@@ -55,8 +56,6 @@ PYPI_FILES: Final = "https://files.pythonhosted.org/"
 LEFTOVERS: Final = ("build", "*.egg-info", "*/*.egg-info")
 """The folders that setuptools writes into a project when it builds it."""
 _LOCAL: Final = re.compile(r"file://([^\s\[#]+)")
-_Variables: TypeAlias = Mapping[str, str]
-"""Environment variables for one run of uv, in addition to this machine's."""
 
 
 @dataclass(frozen=True)
@@ -148,14 +147,14 @@ class Resolver:
         self,
         words: Sequence[str],
         project: Path,
-        variables: _Variables | None = None,
+        variables: Variables | None = None,
         *,
         cwd: Path | None = None,
         timeout_s: float = RESOLVE_S_MAX,
     ) -> str:
         """Run uv with the settings in the folder `project`, and return its stdout.
 
-        Raises PackError, with uv's reason as its message.
+        `variables` are added to this machine's. Raises PackError, with uv's reason as its message.
         """
         uv, env = self._uv
         try:
@@ -244,7 +243,7 @@ class Resolver:
             return self._compile(request, variables)
         return found
 
-    def _is_namesake(self, package: Package, variables: _Variables) -> bool:
+    def _is_namesake(self, package: Package, variables: Variables) -> bool:
         """Return whether a private package has a public one's name, under uv's `variables`."""
         try:
             found = self._compile(Request([package.name], complete=True), variables)
@@ -262,7 +261,7 @@ class Resolver:
         hashes = set().union(*(package.hashes for package in public))
         return all(package.hashes & hashes for package in packages)
 
-    def _compile(self, request: Request, variables: _Variables) -> Packages:
+    def _compile(self, request: Request, variables: Variables) -> Packages:
         """Choose versions for all platforms, or else for this one, which is all that pip needs."""
         try:
             return self._compile_once(request, variables, "--universal")
@@ -272,7 +271,7 @@ class Resolver:
                 raise
         return self._compile_once(request, variables, "--no-universal")
 
-    def _compile_once(self, request: Request, variables: _Variables, platforms: str) -> Packages:
+    def _compile_once(self, request: Request, variables: Variables, platforms: str) -> Packages:
         # uv applies `[tool.uv.sources]` only to a project's dependencies, which must have names.
         named = [text for text in request.requirements if name_of(text)]
         with self.scratch_project(named) as folder:

@@ -16,7 +16,7 @@ import hashlib
 import os
 import shutil
 import sysconfig
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -30,7 +30,7 @@ from grid.packing.packages import pinned, provided, wheels
 from grid.packing.packages.choose import Choice, Wanted, choose
 from grid.packing.packages.pinned import Package
 from grid.packing.packages.resolver import Resolver
-from grid.packing.terms import Notes, PeersIndex
+from grid.packing.terms import Notes, PeersIndex, Variables
 from grid.worker.processes.indexes import PYPI
 
 COMMON_PLATFORM: Final = "x86_64-manylinux_2_28"
@@ -51,7 +51,7 @@ class Shipment:
     wheels: list[str] = field(default_factory=list)
     notes: Notes = field(default_factory=list)
     has_conda: bool = False
-    env: Mapping[str, str] = field(default_factory=dict)
+    env: Variables = field(default_factory=dict)
 
 
 def pack_packages(

@@ -10,7 +10,6 @@ import itertools
 
 import pytest
 
-from cli.display.console import Console
 from cli.display.progress import Progress
 from tests.e2e.grids import Done
 
@@ -25,7 +24,7 @@ OTHER_LINES = (
 @pytest.mark.parametrize("step_s", [11, 4000])
 def test_a_slow_job_says_the_same_as_a_fast_one(capsys, name, step_s):
     clock = itertools.count(step=step_s)
-    progress = Progress(Console(), now=lambda: next(clock))
+    progress = Progress(now=lambda: next(clock))
     progress.take(
         "waiting", {"text": "the job is being set up on peer3", "code": "starting", "for_s": step_s}
     )

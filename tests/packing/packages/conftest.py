@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from grid.packing.pack import PackError, Submission, pack
+from grid.packing.staging import Recipient
 from grid.worker.processes import tools
 from tests.doubles.packages import Index, serve, wheel
 from tests.worker.packages.conftest import home, public
@@ -54,7 +55,8 @@ class Desk:
             text = f"# /// script\n{lines}# ///\n{text}"
         staging = Path(tempfile.mkdtemp(dir=self.folder.parent))
         options = {name.rstrip("_"): value for name, value in options.items()}
-        self.last = pack(self.write(script, text), [], options, staging, peers_index=peers_index)
+        recipient = Recipient(peers_index=peers_index)
+        self.last = pack(self.write(script, text), [], options, staging, recipient=recipient)
         allowed = re.findall(r"sha256:(\w+)", self.last.lock or "")
         found = {}
         for file in (*self.public.folder.glob("*.whl"), *map(Path, self.last.wheels)):

@@ -19,6 +19,7 @@ from grid.api.commands.process import Notice
 from grid.api.commands.slurm.srun import formats
 from grid.ipc.errors import PackError
 from grid.packing.commands import items
+from grid.packing.terms import Notes, Words
 
 PREFIX: Final = "#SBATCH"
 SIZE: Final = re.compile(r"([0-9]{1,12})(?:([KMGT])B?)?", re.IGNORECASE)
@@ -118,7 +119,7 @@ NAMES: Final = dict.fromkeys(OTHERS.split(), "") | ALIASES | {f"--{name}": name 
 class Directives:
     """The options in the `#SBATCH` lines of the script at `path`, whose content is `text`."""
 
-    def __init__(self, path: str, text: str, notes: list[str]) -> None:
+    def __init__(self, path: str, text: str, notes: Notes) -> None:
         self.script = os.path.relpath(path) if path else "the command"
         self.notes = notes
         self.values: dict[str, Any] = {}
@@ -164,7 +165,7 @@ class Directives:
                 self.notes.append(f"warning: {place}: {written} is ignored: {error}: {error.hint}")
 
 
-def _options(words: list[str]) -> Iterator[tuple[str, str, str]]:
+def _options(words: Words) -> Iterator[tuple[str, str, str]]:
     """Yield the spelling, the value and the whole text of each option in the words of a line."""
     while words:
         written = words.pop(0)

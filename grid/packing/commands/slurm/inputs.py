@@ -20,7 +20,7 @@ import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size
@@ -31,6 +31,7 @@ from grid.packing.commands.placeholders import paths_in, without_outputs
 from grid.packing.commands.programs import Program
 from grid.packing.packages.choose import CONDA_SUFFIXES
 from grid.packing.path_literals import SHELL_VARIABLE, UNKNOWN
+from grid.packing.terms import Notes, OptionValues, OrderedSet, Words
 from grid.worker.processes.conda import home
 from grid.worker.sandbox.visible import STARTUP_FILES
 
@@ -64,7 +65,7 @@ def is_inside(path: str) -> bool:
 
 
 def find(
-    program: Program, words: list[str], directory: str, options: dict[str, Any], notes: list[str]
+    program: Program, words: list[str], directory: str, options: OptionValues, notes: Notes
 ) -> tuple[list[str], list[str]]:
     """Return the values of `Command.named`, with INDEX for the array's index, and `Command.sent`.
 
@@ -81,7 +82,7 @@ def find(
     # Any text file that the script names may be a list of inputs, or another shell script.
     readable = [p for p in paths if not p.endswith(".py") and not is_hidden(p, is_file=True)]
     lists = "\n".join(map(text_of, readable))
-    listed: dict[str, None] = {}
+    listed: OrderedSet = {}
     if lists:
         listed = dict.fromkeys([*re.split("[\t\n,]", lists), *paths_in(lists)])
     entries = sorted({os.path.normpath(os.path.join(directory, entry)) for entry in listed})
@@ -114,7 +115,7 @@ def find(
     return [*paths, *(path for path in entries if path not in files)], sent
 
 
-def _words(text: str, arguments: list[str]) -> Iterator[str]:
+def _words(text: str, arguments: Words) -> Iterator[str]:
     """Yield the words of a shell script, with each variable replaced by its value if that is known.
 
     Every other expansion is replaced by UNKNOWN, and the words inside it are yielded too.

@@ -12,7 +12,7 @@ import getpass
 import os
 import re
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from grid.api.commands.plan import Call
 from grid.api.commands.slurm import Batch
@@ -25,6 +25,7 @@ from grid.packing.commands.slurm import inputs, resources
 from grid.packing.commands.slurm.directives import Directives
 from grid.packing.commands.slurm.inputs import INDEX
 from grid.packing.path_literals import UNKNOWN
+from grid.packing.terms import OptionValues
 
 LOADS_MODULE: Final = re.compile(r"^[^#\n]*\b(module\s+(load|add|restore)|ml)\s+\w", re.MULTILINE)
 NUMBERED_FOLDER: Final = re.compile(rf"\w[^/.]*{UNKNOWN}[^.]*")
@@ -45,7 +46,7 @@ def as_batch(
     command: Command,
     lines: Directives,
     array: str | None,
-    options: dict[str, Any],
+    options: OptionValues,
     machines: list[Machine],
     *,
     has_files: bool,

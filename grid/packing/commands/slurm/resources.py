@@ -14,6 +14,7 @@ from typing import Any, Final
 from grid.ipc.answers.machines import Gpu, Machine, SlotUse
 from grid.ipc.phrases import format_size, plural
 from grid.packing.commands.slurm.directives import Directives
+from grid.packing.terms import JobOptions, OptionValues
 from grid.platform import capacity
 from grid.platform.resources import machine_bytes
 from grid.worker.gpu_devices import available
@@ -26,8 +27,8 @@ CPUS_MAX: Final = 4096
 
 
 def request(
-    lines: Directives, given: Mapping[str, Any], machines: list[Machine]
-) -> tuple[dict[str, Any], dict[str, Any]]:
+    lines: Directives, given: JobOptions, machines: list[Machine]
+) -> tuple[OptionValues, dict[str, Any]]:
     """Return the job's options for the script's resources, and the variables that describe them.
 
     The options in `given` win over the script's. `machines` are those that may run the job. If none
