@@ -25,7 +25,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Done, runs
 from tests.e2e.networks.lab import Lab
 from tests.program import ROOT, until
-from tests.upgrade.releases import THIRD, in_history
+from tests.upgrade.releases import FIFTH, in_history
 
 pytestmark = [pytest.mark.real, pytest.mark.full, pytest.mark.clocks("failures")]
 
@@ -190,10 +190,10 @@ def test_one_command_enrols_five_machines_and_names_two_that_fail(site: Site) ->
 
 
 def test_same_command_upgrades_five_machines_while_a_job_runs(site: Site) -> None:
-    if not in_history(THIRD):
-        pytest.skip(f"git's history has no commit {THIRD}. Try: git fetch --unshallow")
+    if not in_history(FIFTH):
+        pytest.skip(f"git's history has no commit {FIFTH}. Try: git fetch --unshallow")
     (clone := site.root / "clone").mkdir()
-    archive = subprocess.check_output(["git", "-C", ROOT, "archive", THIRD])
+    archive = subprocess.check_output(["git", "-C", ROOT, "archive", FIFTH])
     subprocess.run(["tar", "-x", "-C", clone], input=archive, check=True)
     for user in USERS:
         local = site.root / user / ".local"
