@@ -48,7 +48,7 @@ class Story(test_takeover.Story):
     def prepare(self, monkeypatch, releases):
         self.releases = {f"h{number}": letter for number, letter in enumerate(releases)}
         self.go, self.used, self.raising = trio.Event(), trio.Event(), trio.Event()
-        self.ran, self.warnings = {}, []
+        self.ran = {}
         hello, task, apply = Profile.hello, children._Worker._task, Replica._apply
         make, raise_floor = Submissions._make, floor.raise_floor
 
@@ -90,7 +90,7 @@ class Story(test_takeover.Story):
             if self.is_old():
                 return []
             self.raising.set()
-            self.warnings += await raise_floor(*arguments)
+            await raise_floor(*arguments)
             # The simulation compares stderr with that of a serial run.
             return []
 
@@ -278,20 +278,6 @@ def test_an_upgraded_leader_takes_the_old_machines_out_until_they_are_upgraded(p
         await story.upgrade(old)
         await story.until(lambda: len(replica.voters) == 2)
         await story.ends_well(old)
-
-    play(plot, "oto")
-
-
-def test_a_leader_that_is_left_with_the_only_copy_of_an_old_job_says_so(play):
-    async def plot(story, laptop, new, old):
-        await story.begin_old_job()
-        await old.kill()
-        await story.until(lambda: story.warnings)
-        assert story.warnings == [
-            f"keep {new.name} awake until another machine is back (see: grid status)"
-        ]
-        await story.use()
-        await story.ends_well(new)
 
     play(plot, "oto")
 

@@ -38,9 +38,7 @@ async def raise_floor(replica: Replica, copies: CopyManager, candidates: Candida
         return []
     me, mesh, state = candidates.jobs.me, candidates.mesh, replica.job_state
     staying = [peer for peer in replica.voters if peer == me or mesh.supports(peer, features.FLOOR)]
-    # The release of a machine that is switched off is unknown, so it has to leave too.
-    leaving = [peer for peer in replica.voters if peer not in staying]
-    older = [peer for peer in leaving if mesh.hello(peer)]
+    older = [peer for peer in replica.voters if peer not in staying and mesh.hello(peer)]
     if older:
         # Results are not copied, because they can be computed again.
         blobs = dict(replica.info.blobs)
@@ -50,11 +48,10 @@ async def raise_floor(replica: Replica, copies: CopyManager, candidates: Candida
     replica.upkeep.unpark_all()
     while not replica.has_floor:
         await replica.progress.park()
+    if not older:
+        return []
     here = candidates.jobs.names([me])
-    lines = []
-    if older:
-        lines.append(f"{here} now leads the job, so machines before {release.FLOOR} have left it")
-    if leaving and len(staying) == 1:
-        until = "is upgraded" if older else "is back"
-        lines.append(f"keep {here} awake until another machine {until} (see: grid status)")
+    lines = [f"{here} now leads the job, so machines before {release.FLOOR} have left it"]
+    if len(staying) == 1:
+        lines.append(f"keep {here} awake until another machine is upgraded (see: grid status)")
     return lines
