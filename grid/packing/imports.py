@@ -47,7 +47,7 @@ from grid.packing.own_code.runnable import Runnable
 from grid.packing.packages.provided import candidates
 from grid.packing.packages.resolver import name_of
 from grid.packing.path_literals import last_name
-from grid.packing.terms import ImportSites, Notes, top_level
+from grid.packing.terms import ForeignImports, ImportSites, Notes, top_level
 
 FILES_MAX = 20_000
 """The maximum number of files in a local package. A folder with more files is probably a data
@@ -66,19 +66,11 @@ READS_METADATA = ("importlib.metadata", "importlib_metadata", "pkg_resources")
 
 
 @dataclass
-class Imports:
+class Imports(ForeignImports):
     """The result of following a script's imports."""
 
     files: set[Path] = field(default_factory=set)
     """All files of the local modules, without the script itself."""
-    foreign: ImportSites = field(default_factory=dict)
-    """Maps the dotted name of each foreign module to the "file:line" of an import of it."""
-    conditional: set[str] = field(default_factory=set)
-    """The names in `foreign` that only conditional imports lead to."""
-    eager: set[str] = field(default_factory=set)
-    """The names in imports that lie outside of any function or other block, and so surely run."""
-    mentioned: set[str] = field(default_factory=set)
-    """The top-level names of all imported modules that are not local, even of optional ones."""
     search: list[Path] = field(default_factory=list)
     """The folders searched for local modules: the script's folder and additions to `sys.path`."""
     places: dict[tuple[str, Path], None] = field(default_factory=dict)

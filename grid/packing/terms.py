@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -23,7 +24,7 @@ OptionValues: TypeAlias = dict[str, Any]
 OrderedSet: TypeAlias = dict[str, None]
 """Strings without repetitions, in the order in which they were added."""
 PeersIndex: TypeAlias = Callable[[], str] | None
-"""Returns the fingerprint of the default index of this machine's peer, or "" if it is unknown."""
+"""Returns the fingerprint of the default index of this machine's peer."""
 Show: TypeAlias = Callable[[str], None]
 """Receives a line that describes the progress."""
 Sizes: TypeAlias = dict[str, int]
@@ -34,6 +35,20 @@ Variables: TypeAlias = Mapping[str, str]
 """Environment variables by their names."""
 Words: TypeAlias = list[str]
 """A command, or a part of one, with one string for each argument."""
+
+
+@dataclass
+class ForeignImports:
+    """A script's imports of modules that are not local, and that packages must provide."""
+
+    foreign: ImportSites = field(default_factory=dict)
+    """Maps the dotted name of each foreign module to the "file:line" of an import of it."""
+    conditional: set[str] = field(default_factory=set)
+    """The names in `foreign` that only conditional imports lead to."""
+    eager: set[str] = field(default_factory=set)
+    """The names in imports that lie outside of any function or other block, and so surely run."""
+    mentioned: set[str] = field(default_factory=set)
+    """The top-level names of all imported modules that are not local, even of optional ones."""
 
 
 def top_level(module: str) -> str:

@@ -33,14 +33,21 @@ from grid.ipc.errors import PackError
 from grid.ipc.phrases import series
 from grid.ipc.script_header import Header
 from grid.packing import project as projects
-from grid.packing.imports import Imports
 from grid.packing.own_code.import_path import compiles
 from grid.packing.packages import provided, settings, sources, wheels
 from grid.packing.packages.installed import Installed
 from grid.packing.packages.pinned import OWN_NAME, Package, Packages, names_in
 from grid.packing.packages.resolver import Request, Resolver, name_of
 from grid.packing.packages.sources import Source
-from grid.packing.terms import ImportSites, JobOptions, Notes, TomlTable, Variables, top_level
+from grid.packing.terms import (
+    ForeignImports,
+    ImportSites,
+    JobOptions,
+    Notes,
+    TomlTable,
+    Variables,
+    top_level,
+)
 
 if TYPE_CHECKING:
     from grid.packing.packages.conda import Solved
@@ -58,7 +65,7 @@ class Wanted:
     header: Header
     options: JobOptions = field(default_factory=dict)
     """The options of the command line, of which "with" and "requirements" matter."""
-    imports: Imports = field(default_factory=Imports)
+    imports: ForeignImports = field(default_factory=ForeignImports)
     """Packages must provide the `foreign` modules, though the job may lack `conditional` ones."""
     implied: Sequence[str] = ()
     """The requirements of `grid.sql`, if the script uses it."""
@@ -83,7 +90,7 @@ class Choice:
     packages: Packages = field(default_factory=list)
     notes: Notes = field(default_factory=list)
     absent: ImportSites = field(default_factory=dict)
-    """The part of `Imports.foreign` that nothing provides."""
+    """The part of `ForeignImports.foreign` that nothing provides."""
     private: Collection[str] = ()
     """The packages that would provide `absent` modules, but that the default index doesn't have."""
     conda: Solved | None = None

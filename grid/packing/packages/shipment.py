@@ -75,8 +75,8 @@ def pack_packages(
 def ship(choice: Choice, staging: Path, peers_index: PeersIndex = None) -> Shipment:
     """Write the wheels that travel into the folder `staging`, and return the job's lock.
 
-    `peers_index` returns the fingerprint of the default index of this machine's peer, or "" if that
-    is unknown. Raises PackError if a package can't be downloaded or built.
+    `peers_index` returns the fingerprint of the default index of this machine's peer.
+    Raises PackError if a package can't be downloaded or built.
     """
     shipment = _ship_python_packages(choice, staging, peers_index)
     if (conda := choice.conda) is not None:
@@ -97,7 +97,7 @@ def _ship_python_packages(choice: Choice, staging: Path, peers_index: PeersIndex
         return Shipment(resolver.python, notes=choice.notes)
     public = [each for each in packages if resolver.is_default(each)]
     on_pypi = [each for each in public if each.index == PYPI]
-    if public != on_pypi and peers_index and peers_index() not in ("", resolver.fingerprint):
+    if public != on_pypi and peers_index and peers_index() != resolver.fingerprint:
         public = on_pypi
     private = [each for each in packages if each not in public]
     made = _made(resolver, private)
