@@ -6,6 +6,7 @@ The commands get their data from this machine's peer. `grid submit` and `grid sq
 
 from __future__ import annotations
 
+import os
 import signal
 import time
 from collections.abc import Callable
@@ -29,11 +30,13 @@ from cli.parameters import option
 from cli.records import LogPiece, NamedFile, OfJob, Output
 from cli.submitting import in_place_hint
 from cli.submitting.reruns import offer
+from grid.ipc import patterns
 from grid.ipc.answers.following import Ending, Logs, Piece, Result
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, ConnectionLost, ControlError, Stream, typed
 from grid.ipc.phrases import format_duration, plural
 from grid.peer.home import parse_duration
+from grid.platform import nfs
 
 if TYPE_CHECKING:
     from cli.staging import Staging
@@ -140,6 +143,7 @@ def wait(
             raise Failure(
                 "wait-timeout", text, f"continue with: grid wait {short(full)}", status=TIMED_OUT
             )
+        see_files(client, full)
         if json:
             console.record(OfJob(full), answer)
         else:
@@ -176,6 +180,7 @@ def result(
             if staging:
                 staging.mention()
             raise
+        see_files(client, full)
         outcome = typed(Result, answer)
         files, status = outcome.files, status_of_outcome(outcome)
         if text is not None:
@@ -202,6 +207,15 @@ def result(
 
 
 # ---- reporting how a job ended ----
+
+
+def see_files(client: Client, job: str) -> None:
+    """Let the user's next command see the files of an ended job that has worked in place on NFS."""
+    with suppress(ControlError, OSError):
+        if nfs.is_mounted_at(os.getcwd()):
+            shown = client.ask(Description, "show", job=job)
+            if shown.in_place:
+                nfs.refresh(shown.in_place, patterns.MARKER_PREFIX)
 
 
 def report_end(client: Client, job: str, outcome: Ending, *, output: bool = False) -> None:

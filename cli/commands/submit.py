@@ -27,7 +27,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from cli.commands.results import report_end
+from cli.commands.results import report_end, see_files
 from cli.display.console import console, is_terminal
 from cli.display.progress import Transfer
 from cli.display.text import listed, short
@@ -412,6 +412,7 @@ def _follow(
         stream = client.stream("submit", submission=submission, detach=False)
         outcome = follower.run(stream, accepted)
         status = status_of_outcome(outcome)
+        see_files(follower.client, follower.job)
         report_end(follower.client, follower.job, outcome)
         _download_files(follower, job, output, status)
         if status and home is not None:

@@ -163,8 +163,12 @@ def checked_relay_rate(text: str | None) -> int | None:
 
 def checked_shares(texts: list[str]) -> tuple[str, ...]:
     from grid.peer.policy.shares import parse_shares
+    from grid.worker.sandbox.shares import resolved, unseen_mounts
 
-    return parse_shares(texts)
+    shares = parse_shares(texts)
+    for warning, hint in unseen_mounts(resolved(shares)):
+        console.warn(f"{warning}: {hint}")
+    return shares
 
 
 def checked_gpus(text: str | None) -> str | None:

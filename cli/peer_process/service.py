@@ -26,13 +26,11 @@ from grid.ipc.answers.machines import Trust
 from grid.ipc.answers.status import Ready, Status
 from grid.ipc.control_client import Client, ConnectionLost, ControlError, NoPeer
 from grid.peer.home import NEVER, Home, JoinOptions
-from grid.platform import loader, proxies
+from grid.platform import loader, progress, proxies
 from grid.platform.host import machine_id
 from grid.storage.blobs.disk import RealDisk, replace_file
 from grid.worker.gpu_devices import owner_variables
 
-START_S_MAX = 60.0
-"""The time to wait for the peer to become ready. A heavily loaded machine needs many seconds."""
 POLL_S = 0.1
 UNIT = """\
 [Unit]
@@ -227,14 +225,27 @@ def started(home: Home, invites: str = NEVER) -> Ready:
 
     Raises ControlError if it doesn't start, or if it has fallen back to its earlier settings.
     """
-    deadline = time.monotonic() + START_S_MAX
-    while time.monotonic() < deadline and not home.out.exists():
-        with suppress(NoPeer, ConnectionLost), Client.open(home.path) as client:
-            return client.ask(Ready, "started", invites=invites)
-        time.sleep(POLL_S)
     unit = unit_path(home)
+    for wait_s in progress.waits(_process_of(home), console.note, "the peer"):
+        deadline = time.monotonic() + wait_s
+        while time.monotonic() < deadline and not home.out.exists():
+            with suppress(NoPeer, ConnectionLost), Client.open(home.path) as client:
+                return client.ask(Ready, "started", invites=invites)
+            time.sleep(POLL_S)
+        if home.out.exists():
+            break
     log = f"journalctl --user -u {unit.name}" if unit.exists() else f"its terminal, or {home.log}"
     raise ControlError("peer-failed", "the peer did not start", f"see: {log}")
+
+
+def _process_of(home: Home) -> int:
+    """Return the id of the process that systemd has started, or that holds the home, or else 0."""
+    words = "systemctl", "--user", "show", "--property=MainPID", "--value", unit_path(home).name
+    with suppress(OSError, ValueError):
+        if unit_path(home).exists():
+            return int(subprocess.run(words, capture_output=True).stdout)
+        return int((home.path / "lock").read_text("ascii"))
+    return 0
 
 
 def _has_company(home: Home, within_s: float) -> bool:

@@ -11,7 +11,6 @@ import os
 import selectors
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -19,15 +18,13 @@ from typing import IO
 
 import msgspec
 
+from cli.display.console import console
 from cli.records import Failed
 from grid.ipc.answers.status import Ready
 from grid.ipc.control_client import ControlError
 from grid.peer.home import Home
+from grid.platform import progress
 
-READY_TIMEOUT_S = 60.0
-"""The time to wait for a peer. It usually needs under a second, but a first start on a heavily
-loaded machine can take much longer.
-"""
 LINE_BYTES_MAX = 64 << 10
 """The most bytes that are read for the first line. A "ready" event is usually below 3 KiB."""
 LOG_BYTES_MAX = 8 << 20
@@ -99,11 +96,7 @@ def wait_ready(process: PeerProcess, log: Path) -> Ready:
             raise ControlError(error.code, error.message, error.hint)
         return msgspec.convert(found, Ready)
     status = process.poll()
-    what = (
-        f"was not ready within {READY_TIMEOUT_S:.0f} s"
-        if status is None
-        else f"exited during startup (status {status})"
-    )
+    what = progress.STUCK if status is None else f"exited during startup (status {status})"
     raise ControlError(
         "peer-failed", f"the peer {what}: {_last_line(log)}", "try it in the foreground: grid join"
     )
@@ -111,16 +104,16 @@ def wait_ready(process: PeerProcess, log: Path) -> Ready:
 
 def _read_line(process: PeerProcess) -> bytes:
     assert process.stdout is not None
-    deadline = time.monotonic() + READY_TIMEOUT_S
+    waits = progress.waits(process.pid, console.note, "the peer")
     line = b""
     with selectors.DefaultSelector() as selector:
         selector.register(process.stdout, selectors.EVENT_READ)
         while b"\n" not in line and len(line) < LINE_BYTES_MAX:
-            if not selector.select(max(deadline - time.monotonic(), 0)):
+            if not any(map(selector.select, waits)):
                 return b""
             data = os.read(process.stdout.fileno(), LINE_BYTES_MAX)
             if not data:
-                process.wait(timeout=READY_TIMEOUT_S)
+                process.wait(timeout=progress.STILL_S)
                 return line
             line += data
     return line.partition(b"\n")[0]

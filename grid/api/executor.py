@@ -58,9 +58,13 @@ PREPARED_MAX = 64
 """The number of `_Prepared` wrappers that an executor caches. Reusing a function's wrapper avoids
 sending the function to the workers again.
 """
-QUICK_S = 0.003
-"""A call is quick if it ends within this time of being sent. Such a call costs less than its
-messages, so the next calls wait this long for all of the room, in order to share one page.
+QUICK_S = 0.2
+"""A call is quick if it ends within this time of being sent. This says how long a user may have to
+wait for calls that can't be cancelled, and is far above a round trip even on a slow machine.
+"""
+GATHER_FACTOR = 4
+"""Calls that are sent ahead wait for more room, in order to share one page. They wait this many
+times as long as the previous page took to send, which follows the machine's speed.
 """
 STREAK_MIN = 32
 AHEAD_MAX = 12
@@ -435,12 +439,15 @@ class Executor(concurrent.futures.Executor):
             return self._running < limit
 
         try:
+            began_s = time.thread_time()
             while True:
                 if not has_room():
                     flush_all(session)
+                    gather_s = GATHER_FACTOR * (time.thread_time() - began_s)
                     session.wait(self._room, has_room)
                     if self._streak and last is not None:
-                        session.wait(self._room, last.is_settled, QUICK_S)
+                        session.wait(self._room, last.is_settled, min(gather_s, QUICK_S))
+                    began_s = time.thread_time()
                 with self._lock:
                     if not self._backlog:
                         self._feeding = False

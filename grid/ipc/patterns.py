@@ -38,10 +38,18 @@ RECOVERY_KEY = "gridkey1"
 """The first line of a key file from `grid keys export`. Such a file is never sent as an input."""
 ZARR_METADATA = frozenset({".zarray", ".zattrs", ".zgroup", ".zmetadata"})
 """The only dotfiles that are sent unasked. A Zarr store can't be read without them."""
+MARKER_PREFIX = ".grid-"
+RECORDS = "commands"
+"""The subfolder of a job's marker that `grid.api.commands.records` describes."""
 LINKED = ".//"
 """The prefix of a linked file in the list of unsent names (see `grid.packing.unsent`)."""
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
 """The folders inside the standard library's folder that hold third-party packages."""
+
+
+def marker_name(job: str) -> str:
+    """Return the name of a job's marker (see `grid.worker.in_place`), given the job's id in hex."""
+    return MARKER_PREFIX + job[:16]
 
 
 def manifest_name(name: str) -> str:

@@ -21,6 +21,8 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from grid.platform import mount_table
+
 PREFIX: Final = "grid-"
 AMPLE_BYTES: Final = 16 << 30
 """The amount of free space above which all locations count as equally good."""
@@ -37,12 +39,13 @@ on a network drive.
 class TemporaryFolder:
     """A private folder that lasts until `remove` is called, or until the end of a `with` block.
 
-    The constructor raises OSError if no location is writable.
+    It lies in `place`, or else in a location with much room. The constructor raises OSError if that
+    is not writable.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, place: str = "") -> None:
         remove_abandoned()
-        place = _roomy_place()
+        place = place or _roomy_place()
         os.makedirs(place, mode=0o700, exist_ok=True)
         self.path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=place))
         # The lock file is created under a random name, and renamed to `_lock_name()` only after it
@@ -65,6 +68,18 @@ class TemporaryFolder:
 
     def __exit__(self, *exception: object) -> None:
         self.remove()
+
+
+def local_disk(size: int) -> str:
+    """Return the roomiest location on a disk of this machine, or "" if none has `size` bytes."""
+    mounts, unfit = mount_table.read(), (*mount_table.REMOTE, "tmpfs")
+    rooms = {
+        place: _free_bytes(place)
+        for place in _places()
+        if mount_table.holding(os.path.realpath(place), mounts).kind not in unfit
+    }
+    best = max(rooms, key=rooms.__getitem__, default="")
+    return best if rooms.get(best, 0) >= size else ""
 
 
 def remove_abandoned() -> None:

@@ -313,6 +313,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """
     kind: JobKind | None = None
     """The job's kind. A running peer of an earlier release gives none."""
+    keeps_records: bool = False
+    """True if all of the job's machines follow `grid.api.commands.records`."""
 
 
 class Function(ToChild, tag=2, frozen=True):

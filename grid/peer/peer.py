@@ -35,7 +35,7 @@ from grid.peer.assembly.connections import Connections
 from grid.peer.assembly.leadership import Leadership
 from grid.peer.assembly.local import Local
 from grid.peer.assembly.parts import Parts
-from grid.peer.assembly.work import Work
+from grid.peer.assembly.work import Work, local_workspaces
 from grid.peer.control import UNREACHABLE, Call
 from grid.peer.home import Home, JoinOptions
 from grid.peer.leaving import Leaving
@@ -73,8 +73,10 @@ async def serve(
         # The DHT would overwrite a damaged contacts file. We therefore read the file first with
         # `aside.read`, which moves it to a safe place if it is damaged.
         aside.read(home.path, home.contacts, decode_contacts)
-        peer = Peer(home, home.settle(options, save=False), report, network or RealNetwork())
-        await peer.run()
+        options = home.settle(options, save=False)
+        with local_workspaces(home, options.scratch_bytes or 0):
+            peer = Peer(home, options, report, network or RealNetwork())
+            await peer.run()
         return peer.successor
 
 

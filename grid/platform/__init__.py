@@ -16,6 +16,7 @@ daemon.
 - `host.py` identifies the machine.
 - `loader.py` handles environment variables that are read at process start.
 - `memory.py` creates and shares in-memory files.
+- `mount_table.py` lists the mounts, and `nfs.py` overcomes the caches of an NFS client.
 - `notifications.py` watches folders for changes.
 - `nvidia.py` asks NVIDIA's driver about the GPUs.
 - `open_filter.py` pauses the calls that append to files or open stubs.
@@ -25,6 +26,7 @@ daemon.
 - `placeholders.py` records the files whose content has not been fetched yet.
 - `priority.py` lowers a process's CPU and disk priority.
 - `processes.py` inspects this process and controls its children.
+- `progress.py` waits for a start that is slow, but not stuck.
 - `proxies.py` reads the variables that name this machine's proxies and certificates.
 - `resources.py` measures memory use.
 - `signals.py` keeps signals from interrupting a process's own paused calls.

@@ -18,10 +18,11 @@ from io import FileIO
 
 # Every `grid.map` uses `listdir`. Importing it by name keeps the original function, even if the
 # grid patches `os.listdir` or a script mocks it.
-from os import listdir
+from os import close, listdir
+from os import open as os_open
 from typing import Final
 
-from grid.platform.features import HAS_PROC, optional
+from grid.platform.features import HAS_PROC, c_function, optional
 from grid.platform.signals import open_raw
 
 COPY_BYTES: Final = 1 << 20
@@ -48,6 +49,19 @@ def sync(fd: int) -> None:
             if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
                 raise
     os.fsync(fd)
+
+
+def sync_all(folder: str) -> None:
+    """Make all that was written to a folder's file system survive a power cut. Errors are ignored,
+    because they may be about the files of other programs.
+    """
+    if (sync_file_system := c_function("syncfs")) is None:
+        os.sync()
+        return
+    with suppress(OSError):
+        fd = os_open(folder, os.O_RDONLY)
+        sync_file_system(fd)
+        close(fd)
 
 
 def uncache(path: os.PathLike[str]) -> None:

@@ -67,6 +67,13 @@ def tree(pid: int) -> Iterator[int]:
             pending += map(int, read_kernel_file(f"/proc/{pid}/task/{thread}/children").split())
 
 
+def parent_of(pid: int) -> int:
+    """Return the id of a process's parent, or 0 if the process is gone."""
+    with suppress(psutil.Error):
+        return int(psutil.Process(pid).ppid())
+    return 0
+
+
 def own_bytes(pid: int) -> int:
     """Return the resident memory of one process. Mapped files are excluded if the system reports
     them separately.

@@ -109,10 +109,15 @@ HISTORY: Final = "history"
 and peers without it can still run the job's tasks.
 """
 
+RECORDS: Final = "command-records"
+"""The job's commands record in its folder that they have finished. A machine that ignored those
+records could leave such a command's files half written. See `grid.api.commands.records`.
+"""
+
 SUPPORTED: Final = (
     *(PREPARE, NEEDS, FORGET, FORMAT_1, PATHS, DESCRIBE, REST, USAGE, SUPPLY, TRACE, PACKS, HUBS),
     *(TASK_CHECKPOINTS, LONE_FAILURES, KEEPING),
-    *(COMMANDS, TABLES, MODELS, GPUS, ACTORS, FUTURES, OUTPUTS, HISTORY),
+    *(COMMANDS, TABLES, MODELS, GPUS, ACTORS, FUTURES, OUTPUTS, HISTORY, RECORDS),
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),
     *("libraries", "reuse", "setup", "slurm-signal", "sql-guards", "warnings", "wheels"),

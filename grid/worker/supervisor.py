@@ -78,6 +78,11 @@ class SupervisedRunner(Protocol):
     def fail(self, error: Exception) -> None: ...
 
 
+async def _after_exit(worker: WorkerHandle, report: Callable[[], None]) -> None:
+    await worker.child.exited.wait()
+    report()
+
+
 class WorkerSupervisor:
     """The worker processes of one job on this machine, from their start to their exit."""
 
@@ -307,7 +312,12 @@ class WorkerSupervisor:
         if error := self.blame_machine(f"{failure.message}\n{failure.traceback}"):
             self._runner.fail(error)
             return
-        report = partial(self._runner.scheduler.failure, stage, failure, data)
+        report: Callable[[], None] = partial(self._runner.scheduler.failure, stage, failure, data)
+        if self._runner.store.stages[stage].options.retries and worker.child.has_descendants():
+            # The task's programs must not go on beside its retry. Nothing tells them from those of
+            # earlier tasks, so the worker ends with all of them.
+            worker.retire()
+            report = partial(self._nursery.start_soon, _after_exit, worker, report)
         self._runner.checkpoints.stop(worker, report, (stage, failure.index))
 
     def _returned(self, worker: WorkerHandle, message: wire.Returned) -> None:

@@ -63,6 +63,7 @@ from grid.worker.runner import TaskRunner
 from grid.worker.sandbox import network as network_settings
 from grid.worker.sandbox import visible
 from grid.worker.sandbox.sandbox import Sandbox
+from grid.worker.sandbox.shares import Share, unanswered
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import HeldSegment
 from grid.worker.sharing import idle
@@ -82,9 +83,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 STAT_S_MAX = 10.0
-"""The time limit for looking up the folders that are shared with the sandbox. The limit is needed
-because the folders may be on a file server that is down. In that case the sandbox later fails to
-start, and the job reports that error.
+"""The time limit for looking up the paths that the sandbox shows. One that is no share, such as a
+folder on PATH, may be on a file server that is down. In that case the sandbox later fails to start,
+and the job reports that error.
 """
 COPY_SHARE = 0.25
 """The script's process may fill this share of the job's room with its own copies of input files,
@@ -137,8 +138,8 @@ class Services:
     installing: dict[JobId, str] = field(default_factory=dict)
     """The names of the jobs whose packages are being installed here."""
     sandbox: Sandbox | None = None
-    shares: tuple[str, ...] = ()
-    """The values of `--share`. A job with `--in-place` needs one even if there is no sandbox."""
+    shares: tuple[Share, ...] = ()
+    """The shared folders. A job with `--in-place` needs one even if there is no sandbox."""
     limits: Limits = field(default=Limits(""))
     allows_network: bool = False
     is_throwaway: bool = False
@@ -173,6 +174,12 @@ class Services:
         """Return an unused path for a workspace's folder, without creating the folder."""
         return self.workspaces / str(next(self._numbers))
 
+    async def unanswered_shares(self) -> tuple[str, ...]:
+        """Return the paths of the shares whose file servers are silent."""
+        if not self.shares:
+            return ()
+        return await trio.to_thread.run_sync(unanswered, self.shares, abandon_on_cancel=True)
+
     async def sandbox_spec(
         self, network: bool = False, trusted: bool = False, readable: tuple[str, ...] = ()
     ) -> SandboxSpec | None:
@@ -180,7 +187,7 @@ class Services:
 
         `network` allows network access, and `readable` lists additional paths that the job may
         read. A job with the network may also read this machine's certificates, and if it is
-        `trusted`, this peer's secrets.
+        `trusted`, this peer's secrets. Only a trusted job may leave setgid files in a share.
         """
         if self.sandbox is None:
             return None
@@ -191,7 +198,8 @@ class Services:
             # later.
             kept.mkdir(mode=0o700, exist_ok=True)
             readable += (str(kept),)
-        inodes: tuple[tuple[int, int], ...] = ()
+        silent = await self.unanswered_shares()
+        identities: tuple[object, ...] = ()
         with trio.move_on_after(STAT_S_MAX):
             in_thread = partial(
                 trio.to_thread.run_sync, abandon_on_cancel=True, limiter=self._stats
@@ -200,19 +208,23 @@ class Services:
             if network:
                 certificates = await in_thread(network_settings.certificate_files, trusted)
             readable += certificates
-            inodes = await in_thread(self.sandbox.inodes, certificates)
+            identities = await in_thread(self.sandbox.identities, certificates, silent)
         return SandboxSpec(
-            self.sandbox, self.new_folder(), network, readable, limits=self.limits, inodes=inodes
+            self.sandbox,
+            self.new_folder(),
+            network,
+            readable,
+            limits=self.limits,
+            identities=identities,
+            unanswered=silent,
+            allows_setgid=trusted and self.sandbox.has_writable_shares,
         )
 
     async def usual_sandbox_specs(self) -> list[SandboxSpec | None]:
         """Return the settings of each kind of sandbox that a submitted job can get on this peer."""
-        found = [await self.sandbox_spec()]
-        if self.sandbox is not None and self.allows_network:
-            found += [
-                await self.sandbox_spec(network=True, trusted=trusted) for trusted in (True, False)
-            ]
-        return found
+        networks = {False, self.allows_network}
+        kinds = itertools.product(networks, (True, False))
+        return [*dict.fromkeys([await self.sandbox_spec(*kind) for kind in kinds])]
 
 
 @dataclass
@@ -448,6 +460,7 @@ class _Builder:
             defers_inputs=data.inputs is not None and data.inputs.is_deferred,
             in_place=spec.in_place is not None,
             kind=self._kind,
+            keeps_records=features.RECORDS in spec.needs,
         )
 
     def _copy_bytes(self) -> int:

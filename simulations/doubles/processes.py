@@ -160,6 +160,9 @@ class SimChild:
         """Return no threads, because a simulated child has none."""
         return []
 
+    def has_descendants(self) -> bool:
+        return False
+
     def last_stack(self) -> list[Any]:
         """Return no threads, because a simulated child has none."""
         return []

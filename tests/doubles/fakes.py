@@ -103,6 +103,9 @@ class FakeChild:
     def abort(self) -> None:
         self.die(-29)
 
+    def has_descendants(self) -> bool:
+        return False
+
     def last_stack(self) -> list[Any]:
         return []
 

@@ -6,7 +6,6 @@ When another machine takes the job over, its run of this script therefore prints
 
 from __future__ import annotations
 
-import json
 import os
 import shlex
 import sys
@@ -53,7 +52,7 @@ def main() -> int:
         if isinstance(result, Exception):
             status = process.TIMED_OUT if isinstance(result, TaskTimeout) else GRID_FAILED
             result = task.Result(process.Ended(status, str(result).partition("\n")[0]))
-            slurm.report_loss(plan.Call(*json.loads(lines[position])), position, result.ended.why)
+            slurm.report_loss(plan.read_call(lines[position]), position, result.ended.why)
         status, why, out, err = result.ended
         for stream, data in ((sys.stdout, out), (sys.stderr, err)):
             stream.buffer.write(data)
@@ -67,7 +66,7 @@ def main() -> int:
             why = conflicts[0]
         conflicts.clear()
         if status and settings.has_items:
-            item = plan.Call(*json.loads(lines[position])).item
+            item = plan.read_call(lines[position]).item
             failures.append(f"  {_quoted(item)}: {why or f'exit status {status}'}")
         elif why:
             tell(why)
@@ -82,12 +81,12 @@ def main() -> int:
 
 def _own_files(line: str) -> list[str]:
     """Return the paths under which the manifest lists the files that only this command gets."""
-    return [plain_name(plan.input_name(path)) for path in plan.Call(*json.loads(line)).files]
+    return [plain_name(plan.input_name(path)) for path in plan.read_call(line).files]
 
 
 def _item(kept: tuple[str, ...], line: str) -> str | None:
     """Return the item of a line of the plan, or None unless it runs one of the `kept` programs."""
-    call = plan.Call(*json.loads(line))
+    call = plan.read_call(line)
     return call.item if any(plan.runs(call.argv, program) for program in kept) else None
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import functools
 import glob
-import json
 import os
 import re
 import shlex
@@ -42,7 +41,7 @@ class OwnFiles:
         self.names = {name for line in lines for name in self._names_in(line)}
 
     def _names_in(self, line: str) -> list[str]:
-        paths = plan.Call(*json.loads(line)).files
+        paths = plan.read_call(line).files
         return [os.path.normpath(os.path.join(self._here, path)) for path in paths]
 
     @functools.cached_property
@@ -55,7 +54,7 @@ class OwnFiles:
 
     def is_log(self, name: str, key: Key) -> bool:
         """Return True if a file holds what the Slurm script at `key` has printed."""
-        call = plan.Call(*json.loads(self._lines[key[1]]))
+        call = plan.read_call(self._lines[key[1]])
         return os.path.join(self._root, name) in slurm.log_paths(call, key[1])
 
     def check_errors(self, position: int, stderr: Any) -> None:

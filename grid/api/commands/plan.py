@@ -3,10 +3,6 @@
 The plan is a file with one line of JSON for the `Settings` and the `Pace`, and then one for each
 `Call`. JSON's escapes preserve file names that are not valid UTF-8.
 
-Only machines with the feature "command-options" can read a `Pace`, or the field `slurm` of a
-`Call`. A Slurm script's `--signal` needs "slurm-signal" too. These are left out unless they are
-used, so that other jobs still run on all machines.
-
 The plan, the commands' stdin and the files of single commands are input files of the job. Their
 names in the job's manifest begin with "@/", which means that they have no place in the job's
 folder. A machine therefore fetches one only when a process asks for it by name.
@@ -92,6 +88,11 @@ def read_first_line(line: str) -> tuple[Settings, Pace]:
     """Parse the first line of a plan."""
     fields, count = json.loads(line), len(Settings._fields)
     return Settings(*fields[:count]), Pace(*fields[count:])
+
+
+def read_call(line: str) -> Call:
+    """Parse any other line of a plan."""
+    return Call(*json.loads(line))
 
 
 def line_of(call: Call) -> str:

@@ -23,7 +23,7 @@ from functools import partial
 from typing import Final
 
 from grid.api.call_types import Deadline
-from grid.api.commands import plan, task
+from grid.api.commands import plan, records, task
 from grid.api.pickling import serialize
 from grid.api.session.current import current
 from grid.api.stages import feed
@@ -56,6 +56,8 @@ class CommandStage(MapStage):
         timeout_s = settings.timeout_s + TIMEOUT_GRACE_S if settings.timeout_s else None
         options = wire.Options(task_timeout_s=timeout_s, pure=False)
         run, is_ordered = partial(task.run, settings), not pace.fails_fast
+        if current().setup.keeps_records:
+            run = partial(records.run, settings, pace.limit == 1)
         self._report()
         super().__init__(
             current(), run, (lines,), "run", is_ordered, options, segment_format.ONE, True

@@ -13,7 +13,6 @@ copies, so every attempt sees the inputs as they were submitted.
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import sys
 import time
@@ -54,7 +53,7 @@ def run(settings: plan.Settings, line: str) -> Result:
     command has retries left, GridError is raised instead, which makes the grid run it again. Raises
     GridError or OSError if an input can't be fetched or copied.
     """
-    call = plan.Call(*json.loads(line))
+    call = plan.read_call(line)
     created: list[str] = []
     copies: dict[str, tuple[int, ...] | None] = {}
     removed = 0

@@ -19,24 +19,19 @@ import contextlib
 import json
 import os
 import platform
-import select
 import socket
 import subprocess
 import sys
 from typing import Any, NamedTuple
 
 import grid
-from grid.api.errors import GridError
+from grid.api.errors import GridError, tell
 from grid.api.pickling.module_origin import script_path
 from grid.api.settings import process
 from grid.ipc import frames, wire
 from grid.ipc.channel import Channel, ChannelClosed
-from grid.platform import loader
+from grid.platform import loader, progress
 
-START_S = 60.0
-"""The longest wait for the first message. A start takes half a second, so a machine that needs a
-minute is stuck.
-"""
 EXIT_HEADER = 2
 """The embedded grid exits with this status if the script's inline metadata header is invalid. It
 writes the reason to stderr first.
@@ -107,7 +102,7 @@ def start() -> Embedded:
     with contextlib.suppress(OSError), started.stdin as pipe:
         pipe.write(data.encode())
     channel = Channel(ours, wire.to_child_decoder)
-    setup = _first_message(channel)
+    setup = _first_message(channel, started.pid)
     if not isinstance(setup, wire.Setup):
         channel.close()
         status = _stop(started)
@@ -147,17 +142,18 @@ def origin() -> dict[str, Any]:
 
 def greet(channel: Channel) -> wire.Setup | None:
     """Send `Ready` to the peer. Return its `Setup`, or None if it doesn't answer with one."""
-    message = _first_message(channel)
+    message = _first_message(channel, 0)
     return message if isinstance(message, wire.Setup) else None
 
 
-def _first_message(channel: Channel) -> object:
+def _first_message(channel: Channel, starting: int) -> object:
+    """Return the first message, or None. `starting` is the sender's process id, or 0 if it runs."""
     # If the other side has already closed the socket, it may have sent the reason first. We
     # therefore ignore a failure to send, and still try to read.
     with contextlib.suppress(ChannelClosed):
         channel.send(wire.Ready(os.getpid(), platform.python_version()))
     try:
-        if not select.select([channel], [], [], START_S)[0]:
+        if not any(map(channel.ready, progress.waits(starting, tell, "the grid"))):
             return None
         message, _ = channel.receive()
     except (ChannelClosed, frames.FrameError):

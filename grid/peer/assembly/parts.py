@@ -71,6 +71,7 @@ class Parts:
             net.solitude,
             Checkup(local.network, mesh, node, net.links, net.solitude, net.relays, profile),
             net.inventory,
+            work.services.shares,
         )
         self._job_commands = Commands(
             lead.queries,

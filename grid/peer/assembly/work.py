@@ -2,20 +2,51 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
 import trio
 
 from grid.filesystem.service import FileService
+from grid.ipc import temporary
 from grid.peer.assembly.connections import Connections
 from grid.peer.assembly.local import Local
 from grid.peer.commands.file_commands import KnownMembers, open_files
+from grid.peer.home import Home
 from grid.peer.offered import worker_bytes_of
 from grid.peer.policy.shares import sandbox_of, shares_of
 from grid.peer.wheels.exchange import WheelExchange
 from grid.peer.wiring import Wiring
+from grid.platform import mount_table
 from grid.storage import trees
 from grid.worker.processes.watch import Limits
 from grid.worker.stealing.helper import Helper
 from grid.worker.workspace import Services
+
+LOCAL_BYTES_MIN: Final = 2 << 30
+"""The free space that a local disk needs in order to get the workspaces of a home on NFS."""
+
+
+@contextmanager
+def local_workspaces(home: Home, scratch_bytes: int) -> Iterator[None]:
+    """Keep the workspaces of a home that lies on another machine on a local disk, if one has room.
+
+    Programs expect more of their temporary folder than NFS gives. For example, they remove folders
+    whose files are still open. They also rename temporary files into their working folder, so the
+    whole workspace has to move.
+    """
+    mounts = mount_table.read()
+    is_remote = mount_table.holding(os.path.realpath(home.path), mounts).kind in mount_table.REMOTE
+    place = temporary.local_disk(max(scratch_bytes, LOCAL_BYTES_MIN)) if is_remote else ""
+    if not place:
+        yield
+        return
+    trees.remove(home.workspaces)
+    with temporary.TemporaryFolder(place) as folder:
+        home.workspaces = folder.resolve() / home.workspaces.name
+        yield
 
 
 class Work:
@@ -35,6 +66,7 @@ class Work:
         """Start the file system and the pool of processes, which may use at most `limits`."""
         home, options, jobs, slots = local.home, local.profile.options, local.jobs, local.slots
         self.files = await self._open_files(local, net)
+        shares = shares_of(options)
         self.services = Services(
             jobs.me,
             local.profile.name,
@@ -48,8 +80,8 @@ class Work:
             worker_bytes_of(options),
             net.inventory.count_slots,
             self.files.answer,
-            sandbox=sandbox_of(local.machine.probe(), home, options),
-            shares=shares_of(options),
+            sandbox=sandbox_of(local.machine.probe(), home, shares),
+            shares=shares,
             limits=limits,
             allows_network=bool(options.allow_network),
             is_throwaway=options.throwaway,

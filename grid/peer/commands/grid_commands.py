@@ -28,11 +28,11 @@ from grid.peer.members.inventory import Inventory, add_resources
 from grid.peer.members.profile import Profile, read_info
 from grid.peer.members.releases import Releases, read_any_info
 from grid.peer.metrics_option import metrics_checks
-from grid.peer.policy import refusals
-from grid.peer.policy.shares import shares_in_environment
+from grid.peer.policy import refusals, shares
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL
 from grid.worker import gpu_devices
+from grid.worker.sandbox.shares import Share
 
 if TYPE_CHECKING:
     from grid.peer.job_registry import JobRegistry
@@ -83,6 +83,7 @@ class GridCommands:
     solitude: Solitude
     checkup: Checkup
     inventory: Inventory
+    shares: tuple[Share, ...]
 
     def declare(self, wiring: Wiring) -> None:
         """Handle the commands about the grid as a whole."""
@@ -254,7 +255,6 @@ class GridCommands:
         """Return those checks of `grid doctor` that need a running peer."""
         outdated = await self.releases.outdated()
         incompatible = [peer_from_hex(each.id) for each in outdated if not each.can_talk]
-        shares = [*(self.profile.options.shares or ()), *shares_in_environment()]
         gpus = await trio.to_thread.run_sync(
             gpu_devices.checks,
             self.profile.options.gpus,
@@ -264,7 +264,8 @@ class GridCommands:
         return Checks(
             [
                 *await self.checkup.run(incompatible),
-                *self.profile.trust.checks(shares),
+                *self.profile.trust.checks([share.text for share in self.shares]),
+                *await trio.to_thread.run_sync(shares.checks, self.shares, abandon_on_cancel=True),
                 *gpus,
                 refusals.check(self.refused()),
                 *metrics_checks(self.profile.metrics),

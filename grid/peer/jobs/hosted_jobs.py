@@ -84,6 +84,7 @@ from grid.storage.blobs.blob import BlobId
 from grid.storage.copies import KEEP_BLOBS_MAX, owner_of
 from grid.storage.needed import Needed
 from grid.worker.in_place.marker import Marker
+from grid.worker.sandbox.shares import Share
 
 if TYPE_CHECKING:
     from grid.peer.job_registry import HostedJob, JobRegistry
@@ -203,7 +204,7 @@ class HostedJobs:
         The submitter needs no share for that, unless no other machine could run the job.
         """
         if spec.in_place and first_leader(spec) == self.jobs.me and len(spec.replicas) > 1:
-            return Marker(job, spec.in_place, [f"{spec.in_place.path}:rw"])
+            return Marker(job, spec.in_place, [Share(f"{spec.in_place.path}:rw")])
         return self.led.services.marker(job, spec)
 
     def copies(self, job: JobId) -> list[PeerId]:

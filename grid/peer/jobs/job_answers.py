@@ -181,8 +181,9 @@ class JobAnswers:
         return shown
 
     async def _explain(self, run: JobRun, for_progress: bool) -> list[Reason]:
+        stalled = await run.why_stalled() if isinstance(run, ReplicatedRun) else []
         if isinstance(run, ReplicatedRun) and (reasons := run.why_waiting()):
-            return reasons + self.refusing(run.spec)
+            return stalled + reasons + self.refusing(run.spec)
         here = self.jobs.names([self.jobs.me])
         reasons = explain(run, here, self.jobs.names)
         if concerns_machines(reasons, for_progress):
@@ -195,7 +196,7 @@ class JobAnswers:
             and (text := run.replica.explain_takeovers())
         ):
             reasons.append(Reason("takeovers", text))
-        return reasons + self.refusing(run.spec)
+        return stalled + reasons + self.refusing(run.spec)
 
     async def reply(self, peer: PeerId, message: Ask) -> Answer:
         """Return the answer to another peer's message. Raises ControlError, RefusedError."""

@@ -284,6 +284,12 @@ class Submissions:
         if others and count > 0:
             await for_each(connect, self.rng.sample(others, min(count, len(others))), timeout_s)
 
+    def _all_keep_records(self) -> bool:
+        """Return True if `features.RECORDS` would keep no connected machine out of a job."""
+        supports = self.mesh.supports
+        able = [peer for peer in self.mesh.connected() if supports(peer, features.FLOOR)]
+        return all(supports(peer, features.RECORDS) for peer in able)
+
     async def _make(
         self, submission: dict[str, Any], pins: str, key: bytes
     ) -> tuple[JobSpec, list[BlobRef]]:
@@ -293,6 +299,8 @@ class Submissions:
         options = submission.get("options") or {}
         gpus, priority = _checked_demands(options)
         needs = {features.FLOOR, *msgspec.convert(submission.get("needs") or (), features.Names)}
+        if submission.get("in_place") and features.COMMANDS in needs and self._all_keep_records():
+            needs.add(features.RECORDS)
         blobs: list[BlobRef] = []
 
         def needed(ref: BlobRef) -> BlobRef:

@@ -15,12 +15,14 @@ from collections.abc import Iterable
 import platformdirs
 import trio
 
+from grid.ipc.answers.machines import Check
 from grid.ipc.control_client import ControlError
 from grid.peer.home import ConfigError, Home, JoinOptions
 from grid.worker.gpu_devices import parse_gpus
-from grid.worker.sandbox.mounts import is_within
+from grid.worker.sandbox.mount_guard import is_within
 from grid.worker.sandbox.probe import Probe
 from grid.worker.sandbox.sandbox import Sandbox
+from grid.worker.sandbox.shares import Share, resolved, unanswered, unseen_mounts
 
 log = logging.getLogger(__name__)
 
@@ -57,21 +59,20 @@ def shares_in_environment() -> list[str]:
     ]
 
 
-def shares_of(options: JoinOptions) -> tuple[str, ...]:
+def shares_of(options: JoinOptions) -> tuple[Share, ...]:
     """Return the shares in the settings and in the environment. Raises ConfigError."""
-    return *(options.shares or ()), *parse_shares(shares_in_environment())
+    return resolved([*(options.shares or ()), *parse_shares(shares_in_environment())])
 
 
-def sandbox_of(probe: Probe, home: Home, options: JoinOptions) -> Sandbox | None:
+def sandbox_of(probe: Probe, home: Home, shares: tuple[Share, ...]) -> Sandbox | None:
     """Return this peer's sandbox configuration, or None if bubblewrap can't be used here.
 
-    Raises ConfigError if a shared path is invalid or lies inside `home`, the peer's data folder.
+    Raises ConfigError if a shared path lies inside `home`, the peer's data folder.
     """
     if not probe.bwrap:
         return None
-    shares = shares_of(options)
-    for path in (share.removesuffix(":rw") for share in shares):
-        if is_within(os.path.realpath(path), os.path.realpath(home.path)):
+    for path in (share.path for share in shares):
+        if is_within(path, os.path.realpath(home.path)):
             raise ConfigError(
                 "usage",
                 f"{path} is in the peer's data folder, which no job may see",
@@ -79,8 +80,17 @@ def sandbox_of(probe: Probe, home: Home, options: JoinOptions) -> Sandbox | None
             )
     # The default folder for peers' data is hidden too, even if `home` is elsewhere. Other machines
     # may share the default folder over NFS, and keep their peers' data in it.
-    hidden = home.path, platformdirs.user_state_path("peergrid")
+    hidden = home.path, home.workspaces.parent, platformdirs.user_state_path("peergrid")
     return Sandbox(probe.bwrap, hidden=hidden, shares=shares)
+
+
+def checks(shares: tuple[Share, ...]) -> list[Check]:
+    """Return the lines of `grid doctor` about shares that jobs can't fully use. This blocks."""
+    found = [
+        Check("share", False, f"{path} doesn't answer, so jobs that use it wait", f"ls {path}")
+        for path in unanswered(shares)
+    ]
+    return found + [Check("share", None, *each) for each in unseen_mounts(shares)]
 
 
 async def gpus_of(options: JoinOptions) -> tuple[str, ...]:

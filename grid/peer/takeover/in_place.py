@@ -9,6 +9,7 @@ therefore be used only if the task's files are sure to be still in the folder:
   ones go on. The exception is a folder in which another branch of the job has worked since. That
   branch may have begun a command again that is finished in this one. Each run therefore writes a
   random name both to the folder and to its log, and the record is dropped if the two differ.
+  The folder's own records then say which commands have finished (`grid.api.commands.records`).
 
 After a network split, two leaders may both reach the folder. One that lacks the job's majority
 leaves the folder to any leader that is at work there, and one that has the majority takes it.
@@ -22,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from grid.protocol import limits
+from grid.protocol import features, limits
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.job import JobKind, kind_of
 from grid.replication.state.events import Restarted
@@ -42,6 +43,10 @@ QUIET_S: Final = 5.0
 systems keep times in steps of two seconds.
 """
 OTHER_LEADER: Final = "the job waits while a machine that can't be reached leads it in its folder"
+ENDED_ELSEWHERE: Final = (
+    "the job's marker is gone, so the job has probably ended on the machines that can't be "
+    "reached. Its outcome is shown when they are back"
+)
 RESTARTED: Final = (
     "the job's leader has changed. The job works in place, where its files may have changed too, "
     "so it starts from the beginning and all its tasks run again"
@@ -84,7 +89,8 @@ async def take_folder(
     await ticket.marker.write(LAST_RUN, name)
     must_drop = starts_afresh and scheduler.replayer is not None
     if must_drop:
-        recorder.tell(f"restarted {replica.term}", RESTARTED)
+        if features.RECORDS not in replica.spec.needs:
+            recorder.tell(f"restarted {replica.term}", RESTARTED)
         recorder.again(Restarted())
     # The note comes last, so that no log has it together with the record that was to be dropped.
     recorder.note(LAST_RUN, name, is_urgent=True)

@@ -208,15 +208,17 @@ class ReplicatedRun(JobRun):
                 raise
             reason = reason_for(self.job, error)
             is_workers = isinstance(cause_of(error), WorkerStartError)
+            is_pause = isinstance(cause_of(error), marker.Interruption)
         self.readiness.failed(self.job, reason)
         had_script = self._execution.driver is not None
         # A disk that is still full without the job's workspace was not filled by the job.
-        if had_script and (is_workers or has_room(self._services.store)):
+        if had_script and not is_pause and (is_workers or has_room(self._services.store)):
             self.readiness.interrupted(self.job)
         if self.place is not None:
-            await self._undo_start(was_startable or (had_script and not is_workers))
+            await self._undo_start(was_startable or is_pause or (had_script and not is_workers))
         if had_script and not is_workers:
             self._code = DiskError.code
+        if had_script and (is_pause or not is_workers):
             self._tell_stopped(reason)
         self._execution = Execution()
         return None
@@ -418,10 +420,12 @@ class ReplicatedRun(JobRun):
         """True if the job should fail rather than wait, given that no machine can start it now."""
         me, mesh = self._services.me, self.candidates.mesh
         answers = [self._own, *(self.search.answers.values() if self.search else ())]
-        if any(answer and answer.reason.endswith(marker.REMOVED) for answer in answers):
-            return True
-        if not self._is_startable:
-            # The machines that are missing may be the only ones with the job's files.
+        reasons = [answer.reason for answer in answers if answer]
+        if any(marker.SILENT in reason for reason in reasons):
+            return False
+        if not self._is_startable or any(reason.endswith(marker.REMOVED) for reason in reasons):
+            # The machines that are missing may be the only ones with the job's files. They may also
+            # have finished the job, which removes its marker.
             return not minority.unmet(self.replica, self.replica.voters)
         return self.readiness.has_given_up(self.job) and all(
             peer == me or mesh.hello(peer) for peer in self.replica.members
@@ -474,6 +478,14 @@ class ReplicatedRun(JobRun):
 
     # ---- reporting ----
 
+    async def why_stalled(self) -> list[Reason]:
+        """Return a reason for each of this machine's shares whose file server is silent."""
+        here = self._services.name
+        return [
+            Reason("file-server", f"{path} doesn't answer on {here}, so whatever uses it waits")
+            for path in await self._services.unanswered_shares()
+        ]
+
     def why_waiting(self) -> list[Reason]:
         """Return the reasons for `grid explain` if the job is waiting for a machine, else []."""
         if self.replica.stuck:
@@ -484,6 +496,8 @@ class ReplicatedRun(JobRun):
         if self.search is None:
             texts = [f"the job waits for {step.label} to end" for step in self.waits_for]
             return [Reason("dependency", text) for text in (self.held_up, *texts) if text]
+        if self._own is not None and self._own.reason.endswith(marker.REMOVED):
+            return leaderless(in_place.ENDED_ELSEWHERE, None)
         return leaderless(
             "the job waits for a machine that can run it", self.replica.job_state
         ) + self.search.explain(self._own)

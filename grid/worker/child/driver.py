@@ -42,8 +42,7 @@ from grid.worker.child.start import start_child
 
 def main(sock: socket.socket) -> int:
     """Run the script, and return its exit status or let its SystemExit propagate."""
-    channel = Channel(sock, wire.to_child_decoder)
-    setup = start_child(channel)
+    channel, setup = start_child(sock)
     _renew_streams()
     ordered_wait.install()
     _attach(channel, setup)

@@ -33,12 +33,10 @@ class Fork(wire.Message, tag=1, frozen=True):
     fds: tuple[str, ...]
     # Zero means no limit.
     memory_bytes_max: int = 0
-    # If this is true, the child's exit is reported only after all its descendants have been killed.
-    holds_gpus: bool = False
 
 
 class Kill(wire.Message, tag=2, frozen=True):
-    """An order to send SIGKILL to a child and its whole process group."""
+    """An order to send SIGKILL to a child. Its descendants are killed when it has exited."""
 
     child: int
 

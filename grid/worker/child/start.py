@@ -11,6 +11,7 @@ import _locale
 import contextlib
 import os
 import platform
+import socket
 import sys
 import time
 import types
@@ -26,12 +27,17 @@ from grid.platform import proxies, signals
 from grid.worker.child import import_path
 
 
-def start_child(channel: Channel) -> wire.Setup:
-    """Receive and apply the setup, report to the daemon that we are ready, and return the setup."""
+def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
+    """Receive and apply the setup, and report to the daemon that we are ready."""
+    channel = Channel(sock, wire.to_child_decoder)
     setup, _ = channel.receive()
     assert isinstance(setup, wire.Setup), (
         f"the first message must be a Setup, but is a {type(setup).__name__}"
     )
+    if setup.in_place:
+        from grid.worker.child.in_place import InPlaceChannel
+
+        channel = InPlaceChannel(channel, setup)
     os.environ.clear()
     os.environ.update(setup.env | setup.pinned)
     standard.PINNED.update({name: os.environb[name] for name in map(os.fsencode, setup.pinned)})
@@ -73,4 +79,4 @@ def start_child(channel: Channel) -> wire.Setup:
     )
     outside_writes.current.begin(setup, private, journal)
     channel.send(wire.Ready(os.getpid(), platform.python_version()))
-    return setup
+    return channel, setup

@@ -50,12 +50,11 @@ def main(sock: socket.socket, progress_fd: int) -> NoReturn:
     `progress_fd` is shared memory in which the worker writes the index of the running task, so that
     the daemon can read it.
     """
-    channel = Channel(sock, wire.to_child_decoder)
     # A process that a task forks is not a worker, and must not keep the socket open. If it
     # forks in turn, this runs again, and must not close a file that has got the same descriptor.
     os.register_at_fork(after_in_child=sock.close)
     try:
-        setup = start_child(channel)
+        channel, setup = start_child(sock)
         faulthandler.enable(2)
         cell = mmap.mmap(progress_fd, 0)
         os.close(progress_fd)

@@ -7,10 +7,9 @@ in the time of a fork and shares the zygote's memory. The daemon's side is
 
 - The zygote has one thread and never runs the user's script or tasks, so it is always safe to fork.
 - Each child gets its own session and process group, and inherits only the descriptors meant for it.
-- When a child exits, the rest of its process group is killed. On Linux, so is the rest of its
-  session, because programs such as timeout(1) start groups of their own.
-- The GPUs of a worker go to another one as soon as its exit is reported. For such a worker, the
-  report therefore waits until all its descendants are dead, even those that have left its session.
+- A child's tasks and GPUs go to another one as soon as its exit is reported. The report therefore
+  waits until all its descendants are dead, even those that have left its session. On other systems
+  than Linux, only its process group can be found.
 - When the daemon closes the control socket, all children are killed. On Linux, that includes
   orphans that have left their group. If the zygote itself is killed, the kernel or the daemon kills
   the children.
@@ -95,12 +94,8 @@ class Zygote:
         self._orders = control.OrderReader(connection)
         self._pids: dict[int, int] = {}  # child number → pid
         self._children: dict[int, int] = {}  # pid → child number
-        self._ended: set[int] = set()
-        """The sessions of exited children in which processes may be left."""
-        self._gpu_holders: set[int] = set()
-        """The pids of the running children that were forked with `holds_gpus`."""
         self._unreported: dict[int, control.Exited] = {}
-        """The exits of such children, by pid, while their descendants are being killed."""
+        """The exits of children, by pid, while their descendants are being killed."""
         self._expires_s = math.inf
         self._poll = select.poll()
         self._opens = OpenMonitor(
@@ -199,8 +194,6 @@ class Zygote:
         if pid > 0:
             self._pids[order.child] = pid
             self._children[pid] = order.child
-            if order.holds_gpus:
-                self._gpu_holders.add(pid)
             self._report(control.Forked(order.child, pid))
         return None
 
@@ -209,43 +202,27 @@ class Zygote:
             pid, status = ended
             if (child := self._children.pop(pid, None)) is not None:
                 del self._pids[child]
-                self._ended.add(pid)
-                if pid in self._gpu_holders:
-                    self._gpu_holders.remove(pid)
-                    self._unreported[pid] = control.Exited(child, status)
-                else:
-                    self._report(control.Exited(child, status))
-        if self._ended:
-            self._kill_sessions()
+                self._unreported[pid] = control.Exited(child, status)
         if self._unreported:
             self._kill_descendants()
 
     def _kill_descendants(self) -> None:
-        """Kill the orphans of exited GPU workers, and report each exit that has left none.
+        """Kill the orphans of exited children, and report each exit that has left none.
 
         This runs again when those orphans are reaped. The zygote has then adopted their children.
         """
         finished, self._unreported = self._unreported, {}
         for pid in processes.children(self.pid):
-            mark = processes.mark_of(pid)
-            if pid not in self._children and mark in finished:
-                self._unreported[mark] = finished[mark]
-                _kill(pid)
+            if pid in self._children:
+                continue
+            with contextlib.suppress(OSError):
+                # A process lacks the mark if an administrator has set the limit that holds it.
+                for ancestor in finished.keys() & {processes.mark_of(pid), os.getsid(pid)}:
+                    os.kill(pid, signal.SIGKILL)
+                    self._unreported[ancestor] = finished[ancestor]
         for pid, report in finished.items():
             if pid not in self._unreported:
                 self._report(report)
-
-    def _kill_sessions(self) -> None:
-        """Kill the adopted orphans in the sessions of exited children.
-
-        The zygote then adopts their children in turn, and kills those when it reaps the parents.
-        """
-        ended, self._ended = self._ended, set()
-        for pid in processes.children(self.pid):
-            with contextlib.suppress(OSError):
-                if pid not in self._children and (session := os.getsid(pid)) in ended:
-                    self._ended.add(session)
-                    os.kill(pid, signal.SIGKILL)
 
     def _kill_group(self, pid: int) -> None:
         # Adopted orphans are skipped, because only a forked child is known to lead its own process
@@ -278,8 +255,7 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
     if "stack" in kept:
         stacks.install(kept["stack"])
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    if order.holds_gpus:
-        processes.set_mark(os.getpid())
+    processes.set_mark(os.getpid())
     if order.memory_bytes_max:
         processes.limit_allocations(order.memory_bytes_max + RESERVED_BYTES)
     open_filter.connect(kept["opens"])

@@ -16,25 +16,31 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import stat
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
 import trio
 
 from dht.core.identity import PeerId, peer_from_hex
+from grid.ipc import patterns
 from grid.protocol.job import InPlace, JobId
 from grid.storage import trees
 from grid.worker.processes.fork_server import WorkerStartError
-from grid.worker.sandbox.mounts import is_within
+from grid.worker.sandbox.mount_guard import is_within
+from grid.worker.sandbox.shares import Share
 
 T = TypeVar("T")
 ANSWER_S: Final = 30.0
 """The time that the file server gets for one operation."""
-THREADS_MAX: Final = 2
-"""The limit on the threads that wait for the file server on behalf of one `Marker`."""
+THREADS_MAX: Final = 8
+"""The limit on the threads that wait for the file server of one folder."""
+FOLDERS_MAX: Final = 256
+"""The number of folders for which those threads are counted."""
 TICKET: Final = re.compile(r"(leader|helper)\.([0-9a-f]{40})\.[0-9a-f]+")
 """Matches a ticket's name, which has the machine's role, its id and a random number."""
 REVOKED: Final = ".revoked"
@@ -43,10 +49,16 @@ LAST_RUN: Final = "last-run"
 """The file that identifies the latest run of the job that has worked in the folder."""
 REMOVED: Final = "was removed before the job had ended: leave such folders alone, and submit again"
 """The end of the message about a missing marker."""
+SILENT: Final = "has not answered for"
+"""The words by which a leader knows another machine's message about a silent file server."""
 
 
 class FolderError(WorkerStartError):
     """This machine can't work in the job's folder."""
+
+
+class Interruption(FolderError):
+    """This machine has had to stop working in the job's folder, and may go on later."""
 
 
 class Holder(NamedTuple):
@@ -61,22 +73,21 @@ class Holder(NamedTuple):
 class Marker:
     """One job's marker. The methods raise FolderError if this machine can't use it."""
 
-    def __init__(self, job: JobId, folder: InPlace, shares: Sequence[str]) -> None:
-        """`shares` are the values of this machine's `--share`."""
-        self._name = f".grid-{job.hex()[:16]}"
+    def __init__(self, job: JobId, folder: InPlace, shares: Sequence[Share]) -> None:
+        """`shares` are this machine's shared folders."""
+        self._name = patterns.marker_name(job.hex())
         self._folder = folder
         self._shares = shares
-        self._threads = trio.CapacityLimiter(THREADS_MAX)
 
     async def create(self) -> None:
         """Create the marker. Whoever may write to the job's folder may also write to it."""
 
         def create(folder: int) -> None:
-            os.mkdir(self._name, dir_fd=folder)
-            with trees.opened(folder, self._name, 0) as marker:
-                # Some file systems, such as SMB's, have no permissions to change.
-                with suppress(PermissionError):
-                    os.fchmod(marker, stat.S_IMODE(os.fstat(folder).st_mode) & ~stat.S_ISVTX)
+            mode = stat.S_IMODE(os.fstat(folder).st_mode) & ~stat.S_ISVTX
+            with (
+                _created(folder, self._name, mode) as marker,
+                _created(marker, patterns.RECORDS, mode),
+            ):
                 _write(marker, ".gitignore", b"*\n")
 
         await self._in_folder(create)
@@ -85,11 +96,9 @@ class Marker:
         """Remove the marker if this machine can, which ends all tickets. This raises nothing."""
 
         def remove(folder: int) -> None:
-            with trees.opened(folder, self._name, 0) as marker:
-                # Other machines may be removing the same files.
-                for name in os.listdir(marker):
-                    _unlink(marker, name)
-            os.rmdir(self._name, dir_fd=folder)
+            # Other machines may be removing the same files.
+            with suppress(RecursionError):
+                shutil.rmtree(self._name, ignore_errors=True, dir_fd=folder)
 
         with suppress(FolderError):
             await self._in_folder(remove)
@@ -163,11 +172,11 @@ class Marker:
         try:
             with trio.move_on_after(ANSWER_S):
                 return await trio.to_thread.run_sync(
-                    call, abandon_on_cancel=True, limiter=self._threads
+                    call, abandon_on_cancel=True, limiter=_threads_of(path)
                 )
         except OSError as error:
             raise FolderError(f"the folder {path} can't be used: {error.strerror}") from None
-        raise FolderError(f"the file server of {path} has not answered for {ANSWER_S:g} s")
+        raise Interruption(f"the file server of {path} {SILENT} {ANSWER_S:g} s")
 
     @contextmanager
     def _opened(self) -> Iterator[int]:
@@ -175,10 +184,9 @@ class Marker:
         path = self._folder.path
         is_writable: dict[str, bool] = {}
         for share in self._shares:
-            typed = share.removesuffix(":rw")
-            for root in (typed, os.path.realpath(typed)):
+            for root in (share.text.removesuffix(":rw"), share.path):
                 if is_within(path, root):
-                    is_writable[root] = is_writable.get(root) or share != typed
+                    is_writable[root] = is_writable.get(root) or share.is_writable
         root = max(is_writable, key=len, default="")
         if not is_writable.get(root) or os.path.normpath(path) != path:
             raise FolderError(self._how_to_share())
@@ -193,12 +201,28 @@ class Marker:
     def _how_to_share(self) -> str:
         path = self._folder.path
         # `grid set --share` replaces the whole list.
-        shares = [*(share for share in self._shares if share != path), f"{path}:rw"]
+        shares = [*(share.text for share in self._shares if share.text != path), f"{path}:rw"]
         options = " ".join(f"--share {shlex.quote(share)}" for share in shares)
         return (
             f"the folder {path} is not shared for writing. Once it is, every member's jobs can "
             f"change it. To share it, type on each machine that has it: grid set {options}"
         )
+
+
+@lru_cache(FOLDERS_MAX)
+def _threads_of(folder: str) -> trio.CapacityLimiter:
+    return trio.CapacityLimiter(THREADS_MAX)
+
+
+@contextmanager
+def _created(parent: int, name: str, mode: int) -> Iterator[int]:
+    """Create and open a folder."""
+    os.mkdir(name, dir_fd=parent)
+    with trees.opened(parent, name, 0) as folder:
+        # Some file systems, such as SMB's, have no permissions to change.
+        with suppress(PermissionError):
+            os.fchmod(folder, mode)
+        yield folder
 
 
 def _write(marker: int, name: str, data: bytes) -> None:

@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from dht.core.identity import PeerId
-from grid.worker.in_place.marker import FolderError, Marker
+from grid.worker.in_place.marker import SILENT, FolderError, Interruption, Marker
 
 RENEW_S: Final = 1.0
 """The interval between renewals. A revoked ticket is noticed within this time."""
@@ -24,7 +24,7 @@ RETURN_S: Final = 3.0
 """The time limit for removing this machine's own ticket. After that, it is left to the leader."""
 
 
-class TicketLost(FolderError):
+class TicketLost(Interruption):
     """This machine's ticket was revoked or has expired."""
 
 
@@ -54,7 +54,7 @@ class Ticket:
         this peer is frozen.
         """
         with self._renewing:
-            why = f"the file server has not answered for {LEASE_S:g} s, or this machine was asleep"
+            why = f"the file server {SILENT} {LEASE_S:g} s, or this machine was asleep"
             with trio.CancelScope(deadline=self._expires_s) as lease:
                 while True:
                     allow(lease.deadline - trio.current_time() + RENEW_S)

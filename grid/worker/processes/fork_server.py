@@ -17,13 +17,13 @@ import os
 import signal
 import socket
 import subprocess
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import trio
 
 from grid.ipc import frames, wire
-from grid.platform import processes, resources
+from grid.platform import processes, progress, resources
 from grid.platform.memory import anonymous_file
 from grid.protocol.errors import PeerError
 from grid.worker.child import orders
@@ -31,10 +31,6 @@ from grid.worker.processes.environment import Environment
 from grid.worker.processes.installation import replaced_note
 from grid.worker.processes.sandbox_spec import SandboxSpec, libraries
 
-START_S_MAX = 60.0
-"""The time limit for starting the zygote or forking a child. It allows for a slow, uncached
-disk.
-"""
 END_S_MAX = 2.0
 """The time that a zygote gets to exit once its socket is closed. After that, the zygote is
 killed.
@@ -173,11 +169,10 @@ class ForkServer:
 
     async def wait_ready(self) -> None:
         """Wait until the zygote accepts orders. Raises WorkerStartError if it dies or times out."""
-        with trio.move_on_after(START_S_MAX):
-            await self.ready.wait()
+        await while_progressing(self.pid, self.ready.wait)
         if not self.ready.is_set():
             self.close()
-            raise WorkerStartError(f"the job's Python did not start within {START_S_MAX:.0f} s")
+            raise WorkerStartError(f"the job's Python did not start: it {progress.STUCK}")
         if self.gone.is_set() or self._closed:
             raise WorkerStartError(
                 f"the job's Python could not start: {self.last_error_line()}{replaced_note()}"
@@ -196,13 +191,12 @@ class ForkServer:
         fds: dict[str, int],
         memory_bytes_max: int,
         on_exit: Callable[[int | None], None],
-        holds_gpus: bool = False,
     ) -> tuple[int, int]:
         """Fork a child, and return (child number, process id). `kill` takes the child number.
 
         The child gets copies of `fds`, which the caller must still close. When the child exits,
-        `on_exit` is called once with its status, or with None if that is unknown. With
-        `holds_gpus`, all its descendants are killed first. Raises WorkerStartError.
+        `on_exit` is called once with its status, or with None if that is unknown. All its
+        descendants are dead by then. Raises WorkerStartError.
         """
         self._last += 1
         number = self._last
@@ -212,7 +206,7 @@ class ForkServer:
         try:
             orders.send_order(
                 self._socket,
-                orders.Fork(number, role, tuple(fds), memory_bytes_max, holds_gpus),
+                orders.Fork(number, role, tuple(fds), memory_bytes_max),
                 list(fds.values()),
             )
         except OSError as error:
@@ -222,8 +216,7 @@ class ForkServer:
                 f"the job's fork server is gone: {self.last_error_line()}"
             ) from error
         try:
-            with trio.move_on_after(START_S_MAX):
-                await forked.wait()
+            await while_progressing(self.pid, forked.wait)
         finally:
             self._forks.pop(number, None)
             if not answer:
@@ -246,9 +239,9 @@ class ForkServer:
         """
         self._found = trio.Event()
         self._present = ()
-        with trio.move_on_after(START_S_MAX), contextlib.suppress(OSError):
+        with contextlib.suppress(OSError):
             orders.send_order(self._socket, orders.Find(programs, path), [])
-            await self._found.wait()
+            await while_progressing(self.pid, self._found.wait)
         if len(self._present) != len(programs):
             raise WorkerStartError(f"the job's fork server ended: {self.last_error_line()}")
         return [name for at, name in enumerate(programs) if not self._present[at]]
@@ -266,7 +259,7 @@ class ForkServer:
         return 0
 
     def kill(self, number: int) -> None:
-        """Order the zygote to send SIGKILL to a child and its process group."""
+        """Order the zygote to send SIGKILL to a child and its descendants."""
         if self.sandbox_spec is not None and number in self._on_exit:
             self._kills_due_s.setdefault(number, trio.current_time() + KILL_S_MAX)
             self._waiting.cancel()
@@ -376,6 +369,22 @@ class ForkServer:
     def _kill_zygote(self) -> None:
         with contextlib.suppress(OSError):
             self._process.send_signal(signal.SIGKILL)
+
+
+async def while_progressing(pid: int, wait: Callable[[], Awaitable[object]]) -> bool:
+    """Return True once `wait` has returned, or cancel it and return False if `pid` is stuck."""
+    async with trio.open_nursery() as nursery:
+
+        async def finish() -> None:
+            await wait()
+            nursery.cancel_scope.cancel()
+
+        nursery.start_soon(finish)
+        for wait_s in progress.waits(pid):
+            await trio.sleep(wait_s)
+        nursery.cancel_scope.cancel()
+        return False
+    return True
 
 
 async def _wait(process: subprocess.Popen[bytes]) -> None:

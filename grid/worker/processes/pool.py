@@ -30,14 +30,19 @@ import trio
 
 from dht.supervision import Overseer, contained
 from grid.ipc import wire
-from grid.platform import capacity, executables, nvidia, resources
+from grid.platform import capacity, executables, nvidia, progress, resources
 from grid.platform.host import BOOT_CLOCK
 from grid.storage import trees
 from grid.worker.child import orders
 from grid.worker.processes import bytecode
 from grid.worker.processes.channel import ChildGone, shared_cell
 from grid.worker.processes.environment import Environment
-from grid.worker.processes.fork_server import CHANNEL_BUFFER_BYTES, ForkServer, WorkerStartError
+from grid.worker.processes.fork_server import (
+    CHANNEL_BUFFER_BYTES,
+    ForkServer,
+    WorkerStartError,
+    while_progressing,
+)
 from grid.worker.processes.installation import replaced_note
 from grid.worker.processes.low_priority import keep_low
 from grid.worker.processes.process import Child
@@ -48,10 +53,6 @@ from grid.worker.processes.watch import POLL_S, LimitError, Watch, next_poll, sh
 
 __all__ = ["Child", "ChildGone", "JobProcesses", "WorkerPool", "WorkerStartError"]
 
-READY_S_MAX: Final = 60.0
-"""The time limit for a new child to report that it is ready. It is generous because a start takes
-several seconds on a machine that is swapping.
-"""
 RECOUNT_S_MAX: Final = 5.0
 """The longest pause between two exact measurements of a worker (see `WorkerPool._recount`)."""
 AVAILABLE_SHARE_MIN: Final = 0.04
@@ -383,7 +384,7 @@ class JobProcesses:
 
         `gpu` gives the worker access to GPUs that the job's other processes lack. In a sandboxed
         job, it selects the GPU sandbox, which starts with its first worker. If `devices` are given,
-        the worker's tasks see only those GPUs, and no process that they start outlives the worker.
+        the worker's tasks see only those GPUs.
         """
         return await self._start("worker", self._setup, {}, self._memory_bytes_max, gpu, devices)
 
@@ -475,7 +476,6 @@ class JobProcesses:
                 handed,
                 memory_bytes_max,
                 functools.partial(self._on_exit, child),
-                bool(devices),
             )
             # The job was closed during the fork. The new child is killed with its fork server.
             if self._closing.is_set():
@@ -507,16 +507,19 @@ class JobProcesses:
         """Send the setup, and wait for the child's `Ready` message. Raises WorkerStartError."""
         output = bytearray()
         child.printed = lambda message, data: output.extend(data)
-        with trio.move_on_after(READY_S_MAX) as scope, contextlib.suppress(ChildGone):
-            child.post(setup)
-            async for message, _ in child.frames:
-                if isinstance(message, wire.Ready):
-                    child.python = message.python
-                    return
-        if scope.cancelled_caught:
-            raise WorkerStartError(
-                f"a {child.role} of the job was not ready within {READY_S_MAX:.0f} s"
-            )
+
+        async def greet() -> None:
+            with contextlib.suppress(ChildGone):
+                child.post(setup)
+                async for message, _ in child.frames:
+                    if isinstance(message, wire.Ready):
+                        child.python = message.python
+                        return
+
+        if not await while_progressing(child.pid, greet):
+            raise WorkerStartError(f"a {child.role} of the job did not start: it {progress.STUCK}")
+        if child.python:
+            return
         lines = output.decode(errors="replace").strip().splitlines()
         last = f": {lines[-1]}" if lines else ""
         raise WorkerStartError(

@@ -18,7 +18,7 @@ from typing import Final
 import trio
 
 from grid.ipc.wire import RESERVED_BYTES, DumpStack, LimitMemory
-from grid.platform import resources
+from grid.platform import processes, resources
 from grid.protocol.reports.stacks import Thread
 from grid.worker.child.stacks import DUMP_SIGNAL, LAST_SIGNAL
 from grid.worker.processes.channel import ChildChannel, ChildGone
@@ -68,6 +68,14 @@ class Child(ChildChannel):
         """Measure the resident memory of the process and its descendants, without mapped files."""
         return 0 if self.exited.is_set() else resources.tree_bytes(self.pid)
 
+    def has_descendants(self) -> bool:
+        """Return True if a process that this one has started still exists, even as an orphan."""
+        if len([*resources.tree(self.pid)]) > 1:
+            return True
+        mark = processes.mark_of(self.pid)
+        adopted = processes.children(resources.parent_of(self.pid))
+        return any(pid != self.pid and processes.mark_of(pid) == mark for pid in adopted)
+
     def limit_memory(self, size: int) -> None:
         """Limit the process's next tasks to `size` bytes. A `size` of 0 restores the default limit.
 
@@ -94,7 +102,7 @@ class Child(ChildChannel):
         return 0 < self.memory_bytes_max < size - self.shared_bytes
 
     def kill(self, reason: str = "killed") -> None:
-        """Send SIGKILL to the process and its group, without waiting.
+        """Send SIGKILL to the process and its descendants, without waiting.
 
         `reason` is stored in `why`, unless an earlier call has already stored a reason.
         """

@@ -67,11 +67,14 @@ class SandboxSpec:
     readable: tuple[str, ...] = ()
     gpu: bool = False
     limits: Limits | None = None
-    inodes: tuple[tuple[int, int], ...] = ()
-    """The identities of the mounted files (see `Sandbox.inodes`). If such a file is replaced, a
+    identities: tuple[object, ...] = ()
+    """The identities of the mounted files (see `Sandbox.identities`). If such a file is replaced, a
     sandbox that was started earlier still shows the old file. This field makes that sandbox's spec
     differ from new specs, so that it is not reused.
     """
+    unanswered: tuple[str, ...] = ()
+    """The shares whose file servers are silent."""
+    allows_setgid: bool = False
 
     def command(
         self, argv: Sequence[str], environment: Environment
@@ -127,4 +130,6 @@ class SandboxSpec:
             temporary=temporary,
             pid_max=self.limits.pid_max if self.limits else 0,
             home_links=home_links,
+            unanswered=self.unanswered,
+            allows_setgid=self.allows_setgid,
         )

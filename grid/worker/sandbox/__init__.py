@@ -31,6 +31,7 @@ The files:
 
 - `sandbox.py` builds the command line. Start reading there.
 - `visible.py` lists the paths that a job may see, and `mounts.py` turns them into mounts.
+- `shares.py` looks after the shared folders, and `mount_guard.py` after mounts that come later.
 - `network.py` gives a job with network access this machine's proxies and certificates.
 - `launcher.py` does the setup that bubblewrap can't do, and then executes bubblewrap.
 - `seccomp.py` builds the system call filter.

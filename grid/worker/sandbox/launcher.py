@@ -2,7 +2,7 @@
 
 The daemon starts it for every sandbox, with the command line that `sandbox.py` builds:
 
-    python -I -S launcher.py PARENT PID_MAX [DEVICE...] -- BWRAP...
+    python -I -S launcher.py PARENT PID_MAX HAS_SHARES [DEVICE...] -- [PLAN...] -- BWRAP...
 
 - It mounts each DEVICE read-only. Root owns the devices, so a job that runs as root could otherwise
   run `chmod 0 /dev/null` for the whole machine. Bubblewrap's own read-only mounts would make the
@@ -14,6 +14,7 @@ The daemon starts it for every sandbox, with the command line that `sandbox.py` 
   seeds, and every sandbox would otherwise produce the same ids.
 - It limits the sandbox to PID_MAX process ids, unless PID_MAX is 0. Without a cgroup, nothing else
   limits the number of processes that root can create.
+- It keeps the machine's later mounts from opening the sandbox up (see `mount_guard.py`).
 - It kills a starting sandbox if bubblewrap or the process PARENT dies. Bubblewrap's
   `--die-with-parent` takes effect only late in the setup. If the parent died before that point,
   bubblewrap's child would wait forever for the setup to continue.
@@ -23,25 +24,23 @@ import ctypes
 import os
 import select
 import sys
+import time
 
-CLONE_NEWNS, CLONE_NEWUSER = 0x20000, 0x10000000
-MS_RDONLY, MS_NOSUID, MS_NOEXEC, MS_REMOUNT, MS_BIND, MS_REC, MS_SLAVE = (
-    1,
-    2,
-    8,
-    32,
-    1 << 12,
-    1 << 14,
-    1 << 19,
-)
+# Importing `grid` or `typing` would take longer than the rest of a sandbox's start.
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from grid.worker.sandbox import mount_guard as guard
+else:
+    sys.path.append(os.path.dirname(__file__))
+    import mount_guard as guard
+
 LANDLOCK_CREATE_RULESET, LANDLOCK_RESTRICT_SELF, LANDLOCK_SCOPE_ABSTRACT_UNIX_SOCKET = 444, 446, 1
 PR_SET_NO_NEW_PRIVS = 38
 PID_MAX = "/proc/sys/kernel/pid_max"
-SIGKILL = 9
-NS_GET_USERNS = 0xB701
 POLL_MS = 50
+SETUP_POLL_S = 0.001
 
-libc = ctypes.CDLL(None, use_errno=True)
+libc = guard.libc
 
 
 def check(result: int, what: str) -> None:
@@ -54,9 +53,9 @@ def protect(devices: list[str]) -> None:
     """Enter a mount namespace in which the devices can be used but not modified. Needs root."""
     # Root in a container may lack the capability to create a mount namespace. It then has to create
     # a user namespace first.
-    if libc.unshare(CLONE_NEWNS) < 0:
+    if libc.unshare(guard.CLONE_NEWNS) < 0:
         group = os.getegid()
-        check(libc.unshare(CLONE_NEWUSER | CLONE_NEWNS), "create a user namespace")
+        check(libc.unshare(guard.CLONE_NEWUSER | guard.CLONE_NEWNS), "create a user namespace")
         for name, text in (
             ("setgroups", "deny"),
             ("uid_map", "0 0 1"),
@@ -64,17 +63,12 @@ def protect(devices: list[str]) -> None:
         ):
             with open(f"/proc/self/{name}", "wb") as file:
                 file.write(text.encode())
-    check(
-        libc.mount(None, b"/", None, ctypes.c_ulong(MS_REC | MS_SLAVE), None),
-        "mount in a namespace",
-    )
-    read_only = ctypes.c_ulong(MS_REMOUNT | MS_BIND | MS_RDONLY | MS_NOSUID | MS_NOEXEC)
+    check(guard.mount("/", guard.MS_REC | guard.MS_SLAVE), "mount in a namespace")
+    read_only = guard.MS_RDONLY | guard.MS_NOSUID | guard.MS_NOEXEC
     for device in devices:
-        path = os.fsencode(device)
-        check(
-            libc.mount(path, path, None, ctypes.c_ulong(MS_BIND | MS_REC), None), f"mount {device}"
-        )
-        check(libc.mount(None, path, None, read_only, None), f"mount {device} read-only")
+        check(guard.mount(device, guard.MS_BIND | guard.MS_REC, device), f"mount {device}")
+        flags = guard.MS_REMOUNT | guard.MS_BIND | read_only
+        check(guard.mount(device, flags), f"mount {device} read-only")
     null = os.open(os.devnull, os.O_RDWR)
     # Standard streams that are already open on /dev/null still refer to the writable mount, so they
     # are reopened on the read-only one.
@@ -97,7 +91,7 @@ def scope_sockets() -> None:
         check(libc.syscall(LANDLOCK_RESTRICT_SELF, ruleset, 0), "use Landlock")
 
 
-def start_helper(parent: int, pid_max: int) -> list[str]:
+def start_helper(parent: int, pid_max: int, has_shares: bool, plan: list[str]) -> list[str]:
     """Start a helper process that supervises the sandbox's start from outside.
 
     Return the bubblewrap options that make the sandbox wait for the helper.
@@ -110,8 +104,7 @@ def start_helper(parent: int, pid_max: int) -> list[str]:
             if os.fork() == 0:
                 os.close(info_writer)
                 os.close(wait)
-                if not supervise_start(info, hold, pid_max, (parent, bwrap)):
-                    libc.killpg(bwrap, SIGKILL)
+                supervise(info, hold, (parent, bwrap), pid_max, has_shares, plan)
         finally:
             os._exit(0)
     os.wait()
@@ -124,24 +117,38 @@ def start_helper(parent: int, pid_max: int) -> list[str]:
     return ["--info-fd", str(info_writer), "--block-fd", str(wait)]
 
 
-def supervise_start(info: int, hold: int, pid_max: int, parents: tuple[int, int]) -> bool:
-    """Set up the sandbox's process ids, and then let the sandbox continue.
+def supervise(
+    info: int, hold: int, parents: tuple[int, int], pid_max: int, has_shares: bool, plan: list[str]
+) -> None:
+    """Set up the sandbox's mounts and process ids, and then let the sandbox continue.
 
     Bubblewrap writes its child's process id to the pipe `info`, and waits for a byte on the pipe
-    `hold`. Return False if one of `parents` dies before the sandbox has continued.
+    `hold`. The sandbox is killed if one of `parents` dies before it has continued. If it has
+    shares, this call lasts as long as the sandbox does.
     """
     if not wait_closed(info, parents):
-        return False
-    try:  # noqa: SIM105 - contextlib is slow to import
-        set_last_pid(
-            int(os.read(info, 4096).split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n ")),
-            pid_max,
-        )
-    except (OSError, IndexError, ValueError):
-        # If the kernel refuses, process ids simply start at 1.
-        pass
+        libc.killpg(0, guard.SIGKILL)
+    init = int(os.read(info, 4096).split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n "))
+    try:
+        mounts = guard.MountGuard(init, plan)
+        while mounts.is_setting_up():
+            if not all(map(is_alive, parents)):
+                libc.killpg(0, guard.SIGKILL)
+            time.sleep(SETUP_POLL_S)
+        mounts.seal()
+    except OSError as error:
+        # bubblewrap says itself why it has failed. Without shares, only the system's own folders
+        # are exposed, below which nothing is mounted in ordinary use.
+        if has_shares and is_alive(init):
+            print(f"can't protect the shared folders from later mounts: {error}", file=sys.stderr)
+            libc.killpg(0, guard.SIGKILL)
+    else:
+        set_last_pid(init, pid_max)
     libc.write(hold, b"1", 1)
-    return wait_closed(hold, parents)
+    if not wait_closed(hold, parents):
+        libc.killpg(0, guard.SIGKILL)
+    if has_shares:
+        mounts.follow()
 
 
 def wait_closed(pipe: int, parents: tuple[int, int]) -> bool:
@@ -170,12 +177,13 @@ def set_last_pid(init: int, pid_max: int) -> None:
     """Randomize the next process id in a sandbox, and limit its process ids to `pid_max`.
 
     `init` is the sandbox's first process. To change these settings, a process must be inside the
-    PID namespace and have the capabilities of the namespace's owner. This function forks such a
-    process and waits for it to exit.
+    PID namespace and have the capabilities of the namespace's owner, which `MountGuard` has taken.
+    This function forks such a process and waits for it to exit. If the kernel refuses, process ids
+    simply start at 1.
     """
     machines = os.open(PID_MAX, os.O_RDONLY)
     pids = os.open(f"/proc/{init}/ns/pid", os.O_RDONLY)
-    if libc.setns(libc.ioctl(pids, NS_GET_USERNS), CLONE_NEWUSER) < 0 or libc.setns(pids, 0) < 0:
+    if libc.setns(pids, 0) < 0:
         return
     if os.fork():
         os.wait()
@@ -198,10 +206,13 @@ def set_last_pid(init: int, pid_max: int) -> None:
 
 
 if __name__ == "__main__":
-    end = sys.argv.index("--")
-    if end > 3:
-        protect(sys.argv[3:end])
+    parent, pid_max, has_shares = map(int, sys.argv[1:4])
+    middle = sys.argv.index("--")
+    end = sys.argv.index("--", middle + 1)
+    if devices := sys.argv[4:middle]:
+        protect(devices)
     bwrap, *options = sys.argv[end + 1 :]
     if "--share-net" in options:
         scope_sockets()
-    os.execv(bwrap, [bwrap, *start_helper(int(sys.argv[1]), int(sys.argv[2])), *options])
+    waiting = start_helper(parent, pid_max, bool(has_shares), sys.argv[middle + 1 : end])
+    os.execv(bwrap, [bwrap, *waiting, *options])

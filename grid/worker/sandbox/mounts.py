@@ -17,6 +17,9 @@ import os
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+from grid.worker.sandbox import mount_guard
+from grid.worker.sandbox.mount_guard import is_within
+
 LINKS_MAX: Final = 40
 """The maximum number of symbolic links that are followed in one path. The kernel has the same
 limit.
@@ -60,13 +63,15 @@ class MountPlan(NamedTuple):
 
     `facades` lists the folders that exist only as parents of mounts, and the hidden folders.
     `private` lists the paths at which the job sees a private folder instead of the machine's
-    folder. `mounted` lists the mount points inside those private folders.
+    folder. `mounted` lists the mount points inside those private folders. `guarded` is the plan for
+    `mount_guard.py`.
     """
 
     options: list[str]
     facades: tuple[str, ...]
     private: tuple[str, ...]
     mounted: tuple[str, ...]
+    guarded: list[str]
 
 
 def resolve(path: str, kind: Kind, source: str = "") -> list[Mount]:
@@ -92,13 +97,11 @@ def show(paths: Iterable[str | os.PathLike[str]], kind: Kind = Kind.READ_ONLY) -
             yield from resolve(os.path.abspath(path), kind)
 
 
-def is_within(path: str, folder: str) -> bool:
-    """Return True if `path` is `folder` or lies inside it."""
-    return f"{path}/".startswith(folder.rstrip("/") + "/")
+def plan_mounts(mounts: Iterable[Mount], unanswered: Iterable[str] = ()) -> MountPlan:
+    """Order the mounts from the outside in, drop the redundant ones, and return the layout.
 
-
-def plan_mounts(mounts: Iterable[Mount]) -> MountPlan:
-    """Order the mounts from the outside in, drop the redundant ones, and return the layout."""
+    bubblewrap would wait forever for the `unanswered` shares, so they are left to `mount_guard.py`.
+    """
     made = {"/": Mount("/", Kind.HIDDEN)}
     facades: dict[str, None] = {}
     for mount in sorted(mounts):
@@ -131,11 +134,44 @@ def plan_mounts(mounts: Iterable[Mount]) -> MountPlan:
         [mount.path for mount in made.values() if mount.kind is kind]
         for kind in (Kind.HIDDEN, Kind.PRIVATE)
     )
-    options = [word for mount in made.values() if mount.path != "/" for word in _options(mount)]
+    guarded = [_guard_letter(mount) + mount.path for mount in made.values()]
+    late = [path for path in sorted(set(unanswered)) if _can_come_late(path, made)]
+    late = [path for path in late if not _is_below(path, late)]
+    guarded += [mount_guard.UNANSWERED + path for path in late]
+    options: list[str] = []
+    for path, mount in made.items():
+        if path in late and _outer_kind(path, made) not in SHOWN:
+            options += "--perms", "0000", "--tmpfs", path, "--remount-ro", path
+        elif path not in ("/", *late) and not _is_below(path, late):
+            options += _options(mount)
     options += [word for path in hidden for word in ("--remount-ro", path)]
     inside = tuple(f"{folder}/" for folder in private)
     mounted = tuple(path for path in made if path.startswith(inside))
-    return MountPlan(options, tuple(facades | dict.fromkeys(hidden)), tuple(private), mounted)
+    unreal = tuple(facades | dict.fromkeys(hidden))
+    return MountPlan(options, unreal, tuple(private), mounted, guarded)
+
+
+def _is_below(path: str, folders: Iterable[str]) -> bool:
+    return any(path != folder and is_within(path, folder) for folder in folders)
+
+
+def _outer_kind(path: str, made: dict[str, Mount]) -> Kind:
+    """Return the kind of the innermost mount above `path`."""
+    return made[max((each for each in made if _is_below(path, [each])), key=len)].kind
+
+
+def _can_come_late(path: str, made: dict[str, Mount]) -> bool:
+    """Return True if a job gains no right while a share and its inner mounts come one by one."""
+    if path not in made or made[path].kind not in SHOWN or _outer_kind(path, made) is Kind.WRITABLE:
+        return False
+    inner = [mount for mount in made.values() if _is_below(mount.path, [path])]
+    return all(mount.kind is Kind.WRITABLE for mount in inner)
+
+
+def _guard_letter(mount: Mount) -> str:
+    if mount.kind not in SHOWN or mount.source:
+        return mount_guard.OTHER
+    return mount_guard.WRITABLE if mount.kind is Kind.WRITABLE else mount_guard.READ_ONLY
 
 
 def _is_needed(kind: Kind, outer: Kind) -> bool:

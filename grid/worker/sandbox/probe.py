@@ -7,6 +7,7 @@ succeeds.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib.util
 import os
@@ -17,13 +18,11 @@ import tempfile
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from grid.platform import features, loader
+from grid.platform import features, loader, progress
 from grid.platform.memory import has_memfd
 from grid.worker.sandbox import seccomp
 from grid.worker.sandbox.sandbox import Sandbox
 
-TRY_S_MAX: Final = 60.0
-"""The time limit for one attempt. It normally takes 50 ms, unless a network file system hangs."""
 INSTALL: Final = "install it: sudo apt install bubblewrap"
 SYSTEM_BWRAP: Final = "/usr/bin/bwrap"
 APPARMOR_SWITCH: Final = "kernel.apparmor_restrict_unprivileged_userns"
@@ -94,23 +93,32 @@ def _try(bwrap: str) -> str:
     try:
         with (
             tempfile.TemporaryDirectory(prefix="grid-") as folder,
+            tempfile.TemporaryFile(dir=folder) as output,
             Sandbox(bwrap).command([python, "-V"], Path(folder), programs=[python]) as command,
         ):
-            done = subprocess.run(
+            process = subprocess.Popen(
                 command.argv,
                 pass_fds=command.fds,
                 env=env,
-                input=b"",
-                capture_output=True,
-                timeout=TRY_S_MAX,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=output,
                 process_group=0,
             )
+            for wait_s in progress.waits(process.pid):
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    status = process.wait(wait_s)
+                    break
+            else:
+                process.kill()
+                process.wait()
+                return f"{bwrap} did not start: it {progress.STUCK}"
+            output.seek(0)
+            said = output.read().decode(errors="replace")
     except OSError as error:
         return f"{bwrap} can't be run: {error.strerror}"
-    except subprocess.TimeoutExpired:
-        return f"{bwrap} did not start within {TRY_S_MAX:.0f} s"
-    said = done.stderr.decode(errors="replace").strip().rpartition("\n")[2].partition(". ")[0]
-    return (said or f"{bwrap} ended with status {done.returncode}") if done.returncode else ""
+    said = said.strip().rpartition("\n")[2].partition(". ")[0]
+    return (said or f"{bwrap} ended with status {status}") if status else ""
 
 
 def _hint() -> str:

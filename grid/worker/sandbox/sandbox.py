@@ -22,11 +22,13 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
 from grid.ipc import wire
-from grid.platform import loader
+from grid.platform import loader, mount_table
 from grid.platform.capacity import physical_bytes
 from grid.platform.memory import anonymous_file
-from grid.worker.sandbox import seccomp, visible
-from grid.worker.sandbox.mounts import Kind, Mount, is_within, plan_mounts, resolve, show
+from grid.worker.sandbox import mount_guard, seccomp, visible
+from grid.worker.sandbox.mount_guard import is_within
+from grid.worker.sandbox.mounts import Kind, Mount, plan_mounts, resolve, show
+from grid.worker.sandbox.shares import Share
 
 Paths: TypeAlias = Iterable[str | os.PathLike[str]]
 
@@ -66,15 +68,13 @@ class Command(NamedTuple):
 class Sandbox:
     """The settings that all sandboxes on this machine have in common."""
 
-    def __init__(self, bwrap: str, *, hidden: Paths = (), shares: Iterable[str] = ()) -> None:
+    def __init__(self, bwrap: str, *, hidden: Paths = (), shares: Iterable[Share] = ()) -> None:
         """Collect the paths that every sandbox shows. `bwrap` is the path of bubblewrap.
 
-        The folders in `hidden` stay invisible even if they lie inside a visible folder. `shares`
-        are the values of the `--share` option. Each is an absolute path, followed by ":rw" if it is
-        writable.
+        The folders in `hidden` stay invisible even if they lie inside a visible folder.
         """
         self._bwrap = bwrap
-        self.shares = shares = tuple(shares)
+        self.shares = tuple(shares)
         self._accounts = visible.accounts()
         # Symbolic links are resolved only once, here, before any job could have changed them.
         self._mounts = [
@@ -89,25 +89,31 @@ class Sandbox:
             )
         ]
         self._mounts += show([*hidden, *visible.HIDDEN], Kind.HIDDEN)
-        for share in shares:
-            self._mounts += resolve(
-                share.removesuffix(":rw"),
-                Kind.WRITABLE if share.endswith(":rw") else Kind.READ_ONLY,
-            )
+        self._mounts += [mount for share in self.shares for mount in share.mounts]
 
-    def inodes(self, more: Iterable[str] = ()) -> tuple[tuple[int, int], ...]:
-        """Return the (device, inode) to which each mounted path currently leads on the machine.
+    def identities(self, more: Iterable[str], unanswered: Sequence[str]) -> tuple[object, ...]:
+        """Return what each mounted path currently leads to, and the mounts below those paths.
 
         If a mounted file or folder is replaced outside, a running sandbox keeps showing the old
-        one. A sandbox that was started ahead of its job is therefore out of date if these numbers
-        have changed since its start. `more` are further paths that the sandbox shows.
+        one. A sandbox that was started ahead of its job is therefore out of date if the result
+        has changed since its start. `more` are further paths that the sandbox shows. Nothing in the
+        `unanswered` shares is touched.
         """
-        found = []
-        for path in (*visible.NETWORK, *more, *(mount.path for mount in self._mounts)):
-            with contextlib.suppress(OSError):
-                status = os.stat(path)
-                found.append((status.st_dev, status.st_ino))
+        paths = [*visible.NETWORK, *more, *(mount.path for mount in self._mounts)]
+        found: list[object] = []
+        for path in paths:
+            if not any(is_within(path, share) for share in unanswered):
+                with contextlib.suppress(OSError):
+                    status = os.stat(path)
+                    found.append((status.st_dev, status.st_ino))
+        folders = tuple(f"{path}/" for path in paths)
+        found += [each.device for each in mount_table.read() if each.path.startswith(folders)]
         return tuple(found)
+
+    @property
+    def has_writable_shares(self) -> bool:
+        """True if jobs can leave files in a folder that other users may be able to read."""
+        return any(share.is_writable for share in self.shares)
 
     def variables(self, outside: dict[str, str], python: str) -> dict[str, str]:
         """Adapt a job's environment variables to the sandbox. `python` is the job's interpreter."""
@@ -143,6 +149,8 @@ class Sandbox:
         temporary: Path | None = None,
         pid_max: int = 0,
         home_links: Mapping[str, str] | None = None,
+        unanswered: Iterable[str] = (),
+        allows_setgid: bool = False,
     ) -> Iterator[Command]:
         """Yield the command that runs `argv` in a new sandbox. Start it inside the `with` block.
 
@@ -154,7 +162,9 @@ class Sandbox:
         If `temporary` is given, TMPDIR is a link to it. A `pid_max` other than 0 limits the number
         of process ids (see `launcher.py`). `home_links` maps names in the home folder to the
         targets of symbolic links. A link is left out if the sandbox shows anything at or below its
-        path. Raises OSError if the private folders can't be created.
+        path. `unanswered` lists the shares whose file servers are silent. `allows_setgid` lets the
+        program set that bit even if it can write to a share. Raises OSError if the private folders
+        can't be created.
         """
         settings = self._accounts | ({} if network else visible.hosts())
         mounts = [
@@ -178,14 +188,14 @@ class Sandbox:
             link = os.path.join(home, name)
             if not any(_is_in_the_way(mount, link) for mount in mounts):
                 mounts.append(Mount(link, Kind.LINK, target))
-        layout = plan_mounts(mounts)
+        layout = plan_mounts(mounts, unanswered)
         devices: list[str] = []
         if os.geteuid() == 0:
             devices = [*visible.DEVICES, *gpus]
         fd = anonymous_file("seccomp")
         try:
-            shares = any(mount.kind is Kind.WRITABLE for mount in self._mounts)
-            os.pwrite(fd, seccomp.program(os.uname().machine, shares), 0)
+            refuses_setgid = self.has_writable_shares and not allows_setgid
+            os.pwrite(fd, seccomp.program(os.uname().machine, refuses_setgid), 0)
             options = [*ISOLATION]
             if network:
                 options.append("--share-net")
@@ -198,11 +208,8 @@ class Sandbox:
             sandbox_info = wire.SandboxInfo(
                 facades, private, network, layout.mounted, os.urandom(8).hex()
             )
-            yield Command(
-                [*_launcher(pid_max, devices), self._bwrap, *options, "--", *argv],
-                (fd,),
-                sandbox_info,
-            )
+            launcher = _launcher(layout.guarded, pid_max, bool(self.shares), devices)
+            yield Command([*launcher, self._bwrap, *options, "--", *argv], (fd,), sandbox_info)
         finally:
             os.close(fd)
 
@@ -212,11 +219,16 @@ class Sandbox:
         The program can read the machine's whole file system and use the network, but can write only
         to `writable`.
         """
-        binds = [
-            word for path in map(os.path.realpath, writable) for word in ("--bind", path, path)
+        paths = [*map(os.path.realpath, writable)]
+        binds = [word for path in paths for word in ("--bind", path, path)]
+        plan = [
+            f"{mount_guard.READ_ONLY}/",
+            f"{mount_guard.OTHER}/dev",
+            f"{mount_guard.OTHER}/proc",
         ]
+        plan += [mount_guard.WRITABLE + path for path in paths]
         system = "--ro-bind", "/", "/", "--dev", "/dev", "--proc", "/proc", "--remount-ro", "/proc"
-        return [*_launcher(0, []), self._bwrap, *ISOLATION, "--share-net", *system, *binds, "--"]
+        return [*_launcher(plan), self._bwrap, *ISOLATION, "--share-net", *system, *binds, "--"]
 
     def _private(self, folder: Path, settings: dict[str, str]) -> Iterator[Mount]:
         """Yield mounts for new temporary and home folders, startup files and files in /etc.
@@ -242,17 +254,11 @@ def _is_in_the_way(mount: Mount, link: str) -> bool:
     return is_within(mount.path, link) or (mount.kind is Kind.LINK and is_within(link, mount.path))
 
 
-def _launcher(pid_max: int, devices: list[str]) -> list[str]:
-    return [
-        sys.executable,
-        "-I",
-        "-S",
-        str(LAUNCHER),
-        str(os.getpid()),
-        str(pid_max),
-        *devices,
-        "--",
-    ]
+def _launcher(
+    plan: list[str], pid_max: int = 0, has_shares: bool = False, devices: Sequence[str] = ()
+) -> list[str]:
+    numbers = map(str, (os.getpid(), pid_max, int(has_shares)))
+    return [sys.executable, "-I", "-S", str(LAUNCHER), *numbers, *devices, "--", *plan, "--"]
 
 
 def _dev(gpus: list[str]) -> Iterator[str]:

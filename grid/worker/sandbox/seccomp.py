@@ -70,7 +70,7 @@ _PROTOCOLS: Final = 0, 1, 6, 17, 58  # the default, ICMP, TCP, UDP, ICMPv6
 _SET_DUMPABLE: Final = 4
 _SET_LEASE: Final = 1024
 _CREATES: Final = 0o20000100  # O_CREAT, O_TMPFILE
-_SETUID, _SETGID, _GROUP_ENTERS = 0o4000, 0o2000, 0o010
+_SETUID, _SETGID = 0o4000, 0o2000
 _CLONE_FILES, _CLONE_THREAD, _CLOSE_RANGE_UNSHARE = 0x400, 0x10000, 2
 _SOL_SOCKET, _SO_SNDBUF, _SO_LINGER = 1, 7, 13
 _IGNORED: Final = 0
@@ -92,14 +92,15 @@ def _none_of(argument: int, *values: int) -> list[_If]:
     return [_If(argument, _EQUAL, value, holds=False) for value in values]
 
 
-def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
+def _rules(refuses_setgid: bool) -> Iterator[tuple[str, int, list[_If]]]:
     """Yield rules of the form (system call, error number, conditions).
 
     A rule matches if all its conditions hold. The first matching rule determines the call's error.
     """
     # A job's files belong to the user who runs the daemon. If a job left a setuid or setgid program
-    # in a folder that other users can read, they could run it with the daemon's rights.
-    bits = _SETUID | (_SETGID if shares else 0)
+    # in a folder that other users can read, they could run it with the daemon's rights. A filter
+    # can't tell a folder from a file, so a group's folders can't get their setgid bit either.
+    bits = _SETUID | (_SETGID if refuses_setgid else 0)
     for name, flags in (("openat", 2), ("open", 1)):
         yield name, errno.EPERM, [_If(flags, _ANY_BIT, _CREATES), _If(flags + 1, _ANY_BIT, bits)]
     for name, mode in {
@@ -111,13 +112,6 @@ def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
         "mknod": 1,
         "mknodat": 2,
     }.items():
-        # A folder may have the setgid bit. A program that copies the folder then sets that bit with
-        # chmod, and must not get an error. A filter can't tell folders from files, so it can't
-        # allow the chmod just for folders. Instead, the call reports success without doing
-        # anything.
-        if shares and "chmod" in name:
-            wanted = {_SETUID: False, _SETGID: True, _GROUP_ENTERS: True}
-            yield name, _IGNORED, [_If(mode, _ANY_BIT, bit, holds) for bit, holds in wanted.items()]
         yield name, errno.EPERM, [_If(mode, _ANY_BIT, bits)]
     for request in (*_TERMINAL_INPUT, *_PREALLOCATE):
         yield "ioctl", errno.EPERM, [_If(1, _EQUAL, request)]
@@ -152,11 +146,8 @@ def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
 
 
 @functools.cache
-def program(machine: str, shares: bool = False) -> bytes:
-    """Return the compiled filter for `machine`, which must be a key of `ARCHITECTURES`.
-
-    `shares` is True if the sandbox can write to a folder that other users are able to read.
-    """
+def program(machine: str, refuses_setgid: bool = False) -> bytes:
+    """Return the compiled filter for `machine`, which must be a key of `ARCHITECTURES`."""
     code = [
         (_LOAD, 0, 0, _ARCHITECTURE_AT),
         (_EQUAL, 1, 0, ARCHITECTURES[machine]),
@@ -165,7 +156,7 @@ def program(machine: str, shares: bool = False) -> bytes:
         (_ABOVE, 0, 1, NUMBER_MAX),
         (_RETURN, 0, 0, _ERRNO | errno.ENOSYS),
     ]
-    for name, error, conditions in _rules(shares):
+    for name, error, conditions in _rules(refuses_setgid):
         number = NUMBERS[name][list(ARCHITECTURES).index(machine)]
         if number is None:
             continue

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from grid.platform.processes import loaded_libraries
-from grid.worker.sandbox.mounts import is_within
+from grid.worker.sandbox.mount_guard import is_within
 
 # fmt: off
 SYSTEM: Final = (

@@ -79,8 +79,7 @@ from grid.storage.blobs.blob import StoreFull
 from grid.storage.disk_health import blame_disk, require_room
 from grid.storage.job_blobs import JobData, Task
 from grid.transport.errors import TransportError
-from grid.worker.in_place.marker import FolderError, Marker
-from grid.worker.in_place.ticket import TicketLost
+from grid.worker.in_place.marker import FolderError, Interruption, Marker
 from grid.worker.processes.watch import LimitError
 from grid.worker.sharing.bids import Bid
 from grid.worker.sharing.turns import Party
@@ -244,7 +243,7 @@ class Helper:
         try:
             await marker.holders()
         except FolderError as error:
-            if job in self._bids and job not in self.jobs:
+            if job in self._bids and job not in self.jobs and not isinstance(error, Interruption):
                 self._set_unfit(job, entry, error)
 
     def needed(self, peer: PeerId, message: Needs) -> None:
@@ -557,7 +556,7 @@ class Helper:
         # An error in one job must not stop the peer. It is reported to the job's leader instead.
         except Exception as error:
             reason = in_one_line(error)
-            if isinstance(cause_of(error), TicketLost):
+            if isinstance(cause_of(error), Interruption):
                 log.info("job %s: %s", short_id(job), reason)
                 return
             log.warning(

@@ -17,6 +17,7 @@ import pytest
 
 from grid.worker.sandbox import launcher, probe, seccomp, visible
 from grid.worker.sandbox.sandbox import LAUNCHER, Sandbox
+from grid.worker.sandbox.shares import resolved
 from tests.e2e.grids import tree
 from tests.program import until
 
@@ -88,32 +89,44 @@ tried(open, "data/new", "w")
 tried(open, "../new", "w")
 tried(open, "new", "w")
 """
-    sandbox = Sandbox(bwrap, hidden=[home], shares=[f"{tmp_path}/link:rw", f"{tmp_path}/lab/data"])
+    sandbox = Sandbox(
+        bwrap, hidden=[home], shares=resolved([f"{tmp_path}/link:rw", f"{tmp_path}/lab/data"])
+    )
     assert inside(sandbox, home / "workspace", code) == ["ENOENT", "EBUSY", "EROFS", "EROFS", "ok"]
     assert (tmp_path / "lab" / "new").exists()
 
 
-def test_no_setgid_program_is_left_in_a_shared_folder_but_its_folders_can_be_copied(
-    bwrap: str, tmp_path: Path
-) -> None:
+def test_no_setgid_program_is_left_in_a_shared_folder(bwrap: str, tmp_path: Path) -> None:
     (group := tmp_path / "lab" / "group").mkdir(parents=True)
     group.chmod(0o2775)
     (group / "program").touch()
     code = f"""
-import shutil
 os.chdir("{group}")
 tried(os.open, "new", os.O_CREAT, 0o2755)
 tried(os.mknod, "node", 0o102755)
 for mode in (0o2700, 0o6755, 0o2755):
     tried(os.chmod, "program", mode)
 tried(os.chmod, os.open("program", os.O_RDONLY), 0o2755)
-tried(shutil.copytree, ".", "../copy")
+tried(os.chmod, ".", 0o2770)
 """
-    assert (
-        inside(Sandbox(bwrap, shares=[f"{group.parent}:rw"]), tmp_path / "workspace", code)
-        == ["EPERM"] * 4 + ["ok"] * 3
-    )
+    sandbox = Sandbox(bwrap, shares=resolved([f"{group.parent}:rw"]))
+    assert inside(sandbox, tmp_path / "workspace", code) == ["EPERM"] * 7
     assert [path.stat().st_mode & 0o6000 for path in group.iterdir()] == [0]
+
+
+def test_a_trusted_job_changes_and_copies_a_groups_folders(bwrap: str, tmp_path: Path) -> None:
+    (group := tmp_path / "lab" / "group").mkdir(parents=True)
+    group.chmod(0o2775)
+    code = f"""
+import shutil
+os.chdir("{group}")
+tried(os.chmod, ".", 0o2770)
+tried(shutil.copytree, ".", "../copy")
+tried(os.open, "new", os.O_CREAT, 0o4755)
+"""
+    sandbox = Sandbox(bwrap, shares=resolved([f"{group.parent}:rw"]))
+    assert inside(sandbox, tmp_path / "work", code, allows_setgid=True) == ["ok", "ok", "EPERM"]
+    assert [path.stat().st_mode & 0o7777 for path in group.parent.iterdir()] == [0o2770] * 2
 
 
 def test_startup_files_are_empty_and_writable_unless_they_are_shared(
@@ -129,7 +142,7 @@ with open("{home}/.bashrc", "a") as file:
 for path in {visible.STARTUP_FILES}:
     print(open(path.replace("~", "{home}")).read())
 """
-    sandbox = Sandbox(bwrap, shares=[f"{home}/.profile"])
+    sandbox = Sandbox(bwrap, shares=resolved([f"{home}/.profile"]))
     assert inside(sandbox, tmp_path / "workspace", code) == ["added", "shared"]
     assert (home / ".bashrc").read_text() == "secret"
 
@@ -283,7 +296,7 @@ def test_bubblewrap_outlives_the_launchers_helper() -> None:
 import os, runpy, sys
 fork, first = os.fork, os.getpid()
 os.fork = lambda: fork() if os.getpid() == first else os._exit(0)
-options = runpy.run_path(sys.argv[1])["start_helper"](os.getppid(), 0)
+options = runpy.run_path(sys.argv[1])["start_helper"](os.getppid(), 0, False, [])
 os.execv(sys.executable, [sys.executable, "-S", "-c", f"import os; os.write({options[1]}, b'info')"])
 """
     subprocess.run([PYTHON, "-S", "-c", code, LAUNCHER], check=True)

@@ -7,6 +7,7 @@ import pytest
 
 from grid.protocol.job import InPlace
 from grid.worker.in_place.marker import FolderError, Marker
+from grid.worker.sandbox.shares import resolved
 
 JOB = bytes(range(32))
 
@@ -19,7 +20,7 @@ def folder(tmp_path):
 
 def marker_of(folder, *shares, path=None):
     found = InPlace(str(path or folder), folder.stat().st_ino)
-    return Marker(JOB, found, shares or [f"{folder.parent}:rw"])
+    return Marker(JOB, found, resolved(shares or [f"{folder.parent}:rw"]))
 
 
 async def test_marker_comes_and_goes_and_is_as_writable_as_its_folder(folder):

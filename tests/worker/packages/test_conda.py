@@ -34,6 +34,7 @@ from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.watch import Limits
 from grid.worker.sandbox.probe import probe
 from grid.worker.sandbox.sandbox import Sandbox
+from grid.worker.sandbox.shares import resolved
 from tests.doubles import channels
 from tests.doubles.channels import PLACEHOLDER, Server
 from tests.doubles.packages import USER, Index, wheel
@@ -505,7 +506,7 @@ def test_script_that_loads_its_users_conda_runs_as_it_is(
         . $HOME/miniforge3/etc/profile.d/mamba.sh; source ~/mambaforge/bin/activate lab
         conda activate lab; conda --version; conda env list; conda list; tool; ls ~/anaconda3
         : $CONDA_DEFAULT_ENV; conda install more"""
-    spec = SandboxSpec(Sandbox(probe().bwrap, shares=[str(shared)]), job)
+    spec = SandboxSpec(Sandbox(probe().bwrap, shares=resolved([str(shared)])), job)
     with spec.command(["bash", "-euc", script], built) as command:
         done = subprocess.run(
             command.argv, pass_fds=command.fds, env=built.variables(), capture_output=True

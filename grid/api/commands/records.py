@@ -1,0 +1,87 @@
+"""Records in the folder of a job with `--in-place` which of its commands have begun and finished.
+
+The job's log knows which commands have finished, but after a network split or a power cut, the job
+may go on from a log that lacks the latest of them. The folder is the one thing that all histories
+share. Each command therefore has a file in the job's marker, named after its position:
+
+- The file is created, empty, before the command starts.
+- It gets the command's result once the command's own files are safely on the disk.
+
+A task that finds a result returns it, and runs nothing. A task that finds an empty or torn file is
+in doubt. It runs its command again, and says so. No two machines work on one command at once (see
+`grid.worker.in_place`), so these files need no locks.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from contextlib import suppress
+from io import BufferedWriter, FileIO
+from os import replace, unlink  # The patches would take longer than a small program does.
+from typing import Final
+
+from grid import msgpack
+from grid.api.commands import plan, process, task
+from grid.api.errors import GridError, tell
+from grid.api.session.current import current
+from grid.ipc import patterns
+from grid.platform import nfs
+
+OUTPUT_BYTES_MAX: Final = 16 << 20
+"""A command with more output than this gets no result in its file. It stays finished only for as
+long as the job's log has it.
+"""
+_DECODER: Final[msgpack.Decoder[process.Ended]] = msgpack.Decoder(process.Ended)
+
+finished: deque[tuple[str, bytes]] = deque()
+"""The paths and contents that wait for `write`. They are those of one message of results."""
+
+
+def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
+    """Do what `task.run` does, unless the command has finished before.
+
+    `is_serial` is True if each command starts after the previous one, and so may read its files.
+    """
+    session = current()
+    folder, marker = session.setup.workdir, patterns.marker_name(session.setup.job)
+    path = os.path.join(folder, marker, patterns.RECORDS, str(session.task[1]))
+    try:
+        # Unlike a lookup, an exclusive creation is never answered from an NFS client's cache.
+        _create(path, b"")
+    except FileExistsError:
+        with FileIO(path) as file, suppress(ValueError):
+            return task.Result(_DECODER.decode(file.readall()))
+        what = f"the item {plan.read_call(line).item!r}" if settings.has_items else "the command"
+        tell(f"{what} runs again, because it is not known to have finished")
+    if is_serial:
+        nfs.refresh(folder, patterns.MARKER_PREFIX)
+    try:
+        result = task.run(settings, line)
+    except GridError:
+        # The command has failed and has retries left, so there is no doubt about it.
+        unlink(path)
+        raise
+    is_small = len(result.ended.out) + len(result.ended.err) <= OUTPUT_BYTES_MAX
+    content = msgpack.Encoder().encode(result.ended) if is_small else b""
+    finished.append((path, content))
+    return result
+
+
+def write(count: int) -> None:
+    """Write the results of the first `count` finished commands, whose files are on the disk."""
+    for _ in range(count):
+        path, content = finished.popleft()
+        # Without its result, a command is merely in doubt.
+        with suppress(OSError):
+            # The file may belong to the user of another machine.
+            _create(new := f"{path}.{os.urandom(4).hex()}", content)
+            replace(new, path)
+
+
+def _create(path: str, content: bytes) -> None:
+    with BufferedWriter(FileIO(path, "x")) as file:
+        file.write(content)
+        # The peers of other users must be able to read the file, whatever the job's umask is.
+        with suppress(PermissionError):
+            os.fchmod(file.fileno(), 0o644)

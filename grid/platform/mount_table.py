@@ -1,0 +1,54 @@
+"""Reads the list of this process's mounts. Without /proc, the list is empty.
+
+None of this touches a file system, so a dead file server can't block it.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Final, NamedTuple
+
+from grid.platform.features import read_kernel_file
+
+NFS: Final = "nfs", "nfs4"
+REMOTE: Final = (
+    *NFS,
+    "cifs",
+    "smb3",
+    "ceph",
+    "lustre",
+    "gpfs",
+    "beegfs",
+    "afs",
+    "9p",
+    "fuse.sshfs",
+)
+"""The types of the file systems that lie on other machines."""
+
+
+class Mounted(NamedTuple):
+    """One mount. `kind` is the type of its file system."""
+
+    path: str
+    kind: str
+    device: str
+    options: list[str]
+    """The mount's own options, of which "ro" or "rw" is the first, and then its file system's."""
+
+
+def read() -> list[Mounted]:
+    """Return all mounts. One that covers another comes after it."""
+    found = []
+    for line in read_kernel_file("/proc/self/mountinfo").splitlines():
+        # The kernel writes a space in a path as \040, which Python reads in the same way.
+        words = [word.decode("unicode_escape").encode("latin-1") for word in line.split(b" ")]
+        row = [*map(os.fsdecode, words)]
+        found.append(Mounted(row[4], row[-3], row[2], f"{row[5]},{row[-1]}".split(",")))
+    return found
+
+
+def holding(path: str, mounts: list[Mounted]) -> Mounted:
+    """Return the mount on which an absolute path without symbolic links lies."""
+    above = [each for each in mounts if f"{path}/".startswith(each.path.rstrip("/") + "/")]
+    unknown = Mounted("/", "", "", ["rw"])
+    return max(reversed(above), key=lambda each: len(each.path), default=unknown)

@@ -1,0 +1,53 @@
+"""Waits for a starting process for as long as it makes progress.
+
+A start that takes a second on a laptop may take minutes on an overloaded or emulated machine, so no
+fixed time tells a slow start from a stuck one. A process makes progress while it or a descendant
+uses the processor or has page faults. Without /proc, no progress is seen.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from grid.platform.features import read_kernel_file
+from grid.platform.processes import children
+
+LOOK_S: Final = 5.0
+STILL_S: Final = 60.0
+"""A start without any progress for this long is stuck. It may wait for a disk to spin up."""
+NOTICE_S: Final = 20.0
+"""After this time, the user is told that a start is slow."""
+TOTAL_S_MAX: Final = 1800.0
+"""The limit for a start that keeps using the processor, as in an endless loop."""
+PROCESSES_MAX: Final = 64
+"""The number of processes whose progress counts."""
+STUCK: Final = f"made no progress for {STILL_S:g} s, or took over {TOTAL_S_MAX / 60:g} minutes"
+"""Describes a start for which the wait has ended."""
+
+
+def waits(pid: int, tell: Callable[[str], object] = str, what: str = "") -> Iterator[float]:
+    """Yield the seconds of one wait after another, until the process `pid` counts as stuck.
+
+    `tell` gets one line for the user if `what` is slow to start.
+    """
+    began_s = moved_s = time.monotonic()
+    seen: list[bytes] = []
+    is_told = False
+    while (now_s := time.monotonic()) < min(moved_s + STILL_S, began_s + TOTAL_S_MAX):
+        if now_s > began_s + NOTICE_S and not is_told:
+            is_told = True
+            tell(f"{what} is still starting, because this machine is slow or busy")
+        yield LOOK_S
+        if (counters := _counters(pid)) != seen:
+            seen, moved_s = counters, time.monotonic()
+
+
+def _counters(root: int) -> list[bytes]:
+    """Return the page faults and the processor times of a process and its descendants."""
+    pids, counters = [root], []
+    for pid in pids:
+        counters += read_kernel_file(f"/proc/{pid}/stat").rpartition(b") ")[2].split()[7:15]
+        pids += children(pid)[: PROCESSES_MAX - len(pids)]
+    return counters

@@ -1,0 +1,99 @@
+"""Keeps the files of a job with `--in-place` in step with the messages of one of its processes.
+
+Whoever gets a task's result must see that task's files, and a task must see the files of whoever
+has called it. Both facts travel in the process's channel, so that is where the rules are kept:
+
+- Before a call or a result leaves, all that was written goes to the file server. On a local disk
+  only the results of commands wait for that, because they stay finished after a power cut.
+- Before a call or a result is acted on, the machine's NFS caches are brought up to date. That takes
+  a request for each file in the folder, so all messages that have arrived share one such walk.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from typing import Any, Final
+
+from grid.api.commands import records
+from grid.api.errors import tell
+from grid.ipc import frames, patterns, wire
+from grid.ipc.channel import Channel
+from grid.platform import files, nfs
+
+RESULTS: Final = wire.Done, wire.Failed
+SENT: Final = *RESULTS, wire.Page, wire.ActorCreate, wire.ActorCalls, wire.ActorDone
+RECEIVED: Final = wire.Result, wire.Failure, wire.ActorStart, wire.ActorWork, wire.ActorAnswers
+SEGMENTS_MAX: Final = 1024
+"""The number of segments of which a worker remembers that it has refreshed the folder for them."""
+SLOW_S: Final = 5.0
+"""The script tells the user once if a walk has taken longer than this."""
+
+
+class InPlaceChannel(Channel):
+    """The channel of a process that works in place. It takes over the connection of `plain`."""
+
+    def __init__(self, plain: Channel, setup: wire.Setup) -> None:
+        vars(self).update(vars(plain))
+        self._folder = setup.workdir
+        self._is_nfs = nfs.is_mounted_at(setup.workdir)
+        self._runs_commands = setup.kind is wire.JobKind.COMMANDS
+        self._synced: tuple[type, ...] = ()
+        """The types of the messages that wait for this machine's writes."""
+        if self._runs_commands:
+            self._synced = RESULTS
+        elif self._is_nfs:
+            self._synced = SENT
+        self._may_tell = setup.role == "driver"
+        self._fresh: deque[tuple[Any, bytearray]] = deque()
+        """The messages that had arrived when the last walk began."""
+        self._segments: deque[object] = deque(maxlen=SEGMENTS_MAX)
+        if setup.role == "driver" and not self._runs_commands:
+            self._refresh()
+
+    def send(self, message: Any, *buffers: frames.Buffer) -> None:
+        """Send a message, after the files that its receiver must see."""
+        # A record that the main thread adds from now on may not be covered by the sync.
+        finished = len(records.finished)
+        if isinstance(message, self._synced):
+            files.sync_all(self._folder)
+            records.write(finished)
+        super().send(message, *buffers)
+
+    def ready(self, timeout_s: float | None = 0.0) -> bool:
+        """Wait for incoming data, and return whether there is some to receive."""
+        return bool(self._fresh) or super().ready(timeout_s)
+
+    def receive(self) -> tuple[Any, bytearray]:
+        """Wait for the next message, and for the files that it may refer to."""
+        if not self._fresh:
+            self._fresh.append(super().receive())
+            if self._is_nfs and self._follows_writes(self._fresh[0][0]):
+                while super().ready():
+                    self._fresh.append(super().receive())
+                    self._follows_writes(self._fresh[-1][0])
+                self._refresh()
+        return self._fresh.popleft()
+
+    def _follows_writes(self, message: Any) -> bool:
+        """Return True if a message may stand for files that the last walk has not covered."""
+        if not isinstance(message, wire.Run):
+            # The script of a job of commands touches none of the user's files.
+            return isinstance(message, RECEIVED) and not self._runs_commands
+        # All tasks of a segment were called at the same time, and so were all commands, unless they
+        # run one after the other (see `records.run`).
+        segment = None if self._runs_commands else (message.stage, message.first, message.attempt)
+        if is_new := segment not in self._segments:
+            self._segments.append(segment)
+        return is_new
+
+    def _refresh(self) -> None:
+        began_s = time.monotonic()
+        nfs.refresh(self._folder, patterns.MARKER_PREFIX)
+        if self._may_tell and (took_s := time.monotonic() - began_s) > SLOW_S:
+            self._may_tell = False
+            tell(
+                f"results wait {took_s:.0f} s until this machine sees their files, because NFS is "
+                f"asked about every file in {self._folder}. To save that time, move large data out "
+                "of the folder, and share it read-only"
+            )

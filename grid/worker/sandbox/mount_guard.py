@@ -1,0 +1,215 @@
+"""Keeps the machine's later mounts from undoing a sandbox's protections.
+
+The problem. bubblewrap lets each later mount of the machine appear in the sandbox by itself, which
+is called propagation. Such a mount has the flags that it has outside. Below a read-only share it is
+therefore writable, and it may cover a folder that the sandbox hides. The automounter makes such
+mounts all the time, so they can't simply be left out.
+
+The approach. A process outside the sandbox switches propagation off before the job starts. It then
+watches the machine's mounts, and copies each new one into the sandbox with the flags of the folder
+that it lies in. A copy is read-only before the job can reach it. It needs Linux 5.12. On older
+kernels, a sandbox keeps the mounts that it had at its start.
+
+A lookup that has woken the automounter tries 40 times to find the new mount, and asks the
+automounter each time. The copy takes less time than that, and the lookup would otherwise fail with
+ELOOP.
+
+A share whose file server doesn't answer is copied in the same way, once it does. Until then, a FUSE
+file system that nobody serves stands in for it, so that an access waits as it would outside.
+
+This module runs in the helper process of `launcher.py`, and imports only the standard library.
+"""
+
+import ctypes
+import os
+import select
+import struct
+
+CLONE_NEWNS, CLONE_NEWUSER, NS_GET_USERNS = 0x20000, 0x10000000, 0xB701
+MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_REMOUNT = 1, 2, 4, 8, 32
+MS_BIND, MS_REC, MS_PRIVATE, MS_SLAVE = 1 << 12, 1 << 14, 1 << 18, 1 << 19
+OPEN_TREE, MOVE_MOUNT, PIDFD_OPEN, MOUNT_SETATTR = 428, 429, 434, 442
+OPEN_TREE_CLONE, MOVE_MOUNT_F_EMPTY_PATH, AT_FDCWD = 1, 4, -100
+AT_EMPTY_PATH, AT_RECURSIVE = 0x1000, 0x8000
+PR_SET_PDEATHSIG, SIGKILL, ESTALE, FUSE_INIT = 1, 9, 116, 26
+READ_ONLY, WRITABLE, OTHER, UNANSWERED = "r", "w", "o", "u"
+"""The letters that precede each path of a plan. The first two are for the machine's own folders,
+and the last marks a share that bubblewrap has left out. `mounts.py` writes the plan.
+"""
+
+libc = ctypes.CDLL(None, use_errno=True)
+
+
+def checked(result: int) -> int:
+    """Return the result of a call of the C library. Raises OSError if the call has failed."""
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
+
+
+def mount(path: str, flags: int, source: str = "", options: str = "") -> int:
+    """Call mount(2) and return its result. A new file system has the type `source`."""
+    name = os.fsencode(source)
+    return int(libc.mount(name, os.fsencode(path), name, ctypes.c_ulong(flags), options.encode()))
+
+
+def is_within(path: str, folder: str) -> bool:
+    """Return True if `path` is `folder` or lies inside it."""
+    return f"{path}/".startswith(folder.rstrip("/") + "/")
+
+
+def read_table(table: int) -> dict[str, list[bytes]]:
+    """Return the fields of each line of an open mountinfo file, by mount point."""
+    with open(table, "rb", closefd=False) as file:
+        file.seek(0)
+        rows = [line.split() for line in file]
+    # The kernel writes a space in a path as \040.
+    return {os.fsdecode(row[4].decode("unicode_escape").encode("latin-1")): row for row in rows}
+
+
+class MountGuard:
+    """Guards the sandbox whose first process is `init`. The methods raise OSError.
+
+    The constructor gives this process all capabilities in the sandbox's user namespace.
+    """
+
+    def __init__(self, init: int, plan: list[str]) -> None:
+        self._kinds = {word[1:]: word[0] for word in plan if word[0] != UNANSWERED}
+        self._unanswered = [word[1:] for word in plan if word[0] == UNANSWERED]
+        self._copies: set[str] = set()
+        self._init = init
+        self._inside = os.open(f"/proc/{init}/ns/mnt", os.O_RDONLY)
+        self._inside_table = -1
+        checked(libc.setns(libc.ioctl(self._inside, NS_GET_USERNS), CLONE_NEWUSER))
+        # Only a mount of a namespace that we own can be copied. This one follows the machine's.
+        checked(libc.unshare(CLONE_NEWNS))
+        checked(mount("/", MS_REC | MS_SLAVE))
+        self._outside = os.open("/proc/self/ns/mnt", os.O_RDONLY)
+        self._outside_table = os.open("/proc/self/mountinfo", os.O_RDONLY)
+
+    def is_setting_up(self) -> bool:
+        """Return True until bubblewrap gives up its capabilities, which follows its last mount."""
+        with open(f"/proc/{self._init}/status", "rb") as file:
+            return b"CapEff:\t0000000000000000" not in file.read()
+
+    def seal(self) -> None:
+        """End the propagation of mounts into the finished sandbox, and copy those that it lacks."""
+        self._inside_table = os.open(f"/proc/{self._init}/mountinfo", os.O_RDONLY)
+        checked(libc.setns(self._inside, CLONE_NEWNS))
+        checked(mount("/", MS_REC | MS_PRIVATE))
+        for path, row in read_table(self._inside_table).items():
+            # This mount has arrived during bubblewrap's setup. The call fails only for one that the
+            # job can't reach either.
+            if row[5].startswith(b"rw") and self._kind_at(path) == READ_ONLY:
+                kept = MS_NOEXEC if b"noexec" in row[5] else 0
+                mount(path, MS_REMOUNT | MS_BIND | MS_RDONLY | MS_NOSUID | MS_NODEV | kept)
+        for path in self._unanswered:
+            self._stand_in(path)
+        self._copy_new_mounts()
+        checked(libc.setns(self._outside, CLONE_NEWNS))
+
+    def follow(self) -> None:
+        """Copy the machine's new mounts until the sandbox has ended."""
+        _close_all_but(self._inside, self._inside_table, self._outside, self._outside_table)
+        poll = select.poll()
+        poll.register(ended := checked(libc.syscall(PIDFD_OPEN, self._init, 0)), select.POLLIN)
+        poll.register(self._outside_table, select.POLLPRI)
+        while ended not in dict(poll.poll()):
+            self._copy_new_mounts()
+
+    def _kind_at(self, path: str) -> str:
+        """Return the kind of the innermost planned mount that `path` lies in."""
+        while path not in self._kinds:
+            path = os.path.dirname(path)
+        return self._kinds[path]
+
+    def _copy_new_mounts(self) -> None:
+        outside, inside = read_table(self._outside_table), read_table(self._inside_table)
+        checked(libc.setns(self._inside, CLONE_NEWNS))
+        for path in sorted(self._copies - outside.keys(), reverse=True):
+            # A copy keeps its disk in use. The call fails if the job is using it too.
+            if libc.umount2(os.fsencode(path), 0) == 0:
+                self._copies.remove(path)
+        for path, row in outside.items():
+            is_new = path not in inside or inside[path][2] != row[2]
+            if not is_new or self._kind_at(path) == OTHER:
+                continue
+            # The copy must not cover a folder that is hidden or has other rights.
+            if not any(each != path and is_within(each, path) for each in self._kinds):
+                try:
+                    self._attach(self._copy(path), path)
+                except OSError:
+                    continue
+                self._copies.add(path)
+                inside = read_table(self._inside_table)
+
+    def _copy(self, path: str) -> int:
+        """Return a detached copy of the machine's mounts at and below `path`."""
+        checked(libc.setns(self._outside, CLONE_NEWNS))
+        folder = os.open(path, os.O_PATH)
+        try:
+            # In a writable share, the job could have replaced a part of the path with a link.
+            if os.readlink(f"/proc/self/fd/{folder}") != path:
+                raise OSError(f"{path} leads through a symbolic link")
+            whole = AT_EMPTY_PATH | AT_RECURSIVE
+            return checked(libc.syscall(OPEN_TREE, folder, b"", OPEN_TREE_CLONE | whole))
+        finally:
+            os.close(folder)
+
+    def _attach(self, copy: int, path: str) -> None:
+        """Mount a copy in the sandbox with the flags that its place demands, and close it."""
+        flags = MS_NOSUID | MS_NODEV | (MS_RDONLY if self._kind_at(path) == READ_ONLY else 0)
+        change = struct.pack("4Q", flags, 0, MS_PRIVATE, 0)
+        try:
+            whole, size = AT_EMPTY_PATH | AT_RECURSIVE, ctypes.c_size_t(len(change))
+            checked(libc.syscall(MOUNT_SETATTR, copy, b"", whole, change, size))
+            checked(libc.setns(self._inside, CLONE_NEWNS))
+            place = AT_FDCWD, os.fsencode(path)
+            checked(libc.syscall(MOVE_MOUNT, copy, b"", *place, MOVE_MOUNT_F_EMPTY_PATH))
+        finally:
+            os.close(copy)
+
+    def _stand_in(self, share: str) -> None:
+        """Make accesses to a share wait, and start a process that copies it once it answers.
+
+        Without FUSE, an access fails until then, because bubblewrap's folder has no permissions.
+        """
+        checked(libc.setns(self._outside, CLONE_NEWNS))
+        fuse = libc.open(b"/dev/fuse", os.O_RDWR)
+        checked(libc.setns(self._inside, CLONE_NEWNS))
+        # Inside another share, the job reaches the silent server through that one.
+        if self._kind_at(os.path.dirname(share)) == OTHER:
+            options = f"fd={fuse},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()}"
+            # With this option an access waits before it locks the folder, which we must mount on.
+            mount(share, MS_RDONLY | MS_NOSUID | MS_NODEV, "fuse", f"{options},default_permissions")
+        if os.fork():
+            libc.close(fuse)
+            return
+        try:
+            libc.prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(SIGKILL))
+            _close_all_but(self._inside, self._outside, fuse)
+            copies = {path: self._copy(path) for path in self._kinds if is_within(path, share)}
+            for path, copy in copies.items():
+                self._attach(copy, path)
+            _send_back(fuse)
+        finally:
+            os._exit(0)
+
+
+def _send_back(fuse: int) -> None:
+    """Answer each request with ESTALE, after which the kernel looks its path up once more."""
+    while request := os.read(fuse, 1 << 17):
+        opcode, number = struct.unpack_from("4xIQ", request)
+        # The kernel holds all other requests back until it has learned the protocol's version.
+        body = struct.pack("II16x", 7, 22) if opcode == FUSE_INIT else b""
+        answer = struct.pack("IiQ", 16 + len(body), 0 if body else -ESTALE, number) + body
+        libc.write(fuse, answer, len(answer))
+
+
+def _close_all_but(*kept: int) -> None:
+    """Close the inherited descriptors, because the peer waits for the ends of some of them."""
+    lowest = 0
+    for each in [*sorted(kept), os.sysconf("SC_OPEN_MAX")]:
+        if each > lowest:
+            os.closerange(lowest, each)
+        lowest = each + 1
