@@ -23,7 +23,7 @@ from typing import Final
 
 from grid import msgpack
 from grid.api.commands import plan, process, task
-from grid.api.errors import GridError, tell
+from grid.api.errors import GridError
 from grid.api.session.current import current
 from grid.ipc import patterns
 from grid.platform import nfs
@@ -46,6 +46,7 @@ def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
     session = current()
     folder, marker = session.setup.workdir, patterns.marker_name(session.setup.job)
     path = os.path.join(folder, marker, patterns.RECORDS, str(session.task[1]))
+    notice = ""
     try:
         # Unlike a lookup, an exclusive creation is never answered from an NFS client's cache.
         _create(path, b"")
@@ -53,7 +54,7 @@ def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
         with FileIO(path) as file, suppress(ValueError):
             return task.Result(_DECODER.decode(file.readall()))
         what = f"the item {plan.read_call(line).item!r}" if settings.has_items else "the command"
-        tell(f"{what} runs again, because it is not known to have finished")
+        notice = f"grid: {what} was run again, because it was not known to have finished\n"
     if is_serial:
         nfs.refresh(folder, patterns.MARKER_PREFIX)
     try:
@@ -62,6 +63,10 @@ def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
         # The command has failed and has retries left, so there is no doubt about it.
         unlink(path)
         raise
+    if notice:
+        # Only a result's own stderr becomes part of the job's.
+        stderr = bytes(result.ended.err) + notice.encode()
+        result = result._replace(ended=result.ended._replace(err=stderr))
     is_small = len(result.ended.out) + len(result.ended.err) <= OUTPUT_BYTES_MAX
     content = msgpack.Encoder().encode(result.ended) if is_small else b""
     finished.append((path, content))
