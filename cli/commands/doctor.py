@@ -34,10 +34,17 @@ DISK_FREE_BYTES_MIN = 1 << 30
 """The free space that the disk check requires. With less, a modest job's results fill the disk."""
 YEAR_2025_S = 1_735_689_600
 """The Unix time of 1 January 2025. A clock that shows an earlier time is certainly wrong."""
+KERNEL_NEEDS = {
+    (5, 3): "a job sees only the mounts that existed at its start",
+    (5, 9): "jobs fetch all their inputs first, and other programs' appends go unseen",
+    (5, 14): "only a service's cgroup limits a job's processes between two measurements",
+    (6, 12): "a job with --network can reach abstract sockets, such as those of X11",
+}
+"""What a machine lacks before each of these versions of Linux."""
 
 
 def doctor(json: bool = JSON) -> None:
-    """Check this machine's Python, uv, sandbox, network, clock and disk."""
+    """Check this machine's Python, kernel, uv, sandbox, network, clock and disk."""
     checks = []
     for check in _checks():
         checks.append(check)
@@ -73,6 +80,7 @@ def _checks() -> Iterator[Check]:
             f"POSIX fallbacks are in use because {reason}: "
             "jobs still run, but they may be slower and have no sandbox",
         )
+    yield from _kernel()
     yield _uv()
     try:
         home = Home.open()
@@ -86,6 +94,18 @@ def _checks() -> Iterator[Check]:
     yield _disk(home)
     yield _clock()
     yield from _peer(home)
+
+
+def _kernel() -> Iterator[Check]:
+    """Yield a note for each thing that an older Linux, or cgroup v1, takes away."""
+    if not features.HAS_PROC:
+        return
+    for (major, minor), loss in KERNEL_NEEDS.items():
+        if (major, minor) > features.KERNEL_VERSION:
+            yield Check("kernel", None, f"before Linux {major}.{minor}, {loss}")
+    if b"memory" not in features.read_kernel_file("/sys/fs/cgroup/cgroup.controllers"):
+        text = "without cgroup v2, even a service's jobs can exceed their limits for a moment"
+        yield Check("kernel", None, text, "boot with systemd.unified_cgroup_hierarchy=1")
 
 
 def _uv() -> Check:

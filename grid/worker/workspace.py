@@ -221,10 +221,13 @@ class Services:
         )
 
     async def usual_sandbox_specs(self) -> list[SandboxSpec | None]:
-        """Return the settings of each kind of sandbox that a submitted job can get on this peer."""
-        networks = {False, self.allows_network}
-        kinds = itertools.product(networks, (True, False))
-        return [*dict.fromkeys([await self.sandbox_spec(*kind) for kind in kinds])]
+        """Return the settings of the kinds of sandbox that submitted jobs usually get here."""
+        found = [await self.sandbox_spec(trusted=True)]
+        if self.sandbox is not None and self.allows_network:
+            found += [
+                await self.sandbox_spec(network=True, trusted=trusted) for trusted in (True, False)
+            ]
+        return found
 
 
 @dataclass

@@ -90,10 +90,7 @@ def test_the_automounters_folders_stay_read_only(lab):
     script = "cat /data/set/raw; echo changed > /data/set/raw; chmod 0 /data/set/raw; true"
     done = desk.attempt("ann", f"grid submit -- sh -c '{script}'")
     assert desk.run("ann", "cat /nfs/v3/set/raw") == "original"
-    if lab.kernel == "5.10":
-        assert "before Linux 5.12" in desk.attempt("ann", "grid doctor").out
-    else:
-        assert (done.out, done.err.count("Read-only file system")) == ("original\n", 2), done.err
+    assert (done.out, done.err.count("Read-only file system")) == ("original\n", 2), done.err
 
 
 def test_one_home_on_nfs_serves_two_machines_with_local_temporary_folders(lab):
@@ -149,7 +146,8 @@ except (grid.MemoryExceeded, MemoryError):
     lab.join(bench, "ann", "--memory 200M", how="--service")
     bench.run("ann", "systemctl --user set-property --runtime peergrid CPUQuota=50%")
     assert bench.run("ann", "cd hungry; grid submit job.py") == "stopped 499500"
-    assert "cgroup" not in bench.attempt("ann", "grid doctor").out
+    notes = bench.attempt("ann", "grid doctor").out
+    assert ("cgroup v2" in notes, "before Linux 5.14" in notes) == (False, lab.kernel == "5.10")
 
 
 @pytest.mark.parametrize("kind", ["ext4", "xfs", "btrfs"])

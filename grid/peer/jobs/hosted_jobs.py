@@ -46,7 +46,7 @@ from grid.peer.jobs.held_files import HeldFiles
 from grid.peer.jobs.queries import HOLDERS_ASKED
 from grid.peer.takeover import in_place, input_copies
 from grid.platform.memory import release_freed_memory
-from grid.protocol import codec, limits
+from grid.protocol import codec, features, limits
 from grid.protocol.branches import outlives
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
@@ -177,7 +177,7 @@ class HostedJobs:
         marker = self._marker(job, spec)
         try:
             if marker is not None:
-                await marker.create()
+                await marker.create(has_records=features.RECORDS in spec.needs)
             for ref in blobs:
                 self.store.pin(owner_of(job), ref.id)  # type: ignore[arg-type]
             held = self.jobs.host(job, signed, spec)

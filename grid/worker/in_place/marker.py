@@ -79,16 +79,17 @@ class Marker:
         self._folder = folder
         self._shares = shares
 
-    async def create(self) -> None:
+    async def create(self, has_records: bool = False) -> None:
         """Create the marker. Whoever may write to the job's folder may also write to it."""
 
         def create(folder: int) -> None:
             mode = stat.S_IMODE(os.fstat(folder).st_mode) & ~stat.S_ISVTX
-            with (
-                _created(folder, self._name, mode) as marker,
-                _created(marker, patterns.RECORDS, mode),
-            ):
+            with _created(folder, self._name, mode) as marker:
                 _write(marker, ".gitignore", b"*\n")
+                # A peer of an earlier release can't remove a marker that has a subfolder.
+                if has_records:
+                    with _created(marker, patterns.RECORDS, mode):
+                        pass
 
         await self._in_folder(create)
 

@@ -7,7 +7,7 @@ mounts all the time, so they can't simply be left out.
 
 The approach. A process outside the sandbox switches propagation off before the job starts. It then
 watches the machine's mounts, and copies each new one into the sandbox with the flags of the folder
-that it lies in. A copy is read-only before the job can reach it. It needs Linux 5.12. On older
+that it lies in. A copy is read-only before the job can reach it. It needs Linux 5.3. On older
 kernels, a sandbox keeps the mounts that it had at its start.
 
 A lookup that has woken the automounter tries 40 times to find the new mount, and asks the
@@ -24,18 +24,21 @@ import ctypes
 import os
 import select
 import struct
+from errno import EACCES, EINVAL, ENOENT, ESTALE
 
 CLONE_NEWNS, CLONE_NEWUSER, NS_GET_USERNS = 0x20000, 0x10000000, 0xB701
 MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_REMOUNT = 1, 2, 4, 8, 32
 MS_BIND, MS_REC, MS_PRIVATE, MS_SLAVE = 1 << 12, 1 << 14, 1 << 18, 1 << 19
-OPEN_TREE, MOVE_MOUNT, PIDFD_OPEN, MOUNT_SETATTR = 428, 429, 434, 442
+OPEN_TREE, MOVE_MOUNT, PIDFD_OPEN, MNT_DETACH = 428, 429, 434, 2
 OPEN_TREE_CLONE, MOVE_MOUNT_F_EMPTY_PATH, AT_FDCWD = 1, 4, -100
 AT_EMPTY_PATH, AT_RECURSIVE = 0x1000, 0x8000
-PR_SET_PDEATHSIG, SIGKILL, ESTALE, FUSE_INIT = 1, 9, 116, 26
+PR_SET_PDEATHSIG, SIGKILL, FUSE_INIT = 1, 9, 26
 READ_ONLY, WRITABLE, OTHER, UNANSWERED = "r", "w", "o", "u"
 """The letters that precede each path of a plan. The first two are for the machine's own folders,
 and the last marks a share that bubblewrap has left out. `mounts.py` writes the plan.
 """
+STAGING = "/dev/shm"
+"""The place in this process's own namespace at which a copy gets its flags."""
 
 libc = ctypes.CDLL(None, use_errno=True)
 
@@ -81,7 +84,10 @@ class MountGuard:
         self._inside = os.open(f"/proc/{init}/ns/mnt", os.O_RDONLY)
         self._inside_table = -1
         checked(libc.setns(libc.ioctl(self._inside, NS_GET_USERNS), CLONE_NEWUSER))
-        # Only a mount of a namespace that we own can be copied. This one follows the machine's.
+        self._enter_own_namespace()
+
+    def _enter_own_namespace(self) -> None:
+        """Create a namespace that follows the machine's. Only its owner can copy a mount."""
         checked(libc.unshare(CLONE_NEWNS))
         checked(mount("/", MS_REC | MS_SLAVE))
         self._outside = os.open("/proc/self/ns/mnt", os.O_RDONLY)
@@ -98,11 +104,9 @@ class MountGuard:
         checked(libc.setns(self._inside, CLONE_NEWNS))
         checked(mount("/", MS_REC | MS_PRIVATE))
         for path, row in read_table(self._inside_table).items():
-            # This mount has arrived during bubblewrap's setup. The call fails only for one that the
-            # job can't reach either.
+            # This mount has arrived during bubblewrap's setup.
             if row[5].startswith(b"rw") and self._kind_at(path) == READ_ONLY:
-                kept = MS_NOEXEC if b"noexec" in row[5] else 0
-                mount(path, MS_REMOUNT | MS_BIND | MS_RDONLY | MS_NOSUID | MS_NODEV | kept)
+                _restrict(path, row, READ_ONLY)
         for path in self._unanswered:
             self._stand_in(path)
         self._copy_new_mounts()
@@ -144,30 +148,28 @@ class MountGuard:
                 inside = read_table(self._inside_table)
 
     def _copy(self, path: str) -> int:
-        """Return a detached copy of the machine's mounts at and below `path`."""
+        """Return a detached copy of the mounts at and below `path`, with the flags of its place."""
         checked(libc.setns(self._outside, CLONE_NEWNS))
         folder = os.open(path, os.O_PATH)
         try:
             # In a writable share, the job could have replaced a part of the path with a link.
             if os.readlink(f"/proc/self/fd/{folder}") != path:
                 raise OSError(f"{path} leads through a symbolic link")
-            whole = AT_EMPTY_PATH | AT_RECURSIVE
-            return checked(libc.syscall(OPEN_TREE, folder, b"", OPEN_TREE_CLONE | whole))
+            _move(_clone(folder, b""), STAGING)
         finally:
             os.close(folder)
+        try:
+            checked(mount(STAGING, MS_REC | MS_PRIVATE))
+            for place, row in read_table(self._outside_table).items():
+                if is_within(place, STAGING):
+                    _restrict(place, row, self._kind_at(path))
+            return _clone(AT_FDCWD, STAGING.encode())
+        finally:
+            libc.umount2(STAGING.encode(), MNT_DETACH)
 
     def _attach(self, copy: int, path: str) -> None:
-        """Mount a copy in the sandbox with the flags that its place demands, and close it."""
-        flags = MS_NOSUID | MS_NODEV | (MS_RDONLY if self._kind_at(path) == READ_ONLY else 0)
-        change = struct.pack("4Q", flags, 0, MS_PRIVATE, 0)
-        try:
-            whole, size = AT_EMPTY_PATH | AT_RECURSIVE, ctypes.c_size_t(len(change))
-            checked(libc.syscall(MOUNT_SETATTR, copy, b"", whole, change, size))
-            checked(libc.setns(self._inside, CLONE_NEWNS))
-            place = AT_FDCWD, os.fsencode(path)
-            checked(libc.syscall(MOVE_MOUNT, copy, b"", *place, MOVE_MOUNT_F_EMPTY_PATH))
-        finally:
-            os.close(copy)
+        checked(libc.setns(self._inside, CLONE_NEWNS))
+        _move(copy, path)
 
     def _stand_in(self, share: str) -> None:
         """Make accesses to a share wait, and start a process that copies it once it answers.
@@ -187,13 +189,39 @@ class MountGuard:
             return
         try:
             libc.prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(SIGKILL))
-            _close_all_but(self._inside, self._outside, fuse)
+            checked(libc.setns(self._outside, CLONE_NEWNS))
+            _close_all_but(self._inside, fuse)
+            self._enter_own_namespace()
             copies = {path: self._copy(path) for path in self._kinds if is_within(path, share)}
             for path, copy in copies.items():
                 self._attach(copy, path)
             _send_back(fuse)
         finally:
             os._exit(0)
+
+
+def _clone(folder: int, name: bytes) -> int:
+    flags = OPEN_TREE_CLONE | AT_EMPTY_PATH | AT_RECURSIVE
+    return checked(libc.syscall(OPEN_TREE, folder, name, flags))
+
+
+def _move(clone: int, path: str) -> None:
+    """Mount a result of `_clone` at `path`, and close it."""
+    try:
+        place = AT_FDCWD, os.fsencode(path)
+        checked(libc.syscall(MOVE_MOUNT, clone, b"", *place, MOVE_MOUNT_F_EMPTY_PATH))
+    finally:
+        os.close(clone)
+
+
+def _restrict(path: str, row: list[bytes], kind: str) -> None:
+    """Give a mount the flags that bubblewrap gives to one of this kind, and keep its own."""
+    flags = MS_REMOUNT | MS_BIND | MS_NOSUID | MS_NODEV
+    flags |= MS_RDONLY if kind == READ_ONLY or row[5].startswith(b"ro") else 0
+    flags |= MS_NOEXEC if b"noexec" in row[5] else 0
+    # A job can't reach a mount that this process can't, or that another mount covers.
+    if mount(path, flags) < 0 and ctypes.get_errno() not in (ENOENT, EACCES, EINVAL):
+        checked(-1)
 
 
 def _send_back(fuse: int) -> None:

@@ -24,7 +24,7 @@ because a sandbox gets it as soon as it answers (see `mount_guard.py`).
 """
 RESOLVE_S: Final = 10.0
 """The time for which a starting peer waits to learn where its shares lead."""
-COPYING_KERNEL: Final = 5, 12
+COPYING_KERNEL: Final = 5, 3
 """The first version of Linux on which later mounts can be copied into a sandbox."""
 
 
@@ -99,7 +99,7 @@ def unseen_mounts(shares: Iterable[Share]) -> list[tuple[str, str]]:
     folders = [share.path for share in shares]
     return [
         (
-            f"before Linux 5.12, a job can't read what is mounted in {each.path} after its start",
+            f"before Linux 5.3, a job can't read what is mounted in {each.path} after its start",
             "name each folder that jobs need in a --share of its own",
         )
         for each in mount_table.read()

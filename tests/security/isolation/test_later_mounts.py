@@ -38,7 +38,7 @@ def in_own_namespace(scenario):
     @functools.wraps(scenario)
     def test(tmp_path):
         if os.geteuid() or probe.probe().why or KERNEL_VERSION < shares.COPYING_KERNEL:
-            pytest.skip("this test needs root, the sandbox and Linux 5.12")
+            pytest.skip("this test needs root, the sandbox and Linux 5.3")
         if not os.path.exists("/dev/fuse") or subprocess.call(["unshare", "-m", "true"]):
             pytest.skip("this test needs FUSE and mount namespaces")
         code = f"import {__name__} as tests; tests.play({scenario.__name__!r}, {str(tmp_path)!r})"
