@@ -27,6 +27,8 @@ for v in v3 v4.2 home; do
 done
 systemctl daemon-reload
 mount -a
+# The guests lack udev, which does this on other machines.
+modprobe fuse; chmod 666 /dev/fuse
 """
 
 

@@ -59,7 +59,7 @@ def test_an_array_and_make_outlast_a_paused_server_and_a_killed_peer(lab):
     desk.write("ann", f"{folder}/Makefile", MAKEFILE)
     desk.write("ann", f"{folder}/part.sh", f"{WAITING}; seq $1 > parts/$1")
     for guest in (desk, lab.bench):
-        lab.join(guest, "ann", f"--share {folder}:rw")
+        lab.join(guest, "ann", f"--share {folder}:rw --slots 2")
     submit = f"cd {folder}; mkdir -p parts out; grid submit -d --in-place"
     array = desk.run("ann", f"{submit} -j 1 --array 1-3 -- sh part.sh")
     desk.wait_for("ann", f"grep -qs 3 {folder}/starts")
@@ -71,7 +71,10 @@ def test_an_array_and_make_outlast_a_paused_server_and_a_killed_peer(lab):
     )
     assert "doesn't answer" in desk.attempt("ann", "grid doctor").out
     assert desk.run("ann", "grid submit -- echo unharmed") == "unharmed"
+    reader = desk.run("ann", f"grid submit -d --tag g2 -- sh -c 'echo asks; test -e {folder}/Makefile'")
+    desk.wait_for("ann", f"grid status {reader} | grep -q 'is running on'")
     lab.server.run("root", "systemctl start nfs-server")
+    assert desk.run("ann", f"grid result {reader}") == "asks"
     desk.wait_for("ann", f"[ $(grep -c 3 {folder}/starts) -ge 2 ]")
     lab.bench.run("ann", "pkill -9 -f '[c]li.* join'")
     last = desk.run("ann", f"{submit} --after {array} -- make -s -j 3; touch gate")

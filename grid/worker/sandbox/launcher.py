@@ -185,8 +185,8 @@ def set_last_pid(init: int, pid_max: int) -> None:
     pids = os.open(f"/proc/{init}/ns/pid", os.O_RDONLY)
     if libc.setns(pids, 0) < 0:
         return
-    if os.fork():
-        os.wait()
+    if child := os.fork():
+        os.waitpid(child, 0)
         return
     try:
         # `getppid` returns 0 if the parent is in another PID namespace. That proves that this
