@@ -127,7 +127,8 @@ async def test_kill_tells_why_and_takes_subprocesses(tasks: Tasks, tmp_path: Pat
     await ended(tasks)
     assert (tasks.child.status, tasks.child.why) == (-signal.SIGKILL, "timeout")
     await poll(lambda: not alive(group))
-    assert alive(fled)  # until the job ends: see the next test
+    # Only Linux finds a process that has left its group.
+    assert alive(fled) != HAS_PROC
 
 
 async def test_closing_a_job_leaves_nothing(

@@ -21,9 +21,12 @@ from grid.ipc import frames, patterns, wire
 from grid.ipc.channel import Channel
 from grid.platform import files, nfs
 
-RESULTS: Final = wire.Done, wire.Failed
-SENT: Final = *RESULTS, wire.Page, wire.ActorCreate, wire.ActorCalls, wire.ActorDone
-RECEIVED: Final = wire.Result, wire.Failure, wire.ActorStart, wire.ActorWork, wire.ActorAnswers
+NOTICES: Final = (
+    *(wire.Ready, wire.Print, wire.Slow, wire.Waiting, wire.Consumed, wire.Returned, wire.Unmapped),
+    *(wire.Function, wire.Forget, wire.DumpStack, wire.LimitMemory, wire.Reply, wire.Throttle),
+    *(wire.Revoke, wire.Released, wire.Printed),
+)
+"""The frequent messages, in either direction, that carry neither a call nor a result."""
 SEGMENTS_MAX: Final = 1024
 """The number of segments of which a worker remembers that it has refreshed the folder for them."""
 SLOW_S: Final = 5.0
@@ -38,12 +41,6 @@ class InPlaceChannel(Channel):
         self._folder = setup.workdir
         self._is_nfs = nfs.is_mounted_at(setup.workdir)
         self._runs_commands = setup.kind is wire.JobKind.COMMANDS
-        self._synced: tuple[type, ...] = ()
-        """The types of the messages that wait for this machine's writes."""
-        if self._runs_commands:
-            self._synced = RESULTS
-        elif self._is_nfs:
-            self._synced = SENT
         self._may_tell = setup.role == "driver"
         self._fresh: deque[tuple[Any, bytearray]] = deque()
         """The messages that had arrived when the last walk began."""
@@ -55,7 +52,11 @@ class InPlaceChannel(Channel):
         """Send a message, after the files that its receiver must see."""
         # A record that the main thread adds from now on may not be covered by the sync.
         finished = len(records.finished)
-        if isinstance(message, self._synced):
+        if self._runs_commands:
+            follows_writes = isinstance(message, wire.Done | wire.Failed)
+        else:
+            follows_writes = self._is_nfs and not isinstance(message, NOTICES)
+        if follows_writes:
             files.sync_all(self._folder)
             records.write(finished)
         super().send(message, *buffers)
@@ -79,7 +80,7 @@ class InPlaceChannel(Channel):
         """Return True if a message may stand for files that the last walk has not covered."""
         if not isinstance(message, wire.Run):
             # The script of a job of commands touches none of the user's files.
-            return isinstance(message, RECEIVED) and not self._runs_commands
+            return not (self._runs_commands or isinstance(message, NOTICES))
         # All tasks of a segment were called at the same time, and so were all commands, unless they
         # run one after the other (see `records.run`).
         segment = None if self._runs_commands else (message.stage, message.first, message.attempt)
