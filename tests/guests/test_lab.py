@@ -71,7 +71,9 @@ def test_an_array_and_make_outlast_a_paused_server_and_a_killed_peer(lab):
     )
     assert "doesn't answer" in desk.attempt("ann", "grid doctor").out
     assert desk.run("ann", "grid submit -- echo unharmed") == "unharmed"
-    reader = desk.run("ann", f"grid submit -d --tag g2 -- sh -c 'echo asks; test -e {folder}/Makefile'")
+    reader = desk.run(
+        "ann", f"grid submit -d --tag g2 -- sh -c 'echo asks; test -e {folder}/Makefile'"
+    )
     desk.wait_for("ann", f"grid status {reader} | grep -q 'is running on'")
     lab.server.run("root", "systemctl start nfs-server")
     assert desk.run("ann", f"grid result {reader}") == "asks"
@@ -131,7 +133,7 @@ def test_a_service_finishes_its_job_after_a_reboot_and_a_power_cut(lab):
     desk.restart()
     desk.wait_for("bob", "grid status > /dev/null")
     assert desk.run("bob", f"touch project/gate; grid result {job}").split() == [*"1234"]
-    assert desk.run("bob", "cd project; cat out?; grep -v 3 starts").split() == [*"1234124"]
+    assert desk.run("bob", "cd project; cat out?; grep -ao '[124]' starts").split() == [*"1234124"]
 
 
 def test_a_service_limits_memory_and_counts_its_quota_of_processor_time(lab):

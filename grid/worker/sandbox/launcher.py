@@ -104,7 +104,18 @@ def start_helper(parent: int, pid_max: int, has_shares: bool, plan: list[str]) -
             if os.fork() == 0:
                 os.close(info_writer)
                 os.close(wait)
-                supervise(info, hold, (parent, bwrap), pid_max, has_shares, plan)
+                try:
+                    mounts = supervise_start(info, hold, (parent, bwrap), pid_max, has_shares, plan)
+                # bubblewrap would take this process's exit for the permission to continue.
+                except Exception as error:
+                    if str(error):
+                        print(
+                            f"can't guard the shares against later mounts: {error}", file=sys.stderr
+                        )
+                    libc.killpg(bwrap, guard.SIGKILL)
+                else:
+                    if has_shares:
+                        mounts.follow()
         finally:
             os._exit(0)
     os.wait()
@@ -117,50 +128,49 @@ def start_helper(parent: int, pid_max: int, has_shares: bool, plan: list[str]) -
     return ["--info-fd", str(info_writer), "--block-fd", str(wait)]
 
 
-def supervise(
+def supervise_start(
     info: int, hold: int, parents: tuple[int, int], pid_max: int, has_shares: bool, plan: list[str]
-) -> None:
+) -> guard.MountGuard:
     """Set up the sandbox's mounts and process ids, and then let the sandbox continue.
 
     Bubblewrap writes its child's process id to the pipe `info`, and waits for a byte on the pipe
-    `hold`. The sandbox is killed if one of `parents` dies before it has continued. If it has
-    shares, this call lasts as long as the sandbox does.
+    `hold`. Raises EOFError if one of `parents` dies before the sandbox has continued, and OSError
+    if the sandbox has shares that can't be guarded.
     """
-    if not wait_closed(info, parents):
-        libc.killpg(0, guard.SIGKILL)
+    wait_closed(info, parents)
     init = int(os.read(info, 4096).split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n "))
+    mounts = guard.MountGuard(init, plan)
     try:
-        mounts = guard.MountGuard(init, plan)
+        mounts.take_capabilities()
         while mounts.is_setting_up():
-            if not all(map(is_alive, parents)):
-                libc.killpg(0, guard.SIGKILL)
+            check_alive(parents)
             time.sleep(SETUP_POLL_S)
         mounts.seal()
-    except OSError as error:
+        set_last_pid(init, pid_max)
+    except OSError:
         # bubblewrap says itself why it has failed. Without shares, only the system's own folders
         # are exposed, below which nothing is mounted in ordinary use.
         if has_shares and is_alive(init):
-            print(f"can't protect the shared folders from later mounts: {error}", file=sys.stderr)
-            libc.killpg(0, guard.SIGKILL)
-    else:
-        set_last_pid(init, pid_max)
+            raise
     libc.write(hold, b"1", 1)
-    if not wait_closed(hold, parents):
-        libc.killpg(0, guard.SIGKILL)
-    if has_shares:
-        mounts.follow()
+    wait_closed(hold, parents)
+    return mounts
 
 
-def wait_closed(pipe: int, parents: tuple[int, int]) -> bool:
-    """Return True once the pipe's other end is closed, or False once one of `parents` has died."""
+def wait_closed(pipe: int, parents: tuple[int, int]) -> None:
+    """Wait until the pipe's other end is closed. Raises EOFError if one of `parents` has died."""
     poll = select.poll()
     poll.register(pipe, 0)
-    while True:
+    closed = None
+    while not closed:
         closed = poll.poll(POLL_MS)
-        if not all(map(is_alive, parents)):
-            return False
-        if closed:
-            return True
+        check_alive(parents)
+
+
+def check_alive(parents: tuple[int, int]) -> None:
+    """Raise EOFError if one of these processes has died."""
+    if not all(map(is_alive, parents)):
+        raise EOFError
 
 
 def is_alive(pid: int) -> bool:

@@ -71,18 +71,19 @@ def read_table(table: int) -> dict[str, list[bytes]]:
 
 
 class MountGuard:
-    """Guards the sandbox whose first process is `init`. The methods raise OSError.
-
-    The constructor gives this process all capabilities in the sandbox's user namespace.
-    """
+    """Guards the sandbox whose first process is `init`. The methods raise OSError."""
 
     def __init__(self, init: int, plan: list[str]) -> None:
         self._kinds = {word[1:]: word[0] for word in plan if word[0] != UNANSWERED}
         self._unanswered = [word[1:] for word in plan if word[0] == UNANSWERED]
         self._copies: set[str] = set()
         self._init = init
-        self._inside = os.open(f"/proc/{init}/ns/mnt", os.O_RDONLY)
-        self._inside_table = -1
+        self._inside = self._inside_table = self._outside = self._outside_table = -1
+        """The descriptors of the sandbox's and of our own mount namespace, and of their tables."""
+
+    def take_capabilities(self) -> None:
+        """Enter the user namespace that owns the sandbox, in which its creator may do anything."""
+        self._inside = os.open(f"/proc/{self._init}/ns/mnt", os.O_RDONLY)
         checked(libc.setns(libc.ioctl(self._inside, NS_GET_USERNS), CLONE_NEWUSER))
         self._enter_own_namespace()
 
