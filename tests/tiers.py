@@ -28,6 +28,8 @@ TIERS = ("quick", "slow", "full")
 COSTS = costs.load()
 QUICK = budgets.quick_rows(COSTS)
 QUICK_FILES = {row.file for row in QUICK}
+FULL_TIMEOUT_S = 3600
+"""The time after which a test of the full tier counts as hung. Some take ten minutes if busy."""
 PROCESSES_PER_CORE = {"quick": 1.0, "slow": 1.5}
 """Tests on real processes spend a third of their time waiting, while the quick tests hardly wait.
 More processes would only make each test last longer, and its peers' heartbeats cost more.
@@ -119,6 +121,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker("long")
     if not item.get_closest_marker("full"):
         item.add_marker("quick" if _row_of(item) in QUICK else "slow")
+    elif not item.get_closest_marker("timeout"):
+        item.add_marker(pytest.mark.timeout(FULL_TIMEOUT_S))
 
 
 def _costs_of(items: Sequence[pytest.Item]) -> dict[pytest.Item, float]:
