@@ -10,6 +10,9 @@ fi
 state=$1
 shift
 mkdir -p "$state"
+# Slurm keeps sockets there, whose paths must be short.
+mount --bind "$state" /var/spool
+state=/var/spool
 hostname localhost
 ip link set lo up
 # Slurm resolves no name, not even localhost, unless the machine has a second address.
