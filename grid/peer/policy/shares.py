@@ -87,7 +87,9 @@ def sandbox_of(probe: Probe, home: Home, shares: tuple[Share, ...]) -> Sandbox |
 def checks(shares: tuple[Share, ...]) -> list[Check]:
     """Return the lines of `grid doctor` about shares that jobs can't fully use. This blocks."""
     found = [
-        Check("share", False, f"{path} doesn't answer, so jobs that use it wait", f"ls {path}")
+        Check(
+            "share", False, f"{path} doesn't answer, so jobs that use it wait", "check its server"
+        )
         for path in unanswered(shares)
     ]
     return found + [Check("share", None, *each) for each in unseen_mounts(shares)]

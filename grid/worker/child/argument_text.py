@@ -105,8 +105,8 @@ class ArgumentText:
             return self._call(args[0], chunk[0] if len(chunk) == 1 else (chunk,), {})
         if name == "grid.api.actors.serving.serve":
             return "(...)"  # The constructor's arguments are still pickled.
-        if name == "grid.api.commands.task.run":
-            words = plan.Call(*json.loads(args[1])).shown
+        if name in ("grid.api.commands.task.run", "grid.api.commands.records.run"):
+            words = plan.read_call(args[-1]).shown
             command = shlex.join(map(self._ends, words[:CHARS_MAX]))
             return f"({_shortened(command, CHARS_MAX - 2)})"
         named = [(f"{key}=", value) for key, value in islice(kwargs.items(), ITEMS_MAX + 1)]

@@ -56,6 +56,7 @@ def test_a_paused_machine_ends_all_programs_of_its_task(either, grid: Grid) -> N
     done = peer("result", job)
     assert (done.status, journal.read_text()) == (0, "start\nstart\n")
     assert "the command was run again" in peer("logs", job).err
+    assert "run(setsid --wait sh program.sh)" in peer("tasks", job, COLUMNS="200").out
 
 
 @pytest.mark.long
