@@ -2,7 +2,9 @@
 
 The daemon starts it for every sandbox, with the command line that `sandbox.py` builds:
 
-    python -I -S launcher.py PARENT PID_MAX HAS_SHARES [DEVICE...] -- [PLAN...] -- BWRAP...
+    python -I -S launcher.py PARENT PID_MAX [DEVICE...] [PLAN...] -- BWRAP...
+
+A daemon of an earlier release may start this file after an upgrade, and gives no PLAN.
 
 - It mounts each DEVICE read-only. Root owns the devices, so a job that runs as root could otherwise
   run `chmod 0 /dev/null` for the whole machine. Bubblewrap's own read-only mounts would make the
@@ -91,7 +93,7 @@ def scope_sockets() -> None:
         check(libc.syscall(LANDLOCK_RESTRICT_SELF, ruleset, 0), "use Landlock")
 
 
-def start_helper(parent: int, pid_max: int, has_shares: bool, plan: list[str]) -> list[str]:
+def start_helper(parent: int, pid_max: int, plan: list[str]) -> list[str]:
     """Start a helper process that supervises the sandbox's start from outside.
 
     Return the bubblewrap options that make the sandbox wait for the helper.
@@ -105,7 +107,7 @@ def start_helper(parent: int, pid_max: int, has_shares: bool, plan: list[str]) -
                 os.close(info_writer)
                 os.close(wait)
                 try:
-                    mounts = supervise_start(info, hold, (parent, bwrap), pid_max, has_shares, plan)
+                    mounts = supervise_start(info, hold, (parent, bwrap), pid_max, plan)
                 # bubblewrap would take this process's exit for the permission to continue.
                 except Exception as error:
                     if str(error):
@@ -114,7 +116,7 @@ def start_helper(parent: int, pid_max: int, has_shares: bool, plan: list[str]) -
                         )
                     libc.killpg(bwrap, guard.SIGKILL)
                 else:
-                    if has_shares:
+                    if mounts.has_shares:
                         mounts.follow()
         finally:
             os._exit(0)
@@ -129,7 +131,7 @@ def start_helper(parent: int, pid_max: int, has_shares: bool, plan: list[str]) -
 
 
 def supervise_start(
-    info: int, hold: int, parents: tuple[int, int], pid_max: int, has_shares: bool, plan: list[str]
+    info: int, hold: int, parents: tuple[int, int], pid_max: int, plan: list[str]
 ) -> guard.MountGuard:
     """Set up the sandbox's mounts and process ids, and then let the sandbox continue.
 
@@ -150,7 +152,7 @@ def supervise_start(
     except OSError:
         # bubblewrap says itself why it has failed. Without shares, only the system's own folders
         # are exposed, below which nothing is mounted in ordinary use.
-        if has_shares and is_alive(init):
+        if mounts.has_shares and is_alive(init):
             raise
     libc.write(hold, b"1", 1)
     wait_closed(hold, parents)
@@ -216,13 +218,11 @@ def set_last_pid(init: int, pid_max: int) -> None:
 
 
 if __name__ == "__main__":
-    parent, pid_max, has_shares = map(int, sys.argv[1:4])
-    middle = sys.argv.index("--")
-    end = sys.argv.index("--", middle + 1)
-    if devices := sys.argv[4:middle]:
+    end = sys.argv.index("--")
+    if devices := [word for word in sys.argv[3:end] if word.startswith("/")]:
         protect(devices)
     bwrap, *options = sys.argv[end + 1 :]
     if "--share-net" in options:
         scope_sockets()
-    waiting = start_helper(parent, pid_max, bool(has_shares), sys.argv[middle + 1 : end])
+    waiting = start_helper(int(sys.argv[1]), int(sys.argv[2]), sys.argv[3 + len(devices) : end])
     os.execv(bwrap, [bwrap, *waiting, *options])

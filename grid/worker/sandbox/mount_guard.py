@@ -33,10 +33,12 @@ OPEN_TREE, MOVE_MOUNT, PIDFD_OPEN, MNT_DETACH = 428, 429, 434, 2
 OPEN_TREE_CLONE, MOVE_MOUNT_F_EMPTY_PATH, AT_FDCWD = 1, 4, -100
 AT_EMPTY_PATH, AT_RECURSIVE = 0x1000, 0x8000
 PR_SET_PDEATHSIG, SIGKILL, FUSE_INIT = 1, 9, 26
-READ_ONLY, WRITABLE, OTHER, UNANSWERED = "r", "w", "o", "u"
-"""The letters that precede each path of a plan. The first two are for the machine's own folders,
-and the last marks a share that bubblewrap has left out. `mounts.py` writes the plan.
+READ_ONLY, WRITABLE, OTHER = "r", "w", "o"
+"""Each word of a plan is a letter and a path. These letters are for the sandbox's mounts, and the
+first two for those of the machine's own folders.
 """
+SHARE, UNANSWERED = "s", "u"
+"""These letters mark each share, and each one that bubblewrap has left out."""
 STAGING = "/dev/shm"
 """The place in this process's own namespace at which a copy gets its flags."""
 
@@ -74,7 +76,9 @@ class MountGuard:
     """Guards the sandbox whose first process is `init`. The methods raise OSError."""
 
     def __init__(self, init: int, plan: list[str]) -> None:
-        self._kinds = {word[1:]: word[0] for word in plan if word[0] != UNANSWERED}
+        self.has_shares = any(word[0] == SHARE for word in plan)
+        self._kinds = {"/": OTHER}
+        self._kinds |= {word[1:]: word[0] for word in plan if word[0] not in (SHARE, UNANSWERED)}
         self._unanswered = [word[1:] for word in plan if word[0] == UNANSWERED]
         self._copies: set[str] = set()
         self._init = init

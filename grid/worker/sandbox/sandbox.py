@@ -208,7 +208,8 @@ class Sandbox:
             sandbox_info = wire.SandboxInfo(
                 facades, private, network, layout.mounted, os.urandom(8).hex()
             )
-            launcher = _launcher(layout.guarded, pid_max, bool(self.shares), devices)
+            plan = [*layout.guarded, *(mount_guard.SHARE + share.path for share in self.shares)]
+            launcher = _launcher(plan, pid_max, devices)
             yield Command([*launcher, self._bwrap, *options, "--", *argv], (fd,), sandbox_info)
         finally:
             os.close(fd)
@@ -254,11 +255,9 @@ def _is_in_the_way(mount: Mount, link: str) -> bool:
     return is_within(mount.path, link) or (mount.kind is Kind.LINK and is_within(link, mount.path))
 
 
-def _launcher(
-    plan: list[str], pid_max: int = 0, has_shares: bool = False, devices: Sequence[str] = ()
-) -> list[str]:
-    numbers = map(str, (os.getpid(), pid_max, int(has_shares)))
-    return [sys.executable, "-I", "-S", str(LAUNCHER), *numbers, *devices, "--", *plan, "--"]
+def _launcher(plan: list[str], pid_max: int = 0, devices: Sequence[str] = ()) -> list[str]:
+    numbers = str(os.getpid()), str(pid_max)
+    return [sys.executable, "-I", "-S", str(LAUNCHER), *numbers, *devices, *plan, "--"]
 
 
 def _dev(gpus: list[str]) -> Iterator[str]:

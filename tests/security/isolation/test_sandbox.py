@@ -296,7 +296,7 @@ def test_bubblewrap_outlives_the_launchers_helper() -> None:
 import os, runpy, sys
 fork, first = os.fork, os.getpid()
 os.fork = lambda: fork() if os.getpid() == first else os._exit(0)
-options = runpy.run_path(sys.argv[1])["start_helper"](os.getppid(), 0, False, [])
+options = runpy.run_path(sys.argv[1])["start_helper"](os.getppid(), 0, [])
 os.execv(sys.executable, [sys.executable, "-S", "-c", f"import os; os.write({options[1]}, b'info')"])
 """
     subprocess.run([PYTHON, "-S", "-c", code, LAUNCHER], check=True)
