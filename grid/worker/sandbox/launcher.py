@@ -140,7 +140,9 @@ def supervise_start(
     if the sandbox has shares that can't be guarded.
     """
     wait_closed(info, parents)
-    init = int(os.read(info, 4096).split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n "))
+    if not (facts := os.read(info, 4096)):
+        raise EOFError
+    init = int(facts.split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n "))
     mounts = guard.MountGuard(init, plan)
     try:
         mounts.take_capabilities()

@@ -128,7 +128,7 @@ class Site:
             words, input=stdin, capture_output=True, text=True, timeout=PATIENCE_S
         )
         assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout.splitlines()[-1]
+        return done.stdout.rstrip().rpartition("\n")[2]
 
     def begin_job_on_all(self) -> str:
         job = self.desk.detached(JOB, *self.gate.options)
