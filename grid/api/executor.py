@@ -90,10 +90,10 @@ class LimitedFuture(GridFuture):
 
     def __init__(self, session: Session) -> None:
         super().__init__(session)
-        self._number = next(_calls)
+        self.number = next(_calls)
 
     def __hash__(self) -> int:
-        return self._number
+        return self.number
 
     def begin(self) -> bool:
         """Mark the future as running. Return False if it is done already."""
@@ -429,7 +429,7 @@ class Executor(concurrent.futures.Executor):
         # A single worker promises the order of the calls even if one is retried. In a replay, calls
         # that have been answered quickly say nothing about the next ones.
         may_send_ahead = setup.limits_calls and limit > 1 and not (session.worker or setup.replay)
-        is_uniform = False
+        is_uniform, first = False, 0
 
         def has_room() -> bool:
             # The leader knows the order of the unfinished calls only if they have one function, and
@@ -454,7 +454,10 @@ class Executor(concurrent.futures.Executor):
                         break
                     if self._backlog[0].function is not function:
                         function, is_uniform, self._streak = self._backlog[0].function, False, 0
-                    is_uniform |= not self._running
+                        first = self._backlog[0].future.number
+                    if not is_uniform and self._streak >= STREAK_MIN:
+                        oldest: Any = next(iter(self._futures.values()))
+                        is_uniform = oldest.number >= first
                     if not has_room():
                         continue
                     call = self._backlog.popleft()
