@@ -62,10 +62,6 @@ QUICK_S = 0.2
 """A call is quick if it ends within this time of being sent. This says how long a user may have to
 wait for calls that can't be cancelled, and is far above a round trip even on a slow machine.
 """
-GATHER_FACTOR = 4
-"""Calls that are sent ahead wait for more room, in order to share one page. They wait this many
-times as long as the previous page took to send, which follows the machine's speed.
-"""
 STREAK_MIN = 32
 AHEAD_MAX = 12
 """After `STREAK_MIN` quick calls in a row, each further one lets one more call be sent ahead, up to
@@ -424,30 +420,30 @@ class Executor(concurrent.futures.Executor):
 
     def _feed(self, session: Session) -> None:
         """Send the calls of the backlog as the limit allows, until the backlog is empty."""
-        limit, setup, last, function = self._limit, session.setup, None, None
+        limit, setup, function = self._limit, session.setup, None
         assert limit is not None
         # A single worker promises the order of the calls even if one is retried. In a replay, calls
         # that have been answered quickly say nothing about the next ones.
         may_send_ahead = setup.limits_calls and limit > 1 and not (session.worker or setup.replay)
         is_uniform, first = False, 0
 
-        def has_room() -> bool:
+        def ahead() -> int:
             # The leader knows the order of the unfinished calls only if they have one function, and
             # none of them waits for futures.
             if may_send_ahead and is_uniform and session.dependents is None:
-                return self._running < limit + min(AHEAD_MAX, max(0, self._streak - STREAK_MIN))
-            return self._running < limit
+                return min(AHEAD_MAX, max(0, self._streak - STREAK_MIN))
+            return 0
+
+        def has_room() -> bool:
+            return self._running < limit + ahead()
 
         try:
-            began_s = time.thread_time()
             while True:
                 if not has_room():
                     flush_all(session)
-                    gather_s = GATHER_FACTOR * (time.thread_time() - began_s)
-                    session.wait(self._room, has_room)
-                    if self._streak and last is not None:
-                        session.wait(self._room, last.is_settled, min(gather_s, QUICK_S))
-                    began_s = time.thread_time()
+                    # Waiting for all of the room ahead leaves no worker idle, and lets the next
+                    # calls share one page.
+                    session.wait(self._room, lambda: self._running < limit + bool(ahead()))
                 with self._lock:
                     if not self._backlog:
                         self._feeding = False
@@ -462,8 +458,7 @@ class Executor(concurrent.futures.Executor):
                         continue
                     call = self._backlog.popleft()
                     self._running += 1
-                last = call.future
-                last.more_follow = True
+                call.future.more_follow = True
                 self._send(session, call)
                 del call
             flush_all(session)
