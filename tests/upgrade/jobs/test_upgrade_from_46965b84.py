@@ -84,7 +84,7 @@ def test_waiting_steps_start_after_the_upgrade_with_the_files_of_earlier_ones(
     def check_waiting():
         for job, earlier in waiting.items():
             until(
-                lambda job=job, earlier=earlier: submitter.show(job)["waits_for"] == earlier,
+                lambda job=job, earlier=earlier: submitter.show(job).get("waits_for") == earlier,
                 f"a step waits for {earlier}",
             )
             shown = submitter.show(job)
