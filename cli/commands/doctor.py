@@ -40,7 +40,7 @@ KERNEL_NEEDS = {
     (5, 14): "only a service's cgroup limits a job's processes between two measurements",
     (6, 12): "a job with --network can reach abstract sockets, such as those of X11",
 }
-"""What a machine lacks before each of these versions of Linux."""
+"""Each key is a version of Linux, and its value describes a limitation of all earlier versions."""
 
 
 def doctor(json: bool = JSON) -> None:

@@ -75,6 +75,7 @@ class SandboxSpec:
     unanswered: tuple[str, ...] = ()
     """The shares whose file servers are silent."""
     allows_setgid: bool = False
+    """True if the job may set the setgid bit although it can write to a share."""
 
     def command(
         self, argv: Sequence[str], environment: Environment

@@ -130,7 +130,9 @@ def _read_columns(queries: list[str]) -> set[str]:
     The result is empty if they may read any column.
     """
     named = list(map(text.columns, queries))
-    return {name for each in named for name in each} if all(named) else set()
+    if not all(named):
+        return set()
+    return {name for each in named for name in each}
 
 
 def _as_declared(table: Table, paths: Sequence[str]) -> Table:
