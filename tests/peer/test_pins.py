@@ -94,6 +94,8 @@ async def test_stock_holds_its_packs_until_the_client_leaves(tmp_path: Path) -> 
     call: Any = SimpleNamespace(params=params, event=event, reply=reply)
     with pytest.raises(ControlError, match=r"take 2\.\d Mi?B, but this machine's peer has room"):
         await submissions(store).stock(call)
+    with pytest.raises(ControlError, match="the submission can't be read: Is a directory"):
+        await submissions(store).stock(SimpleNamespace(params={"hashes": str(tmp_path)}))
     params["size"] = 3003
     async with trio.open_nursery() as nursery:
         nursery.start_soon(submissions(store).stock, call)

@@ -130,6 +130,8 @@ class Submissions:
             await call.event("held", body=b"".join(held))
             await call.reply()
             await trio.sleep_forever()
+        except OSError as error:
+            raise _unreadable(error) from None
         finally:
             store.unpin(pins)
 
@@ -195,9 +197,7 @@ class Submissions:
             raise
         except OSError as error:
             self.store.unpin(pins)
-            raise ControlError(
-                "staging", f"the submission can't be read: {error.strerror or error}"
-            ) from None
+            raise _unreadable(error) from None
         except (KeyError, TypeError, msgspec.ValidationError) as error:
             self.store.unpin(pins)
             raise bad_request(f"the submission is malformed ({error!r})") from None
@@ -407,3 +407,7 @@ def job_options(options: dict[str, Any]) -> JobOptions:
         alone_after_s=float(options.get("alone-after", JobOptions().alone_after_s)),
         network=bool(options.get("network")),
     )
+
+
+def _unreadable(error: OSError) -> ControlError:
+    return ControlError("staging", f"the submission can't be read: {error.strerror or error}")
