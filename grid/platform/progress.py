@@ -27,10 +27,13 @@ STUCK: Final = f"made no progress for {STILL_S:g} s, or took over {TOTAL_S_MAX /
 """Describes a start for which the wait has ended."""
 
 
-def waits(pid: int, tell: Callable[[str], object] = str, what: str = "") -> Iterator[float]:
+def waits(
+    pid: int, tell: Callable[[str], object] = str, what: str = "", processes: int = PROCESSES_MAX
+) -> Iterator[float]:
     """Yield the seconds of one wait after another, until the process `pid` counts as stuck.
 
-    `tell` gets one line for the user if `what` is slow to start.
+    `tell` gets one line for the user if `what` is slow to start. At most `processes` processes
+    count: `pid` itself, then its children, and so on.
     """
     began_s = moved_s = time.monotonic()
     seen: list[bytes] = []
@@ -40,14 +43,14 @@ def waits(pid: int, tell: Callable[[str], object] = str, what: str = "") -> Iter
             is_told = True
             tell(f"{what} is still starting, because this machine is slow or busy")
         yield LOOK_S
-        if (counters := _counters(pid)) != seen:
+        if (counters := _counters(pid, processes)) != seen:
             seen, moved_s = counters, time.monotonic()
 
 
-def _counters(root: int) -> list[bytes]:
+def _counters(root: int, processes: int) -> list[bytes]:
     """Return the page faults and the processor times of a process and its descendants."""
     pids, counters = [root], []
     for pid in pids:
         counters += read_kernel_file(f"/proc/{pid}/stat").rpartition(b") ")[2].split()[7:15]
-        pids += children(pid)[: PROCESSES_MAX - len(pids)]
+        pids += children(pid)[: processes - len(pids)]
     return counters

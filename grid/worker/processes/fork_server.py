@@ -216,7 +216,7 @@ class ForkServer:
                 f"the job's fork server is gone: {self.last_error_line()}"
             ) from error
         try:
-            await while_progressing(self.pid, forked.wait)
+            await self._await_answer(forked)
         finally:
             self._forks.pop(number, None)
             if not answer:
@@ -241,10 +241,15 @@ class ForkServer:
         self._present = ()
         with contextlib.suppress(OSError):
             orders.send_order(self._socket, orders.Find(programs, path), [])
-            await while_progressing(self.pid, self._found.wait)
+            await self._await_answer(self._found)
         if len(self._present) != len(programs):
             raise WorkerStartError(f"the job's fork server ended: {self.last_error_line()}")
         return [name for at, name in enumerate(programs) if not self._present[at]]
+
+    async def _await_answer(self, answered: trio.Event) -> None:
+        """Wait while the zygote itself makes progress. Busy workers say nothing about it."""
+        # In a sandbox, two processes of bubblewrap stand above the zygote.
+        await while_progressing(self.pid, answered.wait, 1 if self.sandbox_spec is None else 3)
 
     def _outer_pid(self, inner: int) -> int:
         """Translate a child's process id inside the sandbox to its id outside.
@@ -371,7 +376,9 @@ class ForkServer:
             self._process.send_signal(signal.SIGKILL)
 
 
-async def while_progressing(pid: int, wait: Callable[[], Awaitable[object]]) -> bool:
+async def while_progressing(
+    pid: int, wait: Callable[[], Awaitable[object]], counted: int = progress.PROCESSES_MAX
+) -> bool:
     """Return True once `wait` has returned, or cancel it and return False if `pid` is stuck."""
     async with trio.open_nursery() as nursery:
 
@@ -380,7 +387,7 @@ async def while_progressing(pid: int, wait: Callable[[], Awaitable[object]]) -> 
             nursery.cancel_scope.cancel()
 
         nursery.start_soon(finish)
-        for wait_s in progress.waits(pid):
+        for wait_s in progress.waits(pid, processes=counted):
             await trio.sleep(wait_s)
         nursery.cancel_scope.cancel()
         return False
