@@ -24,6 +24,7 @@ from typing import Final
 from grid import msgpack
 from grid.api.commands import plan, process, task
 from grid.api.errors import GridError
+from grid.api.folders import outside_writes
 from grid.api.session.current import current
 from grid.ipc import patterns
 from grid.platform import nfs
@@ -34,8 +35,10 @@ long as the job's log has it.
 """
 _DECODER: Final[msgpack.Decoder[process.Ended]] = msgpack.Decoder(process.Ended)
 
-finished: deque[tuple[str, bytes]] = deque()
-"""The paths and contents that wait for `write`. They are those of one message of results."""
+finished: deque[tuple[str, str, process.Ended]] = deque()
+"""The path, the description and the result of each command that waits for `write`. They are those
+of one message of results.
+"""
 
 
 def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
@@ -46,15 +49,15 @@ def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
     session = current()
     folder, marker = session.setup.workdir, patterns.marker_name(session.setup.job)
     path = os.path.join(folder, marker, patterns.RECORDS, str(session.task[1]))
-    notice = ""
+    what = f"the item {plan.read_call(line).item!r}" if settings.has_items else "the command"
+    is_in_doubt = False
     try:
         # Unlike a lookup, an exclusive creation is never answered from an NFS client's cache.
         _create(path, b"")
     except FileExistsError:
         with FileIO(path) as file, suppress(ValueError):
             return task.Result(_DECODER.decode(file.readall()))
-        what = f"the item {plan.read_call(line).item!r}" if settings.has_items else "the command"
-        notice = f"grid: {what} was run again, because it was not known to have finished\n"
+        is_in_doubt = True
     if is_serial:
         nfs.refresh(folder, patterns.MARKER_PREFIX)
     try:
@@ -63,24 +66,31 @@ def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
         # The command has failed and has retries left, so there is no doubt about it.
         unlink(path)
         raise
-    if notice:
-        # Only a result's own stderr becomes part of the job's.
-        stderr = bytes(result.ended.err) + notice.encode()
-        result = result._replace(ended=result.ended._replace(err=stderr))
-    is_small = len(result.ended.out) + len(result.ended.err) <= OUTPUT_BYTES_MAX
-    content = msgpack.Encoder().encode(result.ended) if is_small else b""
-    finished.append((path, content))
+    if is_in_doubt:
+        notice = f"{what} was run again, because it was not known to have finished"
+        result = result._replace(ended=_with_notice(result.ended, notice))
+    finished.append((path, what, result.ended))
     return result
+
+
+def _with_notice(ended: process.Ended, notice: str) -> process.Ended:
+    """Add a line to a result's stderr, which is the only one that becomes part of the job's."""
+    return ended._replace(err=bytes(ended.err) + f"grid: {notice}\n".encode())
 
 
 def write(count: int) -> None:
     """Write the results of the first `count` finished commands, whose files are on the disk."""
     for _ in range(count):
-        path, content = finished.popleft()
+        path, what, ended = finished.popleft()
+        if len(ended.out) + len(ended.err) > OUTPUT_BYTES_MAX:
+            continue
+        if outside_writes.current.has_left_files:
+            lost = "but any files that it left in /tmp or ~ were lost with its machine"
+            ended = _with_notice(ended, f"{what} had finished before, {lost}")
         # Without its result, a command is merely in doubt.
         with suppress(OSError):
             # The file may belong to the user of another machine.
-            _create(new := f"{path}.{os.urandom(4).hex()}", content)
+            _create(new := f"{path}.{os.urandom(4).hex()}", msgpack.Encoder().encode(ended))
             replace(new, path)
 
 

@@ -50,6 +50,8 @@ class Outside:
     def __init__(self) -> None:
         self.new: TaskEffects | None = None
         """The notices and leftovers that a worker has yet to send to the caller of its tasks."""
+        self.has_left_files = False
+        """True once a task of this worker has changed a file in a private folder."""
         self._known: set[Notice] = set()
         self._setup: wire.Setup | None = None
         self._private: Private | None = None
@@ -165,6 +167,7 @@ class Outside:
         new, self.new = self.new or TaskEffects(), None
         if self._journal is not None:
             new.leftovers += self._journal.take()
+        self.has_left_files |= bool(new.leftovers)
         return new
 
     def elsewhere(self, path: str) -> bool:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from grid.worker.sandbox import probe
 from tests.e2e.cables import Cables
 from tests.e2e.grids import Grid, runs, until
 from tests.e2e.lab.labs import lab, queue
@@ -66,6 +67,7 @@ def test_a_machine_with_an_old_log_repeats_only_the_command_that_is_in_doubt(gri
     can_come_back(peers)
     journal = first.folder / first.script("", "journal")
     script = 'echo "$1" >> journal; until [ -e "gate$1" ]; do sleep 0.05; done; echo "item $1"'
+    script += '; [ "$1" != 2 ] || [ "$TMPDIR" != /grid-tmp ] || echo kept > /tmp/scratch'
     options = "--in-place", "--alone-after", "1s", "-j", "1", "--array", "1-4"
     job = queue(first, *options, "--", "sh", "-c", script, "_")
     until(lambda: len(first.show(job)["replicas"]) == 3 and journal.read_text(), "the job runs")
@@ -82,6 +84,8 @@ def test_a_machine_with_an_old_log_repeats_only_the_command_that_is_in_doubt(gri
     runs(done, "item 1\nitem 2\nitem 3\nitem 4\n")
     assert journal.read_text() == f"{before}3\n4\n"
     assert done.err.count("was run again") == done.err.count("the item '3' was run again") == 1
+    if not probe.probe().why:
+        assert "the item '2' had finished before, but any files that it left in /tmp" in done.err
 
 
 @pytest.mark.long
