@@ -163,6 +163,8 @@ class SandboxInfo(Message, frozen=True):
     """Paths that are mounted inside the private folders, and so are not private themselves."""
     id: str = ""
     """A random id that distinguishes this sandbox from all others."""
+    warnings: tuple[str, ...] = ()
+    """The reasons why files of a share may look missing here, which the job's user must hear."""
 
 
 class Parcel(Message, frozen=True, omit_defaults=True):

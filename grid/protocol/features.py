@@ -72,6 +72,9 @@ LONE_FAILURES: Final = "lone-failures"
 KEEPING: Final = "keeping"
 """The peer repairs the copies of ended jobs, and passes on their removal. See `grid.peer.kept`."""
 
+SILENT_SHARES: Final = "silent-shares"
+"""The peer answers the message `SharesWanted`. See `grid.peer.jobs.file_servers`."""
+
 FLOOR: Final = KEEPING
 """Every job needs this feature, which stands for release 0.10.0. That release was the first to have
 it, and attaches no meaning to it among a job's needs. It would not announce a name of today's.
@@ -116,7 +119,7 @@ records could leave such a command's files half written. See `grid.api.commands.
 
 SUPPORTED: Final = (
     *(PREPARE, NEEDS, FORGET, FORMAT_1, PATHS, DESCRIBE, REST, USAGE, SUPPLY, TRACE, PACKS, HUBS),
-    *(TASK_CHECKPOINTS, LONE_FAILURES, KEEPING),
+    *(TASK_CHECKPOINTS, LONE_FAILURES, KEEPING, SILENT_SHARES),
     *(COMMANDS, TABLES, MODELS, GPUS, ACTORS, FUTURES, OUTPUTS, HISTORY, RECORDS),
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),

@@ -148,6 +148,16 @@ class Described(Message, tag=67, frozen=True):
     occupancy: Occupancy
 
 
+class SharesWanted(Message, tag=167, frozen=True):
+    """A request that only peers with the feature `SILENT_SHARES` understand."""
+
+
+class SilentShares(Message, tag=168, frozen=True):
+    """The reply to `SharesWanted`, which lists the shares whose file servers don't answer."""
+
+    paths: tuple[str, ...]
+
+
 # ---- stealing ----
 
 
@@ -1056,6 +1066,8 @@ AnyMessage: TypeAlias = (
     | PolicyChanged
     | Describe
     | Described
+    | SharesWanted
+    | SilentShares
     | Resting
     | Steal
     | Give

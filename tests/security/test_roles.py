@@ -61,7 +61,7 @@ REPLIES = {
     "RosterPage",
 }
 REPLIES |= {"Prepared", "Described", "Usage", "Wheels", "TracePart", "MachineStacks"}
-REPLIES |= {"Parts", "Notices", "Inherited"}
+REPLIES |= {"Parts", "Notices", "Inherited", "SilentShares"}
 FOR_ALL = {
     "Bundle",
     "Numbered",
@@ -79,7 +79,7 @@ FOR_ALL = {
     "RosterWanted",
 }
 FOR_ALL |= {"Evidence", "Survey", "UsageWanted", "KeepUsage", "WheelsWanted", "TraceWanted"}
-FOR_ALL |= {"StacksWanted", "LoneFailure", "PartsWanted", "NoticesWanted"}
+FOR_ALL |= {"StacksWanted", "LoneFailure", "PartsWanted", "NoticesWanted", "SharesWanted"}
 
 
 def grant(giver: Identity, to: Identity, epoch: int = 1, job: bytes = JOB) -> signed.Signed:

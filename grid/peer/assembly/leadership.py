@@ -11,6 +11,7 @@ from grid.peer.assembly.connections import Connections
 from grid.peer.assembly.local import Local
 from grid.peer.assembly.work import Work
 from grid.peer.jobs.cancellations import Cancellations
+from grid.peer.jobs.file_servers import FileServers
 from grid.peer.jobs.gossip import Gossip
 from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.jobs.job_answers import JobAnswers
@@ -87,6 +88,7 @@ class Leadership:
             Candidates(jobs, mesh, self._may_keep, lambda: self.submissions.connect_widely()),
             self._elected,
         )
+        self.file_servers = FileServers(work.services, mesh, work.services.name_of)
         self.queries = JobQueries(self._answers(), mesh, membership.grid)
         self.cancellations: Cancellations = Cancellations(
             local.home.path / "jobs.cancelled", self.queries, overseer
@@ -130,6 +132,7 @@ class Leadership:
             for_owner=lambda *asked: self.owner_requests.answer(*asked),
             reusable=lambda *asked: self.reuse.answer(*asked),
             machines=functools.partial(net.inventory.machines, runs=self._may_run),
+            why_stalled=self.file_servers.explain,
             why_leaderless=lambda job: self.replicas.waiting(job),
             send_announcement=self.gossip.send,
         )

@@ -143,6 +143,7 @@ class Parts:
             net.releases,
             work.wheels,
             lead.readiness,
+            lead.file_servers,
             lead.queries.local,
             self.grid_commands,
             self._job_commands,

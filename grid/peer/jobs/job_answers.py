@@ -98,6 +98,8 @@ class JobAnswers:
     """A function that asks the grid's machines for their resources, for `grid explain`. Its last
     argument is true if the reasons are only for a progress line.
     """
+    why_stalled: Callable[[JobRun, bool], Awaitable[list[Reason]]]
+    """A function with the same arguments, which names the shares that don't answer."""
     why_leaderless: Callable[[JobId], str]
     """A function that explains to the user why a hosted job has no leader, or returns ""."""
     send_announcement: Callable[[PeerId, Announcement], None]
@@ -181,7 +183,7 @@ class JobAnswers:
         return shown
 
     async def _explain(self, run: JobRun, for_progress: bool) -> list[Reason]:
-        stalled = await run.why_stalled() if isinstance(run, ReplicatedRun) else []
+        stalled = await self.why_stalled(run, for_progress)
         if isinstance(run, ReplicatedRun) and (reasons := run.why_waiting()):
             return stalled + reasons + self.refusing(run.spec)
         here = self.jobs.names([self.jobs.me])

@@ -66,6 +66,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.JobsWanted: Who.MEMBER,
     messages.PolicyChanged: Who.MEMBER,
     messages.Describe: Who.MEMBER,
+    messages.SharesWanted: Who.MEMBER,
     messages.Resting: Who.MEMBER,
     # An `Ask` is a request about a job, and most kinds change nothing. The three kinds that do
     # ("cancel", "forget" and "fetched") are checked by their handlers.

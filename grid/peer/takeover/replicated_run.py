@@ -478,14 +478,6 @@ class ReplicatedRun(JobRun):
 
     # ---- reporting ----
 
-    async def why_stalled(self) -> list[Reason]:
-        """Return a reason for each of this machine's shares whose file server is silent."""
-        here = self._services.name
-        return [
-            Reason("file-server", f"{path} doesn't answer on {here}, so whatever uses it waits")
-            for path in await self._services.unanswered_shares()
-        ]
-
     def why_waiting(self) -> list[Reason]:
         """Return the reasons for `grid explain` if the job is waiting for a machine, else []."""
         if self.replica.stuck:

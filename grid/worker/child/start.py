@@ -78,5 +78,7 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
         else None
     )
     outside_writes.current.begin(setup, private, journal)
+    for warning in setup.sandbox.warnings if setup.sandbox else ():
+        outside_writes.current.warn(f"on {setup.name}, {warning}")
     channel.send(wire.Ready(os.getpid(), platform.python_version()))
     return channel, setup

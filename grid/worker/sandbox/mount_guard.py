@@ -109,8 +109,9 @@ class MountGuard:
         checked(libc.setns(self._inside, CLONE_NEWNS))
         checked(mount("/", MS_REC | MS_PRIVATE))
         for path, row in read_table(self._inside_table).items():
-            # This mount has arrived during bubblewrap's setup.
-            if row[5].startswith(b"rw") and self._kind_at(path) == READ_ONLY:
+            # Such a mount has arrived during bubblewrap's setup, or bubblewrap has left it alone.
+            is_late = any(is_within(path, share) for share in self._unanswered)
+            if row[5].startswith(b"rw") and (is_late or self._kind_at(path) == READ_ONLY):
                 _restrict(path, row, READ_ONLY)
         for path in self._unanswered:
             self._stand_in(path)
@@ -132,6 +133,9 @@ class MountGuard:
             path = os.path.dirname(path)
         return self._kinds[path]
 
+    def _planned_below(self, path: str) -> list[str]:
+        return sorted(each for each in self._kinds if each != path and is_within(each, path))
+
     def _copy_new_mounts(self) -> None:
         outside, inside = read_table(self._outside_table), read_table(self._inside_table)
         checked(libc.setns(self._inside, CLONE_NEWNS))
@@ -144,7 +148,7 @@ class MountGuard:
             if not is_new or self._kind_at(path) == OTHER:
                 continue
             # The copy must not cover a folder that is hidden or has other rights.
-            if not any(each != path and is_within(each, path) for each in self._kinds):
+            if not self._planned_below(path):
                 try:
                     self._attach(self._copy(path), path)
                 except OSError:
@@ -153,7 +157,10 @@ class MountGuard:
                 inside = read_table(self._inside_table)
 
     def _copy(self, path: str) -> int:
-        """Return a detached copy of the mounts at and below `path`, with the flags of its place."""
+        """Return a detached copy of the mounts at and below `path`, with the flags of its place.
+
+        The copy includes the sandbox's own mounts below `path`, so that they all appear at once.
+        """
         checked(libc.setns(self._outside, CLONE_NEWNS))
         folder = os.open(path, os.O_PATH)
         try:
@@ -165,9 +172,11 @@ class MountGuard:
             os.close(folder)
         try:
             checked(mount(STAGING, MS_REC | MS_PRIVATE))
+            for inner in self._planned_below(path):
+                _mount_inner(STAGING + inner.removeprefix(path), self._kinds[inner])
             for place, row in read_table(self._outside_table).items():
                 if is_within(place, STAGING):
-                    _restrict(place, row, self._kind_at(path))
+                    _restrict(place, row, self._kind_at(path + place.removeprefix(STAGING)))
             return _clone(AT_FDCWD, STAGING.encode())
         finally:
             libc.umount2(STAGING.encode(), MNT_DETACH)
@@ -180,6 +189,7 @@ class MountGuard:
         """Make accesses to a share wait, and start a process that copies it once it answers.
 
         Without FUSE, an access fails until then, because bubblewrap's folder has no permissions.
+        The job is then warned (see `shares.job_warnings`).
         """
         checked(libc.setns(self._outside, CLONE_NEWNS))
         fuse = libc.open(b"/dev/fuse", os.O_RDWR)
@@ -197,9 +207,7 @@ class MountGuard:
             checked(libc.setns(self._outside, CLONE_NEWNS))
             _close_all_but(self._inside, fuse)
             self._enter_own_namespace()
-            copies = {path: self._copy(path) for path in self._kinds if is_within(path, share)}
-            for path, copy in copies.items():
-                self._attach(copy, path)
+            self._attach(self._copy(share), share)
             _send_back(fuse)
         finally:
             os._exit(0)
@@ -217,6 +225,15 @@ def _move(clone: int, path: str) -> None:
         checked(libc.syscall(MOVE_MOUNT, clone, b"", *place, MOVE_MOUNT_F_EMPTY_PATH))
     finally:
         os.close(clone)
+
+
+def _mount_inner(path: str, kind: str) -> None:
+    """Hide a folder, or make it a mount with flags of its own. A missing one is left alone."""
+    result = (
+        mount(path, MS_RDONLY, "tmpfs") if kind == OTHER else mount(path, MS_BIND | MS_REC, path)
+    )
+    if ctypes.get_errno() != ENOENT:
+        checked(result)
 
 
 def _restrict(path: str, row: list[bytes], kind: str) -> None:

@@ -14,9 +14,10 @@ from __future__ import annotations
 
 import enum
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+from grid.platform import mount_table
 from grid.worker.sandbox import mount_guard
 from grid.worker.sandbox.mount_guard import is_within
 
@@ -97,7 +98,7 @@ def show(paths: Iterable[str | os.PathLike[str]], kind: Kind = Kind.READ_ONLY) -
             yield from resolve(os.path.abspath(path), kind)
 
 
-def plan_mounts(mounts: Iterable[Mount], unanswered: Iterable[str] = ()) -> MountPlan:
+def plan_mounts(mounts: Iterable[Mount], unanswered: Sequence[str] = ()) -> MountPlan:
     """Order the mounts from the outside in, drop the redundant ones, and return the layout.
 
     bubblewrap would wait forever for the `unanswered` shares, so they are left to `mount_guard.py`.
@@ -135,16 +136,19 @@ def plan_mounts(mounts: Iterable[Mount], unanswered: Iterable[str] = ()) -> Moun
         for kind in (Kind.HIDDEN, Kind.PRIVATE)
     )
     guarded = [_guard_letter(mount) + mount.path for mount in made.values()]
-    late = [path for path in sorted(set(unanswered)) if _can_come_late(path, made)]
-    late = [path for path in late if not _is_below(path, late)]
+    silent = [path for path in made if any(is_within(path, share) for share in unanswered)]
+    late = sorted({_late_root(path, made) for path in silent})
+    late = [path for path in late if not _is_below(path, late) and _can_come_late(path, made)]
     guarded += [mount_guard.UNANSWERED + path for path in late]
     options: list[str] = []
     for path, mount in made.items():
-        if path in late and _outer_kind(path, made) not in SHOWN:
-            options += "--perms", "0000", "--tmpfs", path, "--remount-ro", path
+        if path in late and _outer(path, made).kind not in SHOWN:
+            options += "--perms", "0000", "--tmpfs", path
         elif path not in ("/", *late) and not _is_below(path, late):
             options += _options(mount)
-    options += [word for path in hidden for word in ("--remount-ro", path)]
+    for path in hidden:
+        if not _is_below(path, late):
+            options += "--remount-ro", path
     inside = tuple(f"{folder}/" for folder in private)
     mounted = tuple(path for path in made if path.startswith(inside))
     unreal = tuple(facades | dict.fromkeys(hidden))
@@ -155,17 +159,29 @@ def _is_below(path: str, folders: Iterable[str]) -> bool:
     return any(path != folder and is_within(path, folder) for folder in folders)
 
 
-def _outer_kind(path: str, made: dict[str, Mount]) -> Kind:
-    """Return the kind of the innermost mount above `path`."""
-    return made[max((each for each in made if _is_below(path, [each])), key=len)].kind
+def _outer(path: str, made: dict[str, Mount]) -> Mount:
+    """Return the innermost mount above `path`."""
+    return made[max((each for each in made if _is_below(path, [each])), key=len)]
+
+
+def _late_root(path: str, made: dict[str, Mount]) -> str:
+    """Return the mount that must be left out with `path`, so that a job gains no right meanwhile.
+
+    The mount around a missing one shows the same files, but with its own rights. If the machine has
+    a mount at `path`, that can be made read-only in the meantime without asking its server.
+    """
+    outer = _outer(path, made)
+    hides = any(each.kind is Kind.HIDDEN and is_within(each.path, path) for each in made.values())
+    is_mount_point = any(each.path == path for each in mount_table.read())
+    if (outer.kind is Kind.WRITABLE and not is_mount_point) or (hides and outer.kind in SHOWN):
+        return _late_root(outer.path, made)
+    return path
 
 
 def _can_come_late(path: str, made: dict[str, Mount]) -> bool:
-    """Return True if a job gains no right while a share and its inner mounts come one by one."""
-    if path not in made or made[path].kind not in SHOWN or _outer_kind(path, made) is Kind.WRITABLE:
-        return False
-    inner = [mount for mount in made.values() if _is_below(mount.path, [path])]
-    return all(mount.kind is Kind.WRITABLE for mount in inner)
+    """Return False if the job's own folders lie below `path`, as they do in the peer's home."""
+    inner = [each for each in made if _is_below(each, [path])]
+    return made[path].kind in SHOWN and all(_outer(each, made).kind in SHOWN for each in inner)
 
 
 def _guard_letter(mount: Mount) -> str:

@@ -28,7 +28,7 @@ from grid.platform.memory import anonymous_file
 from grid.worker.sandbox import mount_guard, seccomp, visible
 from grid.worker.sandbox.mount_guard import is_within
 from grid.worker.sandbox.mounts import Kind, Mount, plan_mounts, resolve, show
-from grid.worker.sandbox.shares import Share
+from grid.worker.sandbox.shares import Share, job_warnings
 
 Paths: TypeAlias = Iterable[str | os.PathLike[str]]
 
@@ -149,7 +149,7 @@ class Sandbox:
         temporary: Path | None = None,
         pid_max: int = 0,
         home_links: Mapping[str, str] | None = None,
-        unanswered: Iterable[str] = (),
+        unanswered: Sequence[str] = (),
         allows_setgid: bool = False,
     ) -> Iterator[Command]:
         """Yield the command that runs `argv` in a new sandbox. Start it inside the `with` block.
@@ -205,8 +205,9 @@ class Sandbox:
             facades = tuple(
                 path for path in layout.facades if not path.startswith(("/dev", "/sys"))
             )
+            warnings = job_warnings(self.shares, unanswered)
             sandbox_info = wire.SandboxInfo(
-                facades, private, network, layout.mounted, os.urandom(8).hex()
+                facades, private, network, layout.mounted, os.urandom(8).hex(), warnings
             )
             plan = [*layout.guarded, *(mount_guard.SHARE + share.path for share in self.shares)]
             launcher = _launcher(plan, pid_max, devices)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -105,3 +105,24 @@ def unseen_mounts(shares: Iterable[Share]) -> list[tuple[str, str]]:
         for each in mount_table.read()
         if each.kind == "autofs" and any(is_within(each.path, folder) for folder in folders)
     ]
+
+
+def job_warnings(shares: Iterable[Share], silent: Sequence[str]) -> tuple[str, ...]:
+    """Return a warning for each place whose files may look missing in a sandbox that starts now.
+
+    A failed access is not enough, because `os.path.exists` and `test -e` take any error for a
+    missing file. `silent` lists the shares that don't answer.
+    """
+    found = [f"{warning}: {hint}" for warning, hint in unseen_mounts(shares)]
+    if silent and not _can_make_accesses_wait():
+        risk = "so its files may look missing: check its server"
+        found += [f"{path} doesn't answer, {risk}" for path in silent]
+    return tuple(found)
+
+
+def _can_make_accesses_wait() -> bool:
+    try:
+        os.close(os.open("/dev/fuse", os.O_RDWR))
+    except OSError:
+        return False
+    return KERNEL_VERSION >= COPYING_KERNEL

@@ -17,6 +17,8 @@ from grid.platform.features import KERNEL_VERSION
 from grid.worker.sandbox import mount_guard, probe, shares
 from grid.worker.sandbox.sandbox import Sandbox
 from tests import PATIENCE_S
+from tests.e2e.grids import Grid
+from tests.e2e.lab.labs import queue
 from tests.program import ROOT, until
 
 pytestmark = pytest.mark.real
@@ -82,8 +84,8 @@ def dead_server(folder):
 class Job:
     """A sandboxed process that evaluates expressions."""
 
-    def __init__(self, stack, folder, found, hidden=()):
-        sandbox = Sandbox(probe.probe().bwrap, hidden=hidden, shares=found)
+    def __init__(self, stack, folder, found, hidden=(), sandbox=None):
+        sandbox = sandbox or Sandbox(probe.probe().bwrap, hidden=hidden, shares=found)
         argv, silent = [PYTHON, "-S", "-c", SERVE], shares.unanswered(found)
         with sandbox.command(argv, folder / "job", programs=[PYTHON], unanswered=silent) as command:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
@@ -163,6 +165,58 @@ def test_an_access_to_a_dead_share_waits_until_its_server_is_back(tmp_path):
         assert job.answer() == "True"
         assert job(f"open('{raw}', 'w')") == "EROFS"
         assert job(f"open('{raw.parent}/out/new', 'w').close()") == "None"
+
+
+@in_own_namespace
+def test_a_dead_share_comes_with_its_hidden_and_read_only_folders(tmp_path):
+    project = tmp_path / "server/project"
+    for name in ("raw", "keys"):
+        (project / name).mkdir(parents=True)
+        (project / name / "file").write_text("original")
+    found = shares.resolved([f"{project}:rw", f"{project}/raw"])
+    sandbox = Sandbox(probe.probe().bwrap, hidden=[project / "keys"], shares=found)
+    with ExitStack() as stack:
+        with dead_server(tmp_path / "server"):
+            job = Job(stack, tmp_path, found, sandbox=sandbox)
+            job.begin(f"os.listdir('{project}/keys')")
+            until(lambda: waits_for_fuse(job.process.pid), "the job waits")
+        assert job.answer() == "[]"
+        assert job.read(project / "raw/file") == "original"
+        assert job(f"open('{project}/raw/file', 'w')") == "EROFS"
+        assert job(f"open('{project}/keys/new', 'w')") == "EROFS"
+        assert job(f"os.rename('{project}/raw', '{project}/moved')") == "EBUSY"
+        assert job(f"open('{project}/new', 'w').close()") == "None"
+
+
+@in_own_namespace
+def test_a_dead_share_inside_a_writable_one_stops_only_the_jobs_that_use_it(tmp_path):
+    (server := tmp_path / "project/server").mkdir(parents=True)
+    (server / "raw").mkdir()
+    found = shares.resolved([f"{server.parent}:rw", f"{server}/raw"])
+    with ExitStack() as stack, dead_server(server):
+        job = Job(stack, tmp_path, found)
+        assert job(f"open('{server.parent}/new', 'w').close()") == "None"
+        rows = job("[*open('/proc/self/mountinfo')]").split("\\n")
+        assert f" {server} ro," in [row for row in rows if f" {server} " in row][-1]
+
+
+@in_own_namespace
+def test_a_job_names_the_dead_share_of_a_helper_that_cannot_make_it_wait(tmp_path):
+    (data := tmp_path / "server/data").mkdir(parents=True)
+    os.environ.pop("GRID_SHARE", None)
+    with Grid(tmp_path) as grid:
+        leader, helper = grid.found(), grid.home("helper")
+        hide = 'mount --bind -o nodev /dev/fuse /dev/fuse && exec "$@"'
+        helper.wrapper = ["unshare", "--mount", "--propagation", "slave", "sh", "-c", hide, "sh"]
+        helper.start(leader.invite, "--share", str(data), "--tag", "far")
+        with dead_server(data.parent):
+            done = leader("submit", "--tag", "far", "--", "sh", "-c", f"test -e {data}/a; true")
+            warning = f"{data} doesn't answer, so its files may look missing"
+            assert (done.status, done.err.count(warning)) == (0, 1), done.err
+            job = queue(leader, "--tag", "far", "--", "sleep", "infinity")
+            named = f"{data} doesn't answer on helper"
+            until(lambda: named in leader("status", job, COLUMNS="300").out, "the share is named")
+            assert leader("cancel", job).status == 0
 
 
 def waits_for_fuse(pid):
