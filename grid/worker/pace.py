@@ -28,7 +28,12 @@ largest number of tasks that one measurement has covered.
 """
 SHARE_S_MIN: Final = 0.0005
 """The least work in a bundle near the end of a stage. Each bundle wakes two processes and needs two
-messages, which takes about this long. Smaller bundles would cost more time than they save.
+messages, which takes about this long on a fast machine. Smaller bundles would cost more time than
+they save. On a slower machine, the measured cost takes its place.
+"""
+COST_STEP: Final = 1.2
+"""The factor by which each sample moves the estimate of that cost. Equal steps up and down lead to
+the median, so a worker's start or one stall changes little.
 """
 NEW_SHARE_S_MIN: Final = 0.003
 """The same limit for a function that no worker has yet. Each worker that takes part must load it
@@ -47,18 +52,26 @@ from the workers. Long bundles can't unbalance the end of a stage, because they 
 """
 DECAY: Final = 0.7
 """The factor by which older measurements fade with each `GRAIN_S` of newly measured work."""
+GRAINS_MIN: Final = 0.5
+"""Each measurement counts as at least this share of `GRAIN_S` in that fading.
+
+A first bundle also loads the function, and any bundle may be held up on a busy machine. Trivial
+tasks would take minutes to outweigh such a measurement. Their bundles would stay tiny meanwhile,
+and the fixed cost of each tiny bundle would confirm the estimate.
+"""
 
 
 class Pace:
     """A moving average of the duration of one stage's tasks, which favours recent tasks."""
 
-    __slots__ = ("_expected_s", "_seconds", "_share_s_min", "_tasks", "largest")
+    __slots__ = ("_cost_s", "_expected_s", "_seconds", "_share_s_min", "_tasks", "largest")
 
     def __init__(self, earlier: Pace | None = None, has_new_values: bool = False) -> None:
         """Start without measurements. `earlier` is the `Pace` of an earlier stage with the same
         code, if there is one. `has_new_values` means that no stage has had this very function.
         """
         self._share_s_min = NEW_SHARE_S_MIN if has_new_values else SHARE_S_MIN
+        self._cost_s: float = SHARE_S_MIN if earlier is None else earlier._cost_s
         self._expected_s: float | None = (
             None if earlier is None else earlier.per_task_s or earlier._expected_s
         )
@@ -70,10 +83,18 @@ class Pace:
         """Record that one worker took `elapsed_s` seconds to run `tasks` tasks."""
         assert tasks > 0, f"the number of timed tasks must be positive, but is {tasks}"
         assert elapsed_s >= 0, f"the tasks' duration is negative: {elapsed_s} s"
-        weight = DECAY ** min(4.0, elapsed_s / limits.GRAIN_S + tasks / limits.GRAIN_TASKS_MAX)
+        grains = elapsed_s / limits.GRAIN_S + tasks / limits.GRAIN_TASKS_MAX
+        weight = DECAY ** min(4.0, max(GRAINS_MIN, grains))
         self._seconds = self._seconds * weight + elapsed_s
         self._tasks = self._tasks * weight + tasks
         self.largest = max(self.largest, tasks)
+
+    def record_cost(self, cost_s: float) -> None:
+        """Record how much longer a bundle took from order to report than its worker needed."""
+        if cost_s > self._cost_s:
+            self._cost_s = min(self._cost_s * COST_STEP, limits.GRAIN_S)
+        else:
+            self._cost_s /= COST_STEP
 
     def hint(self, per_task_s: float) -> None:
         """Start from another peer's measurement, unless this peer already has an estimate."""
@@ -102,5 +123,5 @@ class Pace:
         wanted = (
             min(aim_s / per_task_s, self.largest * GROWTH) if known else EXPECTED_S / per_task_s
         )
-        fair = max(ceil(share / 2), self._share_s_min / per_task_s)
+        fair = max(ceil(share / 2), max(self._share_s_min, self._cost_s) / per_task_s)
         return max(1, int(min(wanted, fair, limits.GRAIN_TASKS_MAX, remaining)))

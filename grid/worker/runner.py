@@ -487,7 +487,7 @@ class TaskRunner:
         # only for pure tasks (those that are safe to repeat).
         checks_late = stage.options.pure and not self.supervisor.was_tainted
         if not worker.bundles:
-            worker.busy_since_s = trio.current_time()
+            worker.busy_since_s = bundle.began_s = trio.current_time()
         threads, stores = self.slots.threads * cpus, self._stores_results()
         worker.run(bundle, stage, held, self.spool, cpus, threads, checks_late, stores)
         if work.hi - work.lo > 1 or len(worker.bundles) > 1:

@@ -358,7 +358,10 @@ class WorkerSupervisor:
     ) -> None:
         """Record that the bundle's tasks before index `at` are reported, and how long they took."""
         stage = self._runner.store.stages[bundle.stage]
-        stage.pace.record(at - bundle.at, max(0, report.elapsed_us) / 1e6)
+        elapsed_s = max(0, report.elapsed_us) / 1e6
+        stage.pace.record(at - bundle.at, elapsed_s)
+        if bundle.began_s is not None and bundle.at == bundle.lo:
+            stage.pace.record_cost(trio.current_time() - bundle.began_s - elapsed_s)
         if stage.attempts:
             stage.forget_attempts(bundle.at, at)
         self._start_failures = 0

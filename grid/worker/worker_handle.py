@@ -53,6 +53,8 @@ class Bundle(msgspec.Struct):
     """The tasks that finished elsewhere or were cancelled, and so must not be queued again."""
     attempt: int = 0
     """The number of earlier runs of each of the tasks."""
+    began_s: float | None = None
+    """The time at which the bundle was sent, if its worker was idle."""
 
 
 class WorkerKind(NamedTuple):

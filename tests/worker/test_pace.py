@@ -124,3 +124,22 @@ def test_grain_is_always_from_one_to_what_there_is(
     grain = pace.grain(remaining, workers)
     assert 1 <= grain <= min(remaining, limits.GRAIN_TASKS_MAX)
     assert grain <= max(1, largest * GROWTH)
+
+
+@pytest.mark.parametrize("slowness", [1, 4, 20, 100])
+def test_trivial_tasks_share_a_bundle_however_slow_the_machine_and_the_start(slowness) -> None:
+    """An executor supplies 16 calls at a time. Each bundle has fixed costs in two processes."""
+    pace = Pace()
+    pace.record(1, 0.3 * slowness)
+    for _ in range(100):
+        tasks = pace.grain(16, 2)
+        pace.record(tasks, slowness * (1e-4 + tasks * 1e-6))
+        pace.record_cost(slowness * 4e-4)
+    assert pace.grain(16, 2) == 16
+
+
+def test_one_stall_does_not_keep_long_tasks_from_spreading() -> None:
+    pace = Pace()
+    pace.record(100, 0.1)
+    pace.record_cost(30.0)
+    assert pace.grain(4, 4) == 1
