@@ -70,9 +70,12 @@ class Guest:
             f"eth0=tuntap,tap{number},52:54:00:77:00:0{number}",
             *("con=null", "con0=null,fd:1", "quiet", "selinux=0", *options),
         ]
+        # Each system call passes between two processes, which is much faster on one core.
+        cores = sorted(os.sched_getaffinity(0))
+        pinned = ["taskset", "--cpu-list", str(cores[number % len(cores)])]
         with (folder / "console").open("ab") as console:
             self._process = subprocess.Popen(
-                [*self._network.enter, self._kernel, *words],
+                [*pinned, *self._network.enter, self._kernel, *words],
                 env={"TMPDIR": "/dev/shm", "HOME": str(folder), "PATH": os.environ["PATH"]},
                 stdin=subprocess.DEVNULL,
                 stdout=console,
