@@ -63,7 +63,8 @@ def test_an_array_and_make_outlast_a_paused_server_and_a_killed_peer(lab):
     submit = f"cd {folder}; mkdir -p parts out; grid submit -d --in-place"
     array = desk.run("ann", f"{submit} -j 1 --array 1-3 -- sh part.sh")
     desk.wait_for("ann", f"grep -qs 3 {folder}/starts")
-    lab.server.run("root", "systemctl stop nfs-server")
+    # No client can answer for this file from its cache.
+    lab.server.run("root", f"systemctl stop nfs-server; touch /srv{folder}/new")
     until(
         lambda: "has not answered" in desk.attempt("ann", f"grid status {array}").out,
         "the job says that it waits for the server",
@@ -71,10 +72,9 @@ def test_an_array_and_make_outlast_a_paused_server_and_a_killed_peer(lab):
     )
     assert "doesn't answer" in desk.attempt("ann", "grid doctor").out
     assert desk.run("ann", "grid submit -- echo unharmed") == "unharmed"
-    reader = desk.run(
-        "ann", f"grid submit -d --tag g2 -- sh -c 'echo asks; test -e {folder}/Makefile'"
-    )
-    desk.wait_for("ann", f"grid status {reader} | grep -q 'is running on'")
+    reader = desk.run("ann", f"grid submit -d --tag g2 -- sh -c 'echo asks; test -e {folder}/new'")
+    desk.wait_for("ann", f"grid status {reader} | grep -Eq 'is running on|finished|failed'")
+    assert "is running on" in desk.run("ann", f"grid status {reader}")
     lab.server.run("root", "systemctl start nfs-server")
     assert desk.run("ann", f"grid result {reader}") == "asks"
     desk.wait_for("ann", f"[ $(grep -c 3 {folder}/starts) -ge 2 ]")
