@@ -73,8 +73,9 @@ def test_an_array_and_make_outlast_a_paused_server_and_a_killed_peer(lab):
     assert "doesn't answer" in desk.attempt("ann", "grid doctor").out
     assert desk.run("ann", "grid submit -- echo unharmed") == "unharmed"
     reader = desk.run("ann", f"grid submit -d --tag g2 -- sh -c 'echo asks; test -e {folder}/new'")
-    desk.wait_for("ann", f"grid status {reader} | grep -Eq 'is running on|finished|failed'")
-    assert "is running on" in desk.run("ann", f"grid status {reader}")
+    has_ended = f"grid status {reader} | grep -Eq 'finished|failed'"
+    desk.wait_for("ann", f"pgrep -f '^sh -c echo asks' || {has_ended}")
+    assert f"{folder} doesn't answer on g2" in desk.run("ann", f"grid status {reader}")
     lab.server.run("root", "systemctl start nfs-server")
     assert desk.run("ann", f"grid result {reader}") == "asks"
     desk.wait_for("ann", f"[ $(grep -c 3 {folder}/starts) -ge 2 ]")
