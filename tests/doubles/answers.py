@@ -25,6 +25,11 @@ def answers_of(
         for_owner=_absent,
         reusable=_absent,
         machines=_absent,
+        why_stalled=_no_reasons,
         send_announcement=lambda peer, announcement: None,
         why_leaderless=lambda job: "",
     )
+
+
+async def _no_reasons(run, for_progress):
+    return []
