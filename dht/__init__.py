@@ -11,5 +11,6 @@ It knows nothing about jobs. Start with `node.py`.
 - `network.py` wraps sockets, `interfaces.py` lists this machine's addresses, and `address.py`
   formats and parses addresses.
 - `supervision.py` keeps an exception in one background task from ending the others.
+- `ticks.py` lets periodic tasks share their wake-ups.
 - `atomic.py` replaces a file atomically.
 """

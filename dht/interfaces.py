@@ -5,7 +5,7 @@ them, and the other side tries them side by side. The order matters only where t
 few, as in an invite.
 
 Reading the interfaces takes several milliseconds on a machine with containers, and every handshake
-needs the addresses. One reading is therefore reused for `FRESH_S`.
+needs the addresses. One reading is therefore reused for `FRESH_S`, unless a default route changes.
 """
 
 from __future__ import annotations
@@ -23,8 +23,10 @@ import ifaddr
 Interface: TypeAlias = IPv4Interface | IPv6Interface
 """An address together with its subnet."""
 
-FRESH_S: Final = 0.5
+FRESH_S: Final = 8.0
 """The longest time for which a change of the interfaces can go unnoticed."""
+ROUTES_FRESH_S: Final = 0.5
+"""The same for the default routes, which are cheap to read and change when a laptop moves."""
 BRIDGES: Final = ("docker", "br-", "virbr", "lxcbr", "lxdbr", "podman", "cni", "veth", "vmnet")
 """The prefixes of the names of interfaces that usually lead only to this machine's own containers
 and virtual machines. Their addresses come last.
@@ -65,12 +67,13 @@ def is_near(host: str) -> bool:
 
 def _interfaces() -> Mapping[Interface, bool]:
     """Map each address, best first, to whether it belongs to one of the `BRIDGES`."""
-    return _read(time.monotonic() // FRESH_S)
+    now_s = time.monotonic()
+    return _read(now_s // FRESH_S, _default_hosts(now_s // ROUTES_FRESH_S))
 
 
 @functools.lru_cache(maxsize=1)
-def _read(period: float) -> Mapping[Interface, bool]:
-    """Read the interfaces, unless the previous call had the same `period`."""
+def _read(period: float, default: tuple[str, ...]) -> Mapping[Interface, bool]:
+    """Read the interfaces, unless the previous call had the same arguments."""
     bridged: dict[Interface, bool] = {}
     for adapter in ifaddr.get_adapters():
         for ip in adapter.ips:
@@ -81,7 +84,6 @@ def _read(period: float) -> Mapping[Interface, bool]:
             )
             if each.version == 4 or each.is_link_local or can_bind_ipv6(str(each.ip)):
                 bridged[each] = adapter.nice_name.startswith(BRIDGES)
-    default = _default_hosts()
 
     def rank(each: Interface) -> tuple[bool, bool, int, str]:
         return str(each.ip) not in default, bridged[each], each.version, str(each.ip)
@@ -101,7 +103,8 @@ def can_bind_ipv6(host: str) -> bool:
     return False
 
 
-def _default_hosts() -> list[str]:
+@functools.lru_cache(maxsize=1)
+def _default_hosts(period: float) -> tuple[str, ...]:
     """Return the source address of the default route of each IP version that has one."""
     hosts = []
     for family, beyond in ROUTE_PROBES:
@@ -109,4 +112,4 @@ def _default_hosts() -> list[str]:
             # Connecting a UDP socket sends nothing, but makes the kernel choose the interface.
             probe.connect((beyond, 9))
             hosts.append(probe.getsockname()[0])
-    return hosts
+    return tuple(hosts)

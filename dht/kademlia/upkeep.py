@@ -31,6 +31,7 @@ from dht.kademlia.routing import ID_BITS
 from dht.kademlia.rpc import Unanswered
 from dht.kademlia.tuning import Tuning
 from dht.network import Address
+from dht.ticks import next_tick_s
 
 REPLICAS = 8
 """The number of peers that store a record. If 15 of 50 peers fail together, all copies are lost
@@ -144,7 +145,7 @@ class Upkeep:
                         nursery.start_soon(self._ping, contact)
                 while protocol.claims:
                     nursery.start_soon(self._prove, protocol.claims.popitem(last=False)[1])
-                with trio.move_on_after(self._varied(TICK_S)):
+                with trio.move_on_at(next_tick_s(TICK_S)):
                     await protocol.attention.wait()
 
     def _due(self) -> list[Contact]:

@@ -5,8 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass
 
-import trio
-
+from dht.ticks import next_tick
 from grid.peer.archive.retention import Retention
 from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.wiring import Wiring
@@ -26,7 +25,7 @@ class Upkeep:
 
     async def _run(self) -> None:
         while True:
-            await trio.sleep(limits.ANNOUNCE_S)
+            await next_tick(limits.ANNOUNCE_S)
             with suppress(OSError):
                 self.hosted.store.leave_free(limits.FREE_BYTES_MIN)
             for run in list(self.hosted.jobs.led.values()):

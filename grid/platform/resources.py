@@ -1,7 +1,7 @@
 """Measures the machine's memory and processor time, and the memory of individual processes.
 
-The peer checks the memory of every worker process several times a second. This module reads /proc
-directly where it can, because psutil has two drawbacks. It finds the children of a process by
+The peer checks the memory of every worker process up to four times a second. This module reads
+/proc directly where it can, because psutil has two drawbacks. It finds the children of a process by
 reading the state of every process on the machine, and it does not distinguish shared memory from
 mapped files. On systems without /proc, psutil is used anyway.
 
@@ -65,6 +65,11 @@ def tree(pid: int) -> Iterator[int]:
         yield pid
         for thread in _threads(pid):
             pending += map(int, read_kernel_file(f"/proc/{pid}/task/{thread}/children").split())
+
+
+def newest_process() -> bytes:
+    """Return a value that changes whenever a process or a thread starts on this machine."""
+    return read_kernel_file("/proc/loadavg").rpartition(b" ")[2]
 
 
 def parent_of(pid: int) -> int:

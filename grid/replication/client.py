@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from dht.core.callbacks import Clock, PeerPredicate
 from dht.core.identity import BadSignature, Identity, PeerId, short_id
+from dht.ticks import next_tick
 from grid.protocol.branches import Endorsement, LeaderProof, check_endorsement, endorse
 from grid.protocol.codec import CodecError
 from grid.protocol.job import JobSpec, job_id
@@ -129,7 +130,7 @@ class ReplicaClient:
                 if peer not in connected:
                     self._links.keep(peer)
                 self._links.tolerate(peer, replica.patience_s(peer) + CONNECT_S)
-            await trio.sleep(CONNECT_S)
+            await next_tick(CONNECT_S)
 
     def release(self, peers: set[PeerId]) -> None:
         """Stop trying to reconnect to those of `peers` that are disconnected."""

@@ -5,8 +5,8 @@ network link is silent at times too. A short timeout restarts healthy jobs, and 
 every job without a leader for long after a real failure.
 
 The approach: long delays rarely come without shorter ones before them. The timeout is therefore
-`DELAY_FACTOR` times the longest recent delay, and at least `ELECTION_S`. The part beyond
-`ELECTION_S` is called the grace period. These count as delays:
+`DELAY_FACTOR` times the longest recent delay. The part beyond `ELECTION_S` is called the grace
+period, and is at least `GRACE_S_MIN`. These count as delays:
 
 - A follower gets a heartbeat late, whether the leader, the network or the follower itself stalled.
 - A replaced leader turns out to be alive. The takeover was needless, and the whole silence counts.
@@ -19,20 +19,20 @@ The invariant: a leader's lease rests only on the promises that it has received,
 estimate (see `LeaderRole.quorum_until_s`). Members may thus disagree about the timeout, and earlier
 releases, which promise no grace period, can be among them.
 
-For example, a heartbeat arrives 0.5 s late. The follower then waits 4 s for a silent leader, and
-that time falls back towards 2 s while heartbeats are punctual. This module does no I/O.
+For example, a heartbeat arrives 0.5 s late. The follower then waits 6 s for a silent leader, and
+that time falls back to 2.3 s while heartbeats are punctual. This module does no I/O.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from grid.replication.raft.limits import ELECTION_S, GRACE_S_MAX, HEARTBEAT_S
+from grid.replication.raft.limits import ELECTION_S, GRACE_S_MAX, GRACE_S_MIN, HEARTBEAT_S
 from grid.replication.raft.messages import NodeId
 
 DELAY_FACTOR: Final = 8.0
 """The ratio of the timeout to the longest recent delay. Delays of up to a quarter of a second,
-which calm machines have too, leave the timeout at `ELECTION_S`.
+which calm machines have too, don't lengthen the timeout.
 """
 DELAY_S_MAX: Final = 30.0
 """The longest timeout that delays can cause. A longer silence is ignored, because it was an outage,
@@ -40,8 +40,6 @@ such as a laptop's sleep, and no job should have waited for its end.
 """
 HALF_LIFE_S: Final = 600.0
 """The time in which the grace period halves. Stalls that recur every few minutes are remembered."""
-GRACE_S_MIN: Final = 0.05
-"""A grace period that has decayed below this is over."""
 
 
 class Delays:
@@ -57,7 +55,7 @@ class Delays:
     def grace_s(self, now_s: float) -> float:
         """Return the time to add to `ELECTION_S`."""
         grace_s: float = self._peak_s * 0.5 ** (max(0.0, now_s - self._peak_at_s) / HALF_LIFE_S)
-        return grace_s if grace_s >= GRACE_S_MIN else 0.0
+        return max(grace_s, GRACE_S_MIN)
 
     def lengthen(self, grace_s: float, now_s: float) -> None:
         """Raise the grace period to `grace_s`, but not beyond `GRACE_S_MAX`."""
@@ -72,7 +70,10 @@ class Delays:
     def heard(self, sender: NodeId, leads: bool, now_s: float) -> None:
         """Record a message. If its sender led when it was last heard, its silence was a delay."""
         if (since_s := self._leaders.pop(sender, None)) is not None:
-            self.saw(now_s - since_s - HEARTBEAT_S, now_s)
+            late_s = now_s - since_s - HEARTBEAT_S
+            if DELAY_FACTOR * late_s > ELECTION_S:
+                # On average, the stall began half an interval before the heartbeat was due.
+                self.saw(late_s + HEARTBEAT_S / 2, now_s)
         if leads:
             self._leaders = {
                 node: at_s for node, at_s in self._leaders.items() if now_s - at_s <= DELAY_S_MAX

@@ -35,6 +35,7 @@ import trio
 
 from dht.core.callbacks import Clock
 from dht.core.identity import PeerId
+from dht.ticks import next_tick
 from grid.protocol.messages import Mail
 from grid.replication.batch import Batch
 from grid.replication.delays import Delays
@@ -65,11 +66,11 @@ safe because Raft resends them.
 INBOX_BYTES_MAX: Final = 32 << 20
 ROUND_EVENTS_MAX: Final = 512
 """The maximum number of events in one round. All their writes share one fsync."""
-SLOW_ROUND_S: Final = HEARTBEAT_S / 4
+SLOW_ROUND_S: Final = 0.05
 """A round that has taken this long may delay a heartbeat or its answer, so pulses stand in."""
 HUNG_ROUND_S: Final = 30.0
 """If a round has taken this long, the disk hangs, and the member stops giving signs of life."""
-UNANSWERED_S: Final = 2 * HEARTBEAT_S
+UNANSWERED_S: Final = 1.5 * HEARTBEAT_S
 """A follower gets pulses if it has answered no message that was sent within this time."""
 CLOCK_SLACK_S: Final = 1e-6
 """The amount by which a timer may fire early. Deadlines are sums of floats, so they have rounding
@@ -203,7 +204,7 @@ class RaftLoop:
         while True:
             if not raft.progress:
                 await self._leading.park()
-            await trio.sleep(HEARTBEAT_S)
+            await next_tick(HEARTBEAT_S)
             now_s = self._clock()
             if self._is_working(now_s) and now_s < raft.quorum_until_s():
                 raft.grace_s, self.heard_s = self.delays.grace_s(now_s), now_s

@@ -34,6 +34,7 @@ import trio
 
 from dht.core.callbacks import Clock, NameOf
 from dht.core.identity import PeerId, short_id
+from dht.ticks import next_tick
 from grid.protocol import codec
 from grid.protocol.branches import Branch, Position, Standing, path, precedes
 from grid.protocol.job import JobId
@@ -156,7 +157,7 @@ class QuorumRecovery:
     async def run(self) -> None:
         """Check the replica regularly, until cancelled."""
         while True:
-            await trio.sleep(CHECK_S)
+            await next_tick(CHECK_S)
             now_s = self._clock()
             if now_s - self._checked_s > CHECK_S + SLEPT_S:
                 self._awake_s = now_s

@@ -50,6 +50,7 @@ import trio
 
 from dht.core.callbacks import Clock
 from dht.core.identity import PeerId
+from dht.ticks import next_tick_s
 from grid.protocol import features
 from grid.protocol.branches import VOTERS_MAX
 from grid.protocol.errors import NotLeadingError
@@ -75,7 +76,7 @@ This must be longer than the leader's lease. The lease is the time for which a l
 without hearing from a majority. If `LOST_S` were shorter, the cut-off leader of a group of two
 would remove the other member and continue as a majority of one.
 """
-UPKEEP_S: Final = 0.25
+UPKEEP_S: Final = 0.5
 """The interval between checks of the group."""
 BACKOFF_S: Final = 10.0
 """The time before a peer that refused or failed to join is asked again."""
@@ -85,8 +86,8 @@ the group. A member that is unreachable for longer learns the outcome from the l
 announcements, or by asking other peers.
 """
 COMMIT_SPREAD_S: Final = 0.5
-"""The time that all members get to learn that the last entry is committed. It covers two of Raft's
-heartbeat intervals, which are 0.2 s each.
+"""The time that all members get to learn that the last entry is committed. A leader tells them
+within half of this time (see `COMMIT_NOTICE_S`).
 """
 ORPHAN_S: Final = 60.0
 """A member that has the job's outcome but was never dismissed stops by itself after this time."""
@@ -112,7 +113,7 @@ class GroupRepair:
         """Check the group regularly, until cancelled."""
         last_s = self._clock()
         while True:
-            with trio.move_on_after(UPKEEP_S):
+            with trio.move_on_at(next_tick_s(UPKEEP_S)):
                 await self._replica.upkeep.park()
             # The table `replica.needs` holds the needs of a limited number of jobs. We look this
             # job up in every round, even if the result goes unused, because a lookup keeps the

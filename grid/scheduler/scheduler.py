@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from dht.core.identity import PeerId
+from dht.ticks import next_tick
 from grid.ipc import wire
 from grid.ipc.ranges import Range, RangeSet, TaskRange
 from grid.protocol import limits
@@ -231,7 +232,7 @@ class Scheduler(Dispatcher):
         A job that has a `Helpers` object does not need this, because that object calls `sweep`.
         """
         while True:
-            await trio.sleep(limits.HEARTBEAT_S)
+            await next_tick(limits.HEARTBEAT_S)
             self.sweep(trio.current_time())
 
     # ---- tasks on this peer ----

@@ -16,6 +16,7 @@ import trio
 from dht.core.identity import PeerId
 from dht.network import Address
 from dht.supervision import Overseer
+from dht.ticks import next_tick
 from grid.transport.connections import Connections
 from grid.transport.dialling import Dialler
 from grid.transport.errors import PeerUnreachable, Refused
@@ -55,7 +56,7 @@ class Connector:
             for remote in list(self.remotes.values()):
                 if remote.kept:
                     self.dial_if_due(remote)
-            await trio.sleep(KEEP_S)
+            await next_tick(KEEP_S)
 
     async def connect(self, peer: PeerId, addresses: Sequence[Address] = ()) -> None:
         """Connect to `peer` unless it is already connected. Raises PeerUnreachable."""

@@ -40,6 +40,7 @@ from dht.core.identity import PeerId
 from dht.core.membership import Membership
 from dht.network import Address, Network
 from dht.supervision import Overseer
+from dht.ticks import next_tick
 from grid.transport.acceptor import Acceptor
 from grid.transport.blob_reader import BlobReader
 from grid.transport.connections import Connections
@@ -224,7 +225,7 @@ class Mesh:
 
     async def _housekeeping(self) -> None:
         while True:
-            await trio.sleep(HOUSEKEEPING_S)
+            await next_tick(HOUSEKEEPING_S)
             self.recheck()
             self._connections.close_idle()
             self._remotes.tidy()

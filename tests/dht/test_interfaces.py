@@ -22,7 +22,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[SimpleNamespace]:
     made = SimpleNamespace(adapters=[], now_s=0.0)
     monkeypatch.setattr(ifaddr, "get_adapters", lambda: made.adapters)
     monkeypatch.setattr(interfaces, "time", SimpleNamespace(monotonic=lambda: made.now_s))
-    monkeypatch.setattr(interfaces, "_default_hosts", lambda: ["192.168.1.7"])
+    monkeypatch.setattr(interfaces, "_default_hosts", lambda period: ("192.168.1.7",))
     interfaces._read.cache_clear()
     yield made
     interfaces._read.cache_clear()

@@ -23,7 +23,5 @@ async def world(
 ) -> AsyncIterator[World]:
     monkeypatch.setattr(time, "clock_gettime", lambda which: autojump_clock.current_time())
     monkeypatch.setattr(time, "time", autojump_clock.current_time)
-    # Heartbeats take most of these tests' time, so send them less often.
-    monkeypatch.setattr("grid.replication.raft.leader.HEARTBEAT_S", 0.6)
     yield World(tmp_path, nursery)
     assert "Traceback" not in caplog.text

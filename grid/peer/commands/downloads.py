@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.identity import PeerId, peer_from_hex
+from dht.ticks import next_tick
 from grid.ipc.answers.following import Copying
 from grid.ipc.control_client import ControlError
 from grid.peer.asking import for_each, try_request
@@ -117,7 +118,7 @@ class Download:
         async with trio.open_nursery() as nursery:
             with self.listing:
                 while True:
-                    await trio.sleep(ASK_S)
+                    await next_tick(ASK_S)
                     try:
                         while True:
                             told, _ = await queries.ask(job, "finished_files", {"index": index})

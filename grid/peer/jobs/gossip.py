@@ -30,6 +30,7 @@ from dht.core.backoff import Backoff
 from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from dht.core.membership import ANY_TIME, Certificate, Chain, verify_chain
+from dht.ticks import next_tick
 from grid.protocol import features, limits
 from grid.protocol.branches import wins
 from grid.protocol.gossip.announcements import check_announcement
@@ -219,7 +220,7 @@ class Gossip:
                 self._choose(set(contacts))
             for peer in sorted(self._neighbours):
                 self.mesh.keep(peer, [contacts[peer].address] if peer in contacts else [])
-            await trio.sleep(backoff.take())
+            await next_tick(backoff.take())
 
     def _choose(self, peers: set[PeerId]) -> None:
         own = int.from_bytes(self.me, "big")

@@ -37,6 +37,7 @@ import trio
 
 from dht.core.identity import BadSignature, PeerId, short_id
 from dht.core.membership import ANY_TIME, MembershipError, verify_chain
+from dht.ticks import next_tick_s
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
@@ -439,7 +440,7 @@ class _Question:
 
     async def _wait_for_announcement(self) -> None:
         """Wait for the next announcement of any job, for at most `RETRY_S`."""
-        with trio.move_on_after(RETRY_S):
+        with trio.move_on_at(next_tick_s(RETRY_S)):
             await self._queries.announced.park()
 
     def _remember_error(self, error: ControlError) -> None:

@@ -11,11 +11,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-import trio
-
 from dht.address import Address, format_address
 from dht.core.identity import peer_id
 from dht.core.membership import Membership, Role
+from dht.ticks import next_tick
 from grid.ipc.answers.members import Newcomer
 from grid.ipc.control_client import ControlError
 from grid.peer.home import Home, parse_remote
@@ -113,4 +112,4 @@ class Newcomers:
                 for key, address in self._addresses.items():
                     if key not in present and key not in self.membership.amendments.revoked:
                         self.mesh.connect_soon(peer_id(key), [address])
-            await trio.sleep(CHECK_S)
+            await next_tick(CHECK_S)

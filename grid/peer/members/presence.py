@@ -18,6 +18,7 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.core.statements import NAME_CHARS_MAX
+from dht.ticks import next_tick
 from grid.ipc.phrases import plural
 from grid.protocol.job import CANCELLED, FINISHED, JobId, first_leader
 
@@ -103,7 +104,7 @@ class Presence:
         """Check for changes periodically, until cancelled."""
         while True:
             self._check()
-            await trio.sleep(LOOK_S)
+            await next_tick(LOOK_S)
 
     def _check(self) -> None:
         while self._mesh.twins.found:

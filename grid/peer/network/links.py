@@ -26,6 +26,7 @@ import trio
 from dht.core.callbacks import NameOf
 from dht.core.identity import PeerId
 from dht.node import Contact, Node, Unanswered
+from dht.ticks import next_tick
 from grid.ipc.answers.jobs import Reason
 from grid.ipc.phrases import series
 from grid.peer.asking import for_each
@@ -190,7 +191,7 @@ class Links:
         told: dict[PeerId, str] = {}
         async with trio.open_nursery() as nursery:
             while True:
-                await trio.sleep(CHECK_S)
+                await next_tick(CHECK_S)
                 for peer in self._due()[: TESTS_MAX - len(nursery.child_tasks)]:
                     self._tested_s[peer] = trio.current_time()
                     nursery.start_soon(self._test, peer)

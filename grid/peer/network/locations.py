@@ -23,6 +23,7 @@ from dht.core.identity import ID_BYTES, PeerId, peer_id
 from dht.core.records import VALUE_BYTES_MAX, RecordError
 from dht.discovery import Discovery
 from dht.kademlia.protocol import is_loopback
+from dht.ticks import next_tick
 from grid.protocol import codec
 from grid.transport.dialling import ADDRESSES_OFFERED_MAX
 from grid.transport.errors import TransportError
@@ -89,7 +90,7 @@ async def publish(node: Node, mesh: Mesh, relays: Relays) -> None:
     """
     published, renew_at_s = b"", 0.0
     while True:
-        await trio.sleep(CHECK_S)
+        await next_tick(CHECK_S)
         offered = map(parse_address, mesh.credentials.describe().addresses)
         location = Location(
             tuple(address for address in offered if address)[:ADDRESSES_OFFERED_MAX],

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.identity import PeerId
+from dht.ticks import next_tick
 from grid.transport.channel import Way
 from grid.transport.errors import TransportError
 
@@ -62,7 +63,7 @@ class Relays:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_probing)
             while True:
-                await trio.sleep(CHECK_S)
+                await next_tick(CHECK_S)
                 self._notice_new_network()
                 self._choose()
 
@@ -97,7 +98,7 @@ class Relays:
         """
         async with trio.open_nursery() as nursery:
             while True:
-                await trio.sleep(CHECK_S)
+                await next_tick(CHECK_S)
                 if self._far_relays < RELAYS:
                     for contact in islice(self._next_to_test(), PROBES_MAX):
                         nursery.start_soon(self._probe, contact)

@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from dht.core.callbacks import Clock
 from dht.core.identity import PeerId, peer_from_hex
 from dht.supervision import Nursery
+from dht.ticks import next_tick
 from grid.ipc.answers.jobs import Description
 from grid.ipc.answers.watching import Traced
 from grid.peer.archive import folders
@@ -50,7 +51,7 @@ if TYPE_CHECKING:
 
 PULL_S: Final = 1.0
 """The shortest interval between two routine pulls."""
-PULL_AGE_SHARE: Final = 1 / 30
+PULL_AGE_SHARE: Final = 1 / 5
 """The interval grows to this share of the job's age, but not beyond `SAVE_S`. That much of a dead
 machine's lane may be missing.
 """
@@ -134,7 +135,7 @@ class Traces:
     async def run(self) -> None:
         """Keep the traces of this peer's jobs up to date, until cancelled."""
         while True:
-            await trio.sleep(PULL_S)
+            await next_tick(PULL_S)
             for job in dict.fromkeys((*self._jobs.led, *self._jobs.hosted, *self._ending)):
                 loaded = self._load(job)
                 age_s = trio.current_time() - loaded.since_s

@@ -25,6 +25,7 @@ from grid.replication.raft.limits import (
     APPEND_BYTES_MAX,
     APPEND_ENTRIES_MAX,
     CATCH_UP_ENTRIES_MAX,
+    COMMIT_NOTICE_S,
     ELECTION_S,
     ENTRY_BYTES_MAX,
     HEARTBEAT_S,
@@ -295,6 +296,7 @@ class LeaderRole(RaftBase):
         index = copies[-config.quorum]
         if index > self.commit and self._committable(index):
             self._commit_to(index)
+            self._heartbeat_due_s = min(self._heartbeat_due_s, self._now_s + COMMIT_NOTICE_S)
             if self.node not in self.log.config.voters and self.log.config_index <= index:
                 self._become_follower(self.term, None, Why.REMOVED)
 

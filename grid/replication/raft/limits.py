@@ -8,23 +8,25 @@ from __future__ import annotations
 
 from typing import Final
 
-HEARTBEAT_S: Final = 0.2
-"""The interval between a leader's heartbeats. It is short enough that several heartbeats can be
-lost without causing an election.
-"""
+HEARTBEAT_S: Final = 0.5
+"""The interval between a leader's heartbeats. They are most of the cost of a quiet job."""
+COMMIT_NOTICE_S: Final = 0.2
+"""Followers learn of a commit from the next heartbeat, which is sent at most this much later."""
 ELECTION_S: Final = 2.0
-"""The minimum election timeout. It must outlast a network outage of one second, such as a Wi-Fi
-handover. TCP doubles its retransmission delay after each attempt, so such an outage can stall a
-connection for 1.7 seconds. For example, a first delay of 0.24 s gives attempts at 0.24, 0.72 and
-1.68 s. The timeout also allows for one heartbeat interval of silence before the outage began.
+"""The election timeout without a grace period. Every release promises at least this much."""
+GRACE_S_MIN: Final = 0.3
+"""The grace period on a calm grid. With it, the timeout outlasts a network outage of one second,
+such as a Wi-Fi handover. TCP doubles its retransmission delay after each attempt, so such an outage
+can stall a connection for 1.7 seconds. For example, a first delay of 0.24 s gives attempts at 0.24,
+0.72 and 1.68 s. The timeout also allows for one heartbeat interval of silence before the outage.
 """
 GRACE_S_MAX: Final = 120.0
 """The longest grace period, which is the time that a member adds to `ELECTION_S` after it has seen
 delays. It also limits what a faulty member can promise or ask for.
 """
-ELECTION_SPREAD_S: Final = 0.8
-"""The maximum random time that is added to `ELECTION_S`, so that followers do not start elections
-simultaneously. On a calm grid, every follower thus starts one within 2.8 s of the leader's last
+ELECTION_SPREAD_S: Final = 0.6
+"""The maximum random time that is added to the timeout, so that followers do not start elections
+simultaneously. On a calm grid, every follower thus starts one within 2.9 s of the leader's last
 message, which leaves time to replace an unplugged leader within three seconds.
 """
 DOUBT_S: Final = 0.15

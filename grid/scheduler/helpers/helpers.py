@@ -28,6 +28,7 @@ import trio
 
 from dht.core.callbacks import NameOf, PeerPredicate
 from dht.core.identity import Identity, PeerId, short_id
+from dht.ticks import next_tick
 from grid.ipc.ranges import Range, RangeSet, StageRange, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import FencedError, RefusedError
@@ -569,7 +570,7 @@ class Helpers:
 
     async def _sweep(self) -> None:
         while True:
-            await trio.sleep(limits.HEARTBEAT_S)
+            await next_tick(limits.HEARTBEAT_S)
             now_s = trio.current_time()
             self.granter.expire(now_s)
             self.scheduler.sweep(now_s)

@@ -6,8 +6,7 @@ import contextlib
 import errno
 from typing import TYPE_CHECKING, Final
 
-import trio
-
+from dht.ticks import next_tick
 from grid.protocol.errors import NotLeadingError, in_one_line
 from grid.replication.state.events import Sealed
 from grid.replication.state.history import MERGED_VOLUMES
@@ -25,7 +24,7 @@ SEAL_EVENTS: Final = 8_000
 """Finished work is sealed after this many events. A short job never gets that far."""
 MERGED_BYTES_MAX: Final = 16 << 20
 """Volumes are merged only if they take at most this much together."""
-LOOK_S: Final = 0.25
+LOOK_S: Final = 0.5
 """The interval at which the leader looks whether a volume is due."""
 
 
@@ -61,7 +60,7 @@ class Sealer(Extension):
         retirements, since, inline_bytes = -1, 0, 0
         with contextlib.suppress(NotLeadingError):
             while True:
-                await trio.sleep(LOOK_S)
+                await next_tick(LOOK_S)
                 if recorder.retirements != retirements:
                     # What a checkpoint or an earlier leader has left in the state counts as new.
                     retirements, inline_bytes = recorder.retirements, 0

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import trio
 
+from dht.ticks import next_tick
 from grid.api.folders import changes
 from grid.ipc import umask
 from grid.platform.notifications import COUNTING
@@ -272,7 +273,7 @@ async def warn_of_limits(
     estimate, free = Tally(), 0
     counted_s = spent_s = 0.0
     while not exited.is_set():
-        await trio.sleep(LOOK_S)
+        await next_tick(LOOK_S)
         # These errors are expected, because the script is changing the folder during the count.
         with suppress(OSError, trees.TooDeepError):
             before, free = free, os.statvfs(place.folder).f_ffree

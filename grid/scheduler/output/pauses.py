@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from dht.ticks import next_tick
 from grid.ipc import wire
 from grid.protocol.errors import PeerError
 from grid.scheduler.extension import Extension, Run
@@ -83,7 +84,8 @@ class Pauses(Extension):
         helpers, room = self._helpers, self._place.runner.room
         is_told, quiet_until_s, pause_s = False, 0.0, 0.0
         while True:
-            await trio.sleep(LOOK_S + pause_s)
+            await trio.sleep(pause_s)
+            await next_tick(LOOK_S)
             began_s = trio.current_time()
             if self._arrived and (room.is_short or NO_ROOM in helpers.reasons.values()):
                 # These errors are expected, because the script is changing the folder meanwhile.

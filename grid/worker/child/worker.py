@@ -35,6 +35,9 @@ TICK_S: Final = 0.1
 """The clock thread's interval. It limits how long a running task can delay earlier results, printed
 output, or the answer to a `wire.Revoke` (the daemon's request to return a queued bundle).
 """
+TICK_SHARE: Final = 0.05
+TICK_S_MAX: Final = 0.5
+"""While one bundle keeps running, each interval is longer by this share, up to this limit."""
 NESTED_TICK_S: Final = 0.02
 """The clock thread's interval once a task has started subtasks. A task that waits for its subtasks
 must give up its core, because the subtasks may need that core in order to run. The shorter interval
@@ -76,7 +79,8 @@ class Worker:
         """
         self._order: SimpleQueue[int] = SimpleQueue()
         """The bundles' numbers in the order of arrival, including those of revoked bundles."""
-        self._busy = False
+        self._running: int | None = None
+        """The number of the bundle that is running."""
         self._tasks = TaskLoop(channel, setup, cell, self._take)
         self._session = self._tasks.session
 
@@ -109,9 +113,9 @@ class Worker:
             self._channel.send(wire.Returned(number))
             return
         loader = self._tasks.loader
-        loader.forked, self._busy = False, True
+        loader.forked, self._running = False, number
         self._tasks.run(*queued)
-        self._busy = False
+        self._running = None
         if queued[0].shared:
             self._channel.send(wire.Unmapped(number, loader.unmap()))
 
@@ -139,12 +143,15 @@ class Worker:
         signals.refuse()
         slot, reporter, reading = self._session.slot, self._tasks.reporter, self._session.reading
         assert slot is not None, "a worker's session has no slot"
-        checked_s = time.monotonic()
+        checked_s, tick_s = time.monotonic(), TICK_S
         with contextlib.suppress(ChannelClosed):
             while True:
-                self._tasks.stopwatch.watch(NESTED_TICK_S if self._session.nested else TICK_S)
+                before = self._running
+                self._tasks.stopwatch.watch(NESTED_TICK_S if self._session.nested else tick_s)
                 self._tasks.prints.tick()
-                if not self._busy:
+                is_same = before is not None and before == self._running
+                tick_s = min(tick_s * (1 + TICK_SHARE), TICK_S_MAX) if is_same else TICK_S
+                if self._running is None:
                     continue
                 if time.monotonic() > checked_s + interruptions.CHECK_S:
                     interruptions.exit_if_interrupted(self._session)

@@ -55,6 +55,8 @@ __all__ = ["Child", "ChildGone", "JobProcesses", "WorkerPool", "WorkerStartError
 
 RECOUNT_S_MAX: Final = 5.0
 """The longest pause between two exact measurements of a worker (see `WorkerPool._recount`)."""
+GROWTH_BYTES_MIN: Final = 1 << 20
+"""Children that have grown by more than this since the last measurement are measured again soon."""
 AVAILABLE_SHARE_MIN: Final = 0.04
 """The fraction of the machine's memory that must stay available. If less is available, the pool
 kills the largest child, because the kernel might otherwise kill the daemon.
@@ -185,10 +187,9 @@ class WorkerPool:
         # A container or a batch system may allow less than the machine has.
         allowed = min(total, capacity.memory_bytes())
         killed_at_s = -RELIEF_S
-        spent_s = 0.0
+        room, used = 0, 0
         while True:
-            # Spend at most a twentieth of a core on measuring, however many children there are.
-            await next_poll(POLL_S + 20 * spent_s)
+            await next_poll(room)
             began_s = trio.current_time()
             children = self.children()
             sizes = {child: child.rss_bytes() for child in children}
@@ -205,14 +206,19 @@ class WorkerPool:
                     self._parts.start_soon(self._recount, child)
             _, available = resources.machine_bytes()
             now = trio.current_time()
-            spent_s = now - began_s
-            left = available if allowed == total else min(available, allowed - sum(sizes.values()))
+            before, used = used, sum(sizes.values())
+            left = available if allowed == total else min(available, allowed - used)
+            # The job's trace needs many samples of memory that grows.
+            has_limits = any(child.memory_bytes_max for child in children)
+            room = 0 if has_limits or used - before > GROWTH_BYTES_MIN else left
             available += on_measured(allowed, left)
             if sizes and available < AVAILABLE_SHARE_MIN * total and now - killed_at_s > RELIEF_S:
                 killed_at_s = now
                 # Prefer to kill a worker. Its tasks can run again, but the job depends on its
                 # driver.
                 max(sizes, key=lambda child: (child.role == "worker", sizes[child])).kill("memory")
+            # Spend at most a twentieth of a core on measuring, however many children there are.
+            await trio.sleep(max(0.0, 20 * (now - began_s) - POLL_S))
 
     async def _recount(self, child: Child) -> None:
         """Measure a worker exactly, and kill it if it is still over its limit.

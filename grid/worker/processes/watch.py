@@ -9,6 +9,7 @@ polls the processes' use of resources, and kills them all if they exceed a limit
   (see `sandbox/kernel.py`).
 - Some measurements are expensive. They normally run only occasionally. They also run if the
   machine's free memory or disk space drops so far that the job could be over its limit.
+- Measurements are rare while the job is too far from a limit to reach it before the next one.
 - A job can hold memory that no measurement finds. If the machine runs out of memory, sandboxes are
   therefore killed even if they seem to be within their limits. Their jobs may start new sandboxes.
 """
@@ -29,6 +30,7 @@ from typing import Final, Protocol, TypeVar
 
 import trio
 
+from dht.ticks import next_tick
 from grid.ipc.phrases import format_limit
 from grid.platform import capacity, memory, resources
 from grid.platform.features import KERNEL_VERSION
@@ -43,14 +45,17 @@ from grid.worker.sandbox import kernel, usage
 T = TypeVar("T")
 
 POLL_S: Final = 0.25
-"""The usual interval between measurements, and the shortest pause that one may ask for."""
+"""The interval between the cheap measurements of something that is near its limit."""
 POLL_S_MAX: Final = 1.0
-"""The longest interval between routine measurements. To keep the cost low, each pause is 200 times
-the processor time of the last measurement. The pause is then clamped between `POLL_S` and this
-value.
+"""The interval between those of something that is not."""
+NEAR_BYTES_PER_CORE: Final = 1 << 30
+"""Memory or disk space is near its limit if less than this is left for each core. A core fills
+about that much in `POLL_S_MAX`.
 """
+PAUSE_PER_COST: Final = 200
+"""The pause after an expensive measurement is at least this many times its processor time."""
 RECOUNT_S: Final = 10.0
-"""The longest interval between expensive measurements of a job's memory."""
+"""The longest interval between expensive measurements of a job's memory or processes."""
 WALK_S: Final = 30.0
 """The longest interval between measurements of a job's files. Watching the disk's free space is not
 enough, because other programs may free as much space as the job takes.
@@ -212,9 +217,11 @@ class Watch:
         self._written: int | None = None
         self._denials = 0
         self._oom_since_s = math.inf
+        self._began_s = 0.0
 
     async def run(self, exceeded: Callable[[LimitError], None]) -> None:
         """Monitor the job until cancelled. If it exceeds a limit, kill it and call `exceeded`."""
+        self._began_s = trio.current_time()
         try:
             await self._run(exceeded)
         finally:
@@ -289,50 +296,61 @@ class Watch:
             f"the job {what} on {self._limits.name}: to allow more there, use grid set {option}"
         )
 
-    async def _in_thread(
-        self, measure: Callable[..., T], *arguments: object, pause_s_max: float = POLL_S_MAX
-    ) -> tuple[T, float]:
+    async def _in_thread(self, measure: Callable[..., T], *arguments: object) -> tuple[T, float]:
         """Run `measure` in a thread. Return its result, and a pause in proportion to its cost."""
 
         def timed() -> tuple[T, float]:
             began_s = time.thread_time()
-            return measure(*arguments), min(
-                max(POLL_S, 200 * (time.thread_time() - began_s)), pause_s_max
-            )
+            return measure(*arguments), PAUSE_PER_COST * (time.thread_time() - began_s)
 
         return await trio.to_thread.run_sync(timed, limiter=self._limiter, abandon_on_cancel=True)
 
+    def _due_s(self, pause_s: float, room_bytes: int, pause_s_max: float) -> float:
+        """Return the time for the next expensive measurement of something with this much room.
+
+        Far from the limit, the pause grows with the job's age.
+        """
+        now_s = trio.current_time()
+        if not is_near(room_bytes):
+            pause_s = max(pause_s, now_s - self._began_s)
+        return now_s + min(pause_s, pause_s_max)
+
     async def _watch_processes(self) -> None:
+        """Check the processes whenever the machine has started one, and rarely otherwise."""
         # Give the sandbox a chance to start first.
         await trio.lowlevel.checkpoint()
+        newest, due_s = None, -math.inf
         while True:
-            _, pause_s = await self._in_thread(self._check_processes, self._watched.pids)
-            await next_poll(pause_s)
+            before, newest = newest, resources.newest_process()
+            room = self._free[0] - self._free_min
+            is_quiet = newest == before and not self._limits.cores and not is_near(room)
+            if not is_quiet or trio.current_time() > due_s:
+                _, pause_s = await self._in_thread(self._check_processes, self._watched.pids)
+                due_s = self._due_s(pause_s, room, RECOUNT_S)
+            await next_poll(room)
 
     async def _watch_memory(self) -> None:
         """Enforce the memory limit. A job can make this measurement slow, so it has its own loop
         and can't delay the other checks.
         """
-        relieved_s, pause_s, due_s, at_most, available = math.inf, POLL_S, -math.inf, 0, 0
+        relieved_s, due_s, at_most, available = math.inf, -math.inf, 0, 0
+        counted = self._threads
         while True:
-            await next_poll(min(pause_s, POLL_S_MAX))
-            short = _is_short(AVAILABLE_SHARE_LOW)
-            before, available = available, resources.machine_bytes()[1]
+            await next_poll(min(available, self._memory_max - at_most))
+            before, (total, available) = available, resources.machine_bytes()
+            short = available < AVAILABLE_SHARE_LOW * total
             # The job's memory can have grown by at most the drop in the machine's available memory.
             at_most += max(0, before - available)
-            if at_most <= self._memory_max and not short and trio.current_time() < due_s:
+            is_safe = at_most <= self._memory_max and not short and counted == self._threads
+            if is_safe and trio.current_time() < due_s:
                 continue
-            used, pause_s = await self._in_thread(
-                self._memory, 0 if short else self._memory_max, pause_s_max=RECOUNT_S
-            )
-            at_most, due_s = used.size, trio.current_time() + pause_s - POLL_S_MAX
+            counted = self._threads
+            used, pause_s = await self._in_thread(self._memory, 0 if short else self._memory_max)
+            at_most = used.size
+            due_s = self._due_s(pause_s, self._memory_max - at_most, RECOUNT_S) - POLL_S_MAX
             if used.size <= self._memory_max:
                 relieved_s = math.inf
-                if (
-                    short
-                    and not used.exact
-                    and sum(usage.ownerless_bytes()) > resources.machine_bytes()[0] // 4
-                ):
+                if short and not used.exact and sum(usage.ownerless_bytes()) > total // 4:
                     self._make_room()
             elif relieved_s == math.inf and self._relieve(used.size - self._memory_max):
                 relieved_s = trio.current_time()
@@ -376,12 +394,13 @@ class Watch:
         """Kill the sandbox if the machine stays almost out of memory for `RELIEF_S`."""
         enough_s = trio.current_time()
         while True:
-            await next_poll(POLL_S)
-            if not _is_short(AVAILABLE_SHARE_MIN):
+            total, available = resources.machine_bytes()
+            if available >= AVAILABLE_SHARE_MIN * total:
                 enough_s = trio.current_time()
             elif trio.current_time() - enough_s > RELIEF_S:
                 enough_s = trio.current_time()
                 self._make_room()
+            await next_poll(available)
 
     def _make_room(self) -> None:
         """Kill the sandbox, which also frees its unmeasured memory. The job may start a new one."""
@@ -472,12 +491,12 @@ class Watch:
     async def _watch_disk(self) -> None:
         at_most, due_s = 0, trio.current_time() + POLL_S_MAX
         while True:
-            await next_poll(POLL_S)
+            await next_poll(self._disk_max - at_most)
             before, self._free = self._free, usage.free_bytes(self._folder)
             at_most += sum(max(0, old - new) for old, new in zip(before, self._free, strict=True))
             if at_most > self._disk_max or trio.current_time() > due_s:
-                at_most, pause_s = await self._in_thread(self._count_files, pause_s_max=WALK_S)
-                due_s = trio.current_time() + max(POLL_S_MAX, pause_s)
+                at_most, pause_s = await self._in_thread(self._count_files)
+                due_s = self._due_s(max(POLL_S_MAX, pause_s), self._disk_max - at_most, WALK_S)
 
     def _count_files(self) -> int:
         # `lent/` holds data that the daemon provides to the job, so it never counts. Input files
@@ -519,7 +538,7 @@ class Watch:
         charged, credit, size = 0, 0, resources.own_bytes(os.getpid())
         while charged <= (allowed := PEER_BYTES + self._memory_max // 2):
             before = {child: child.received_bytes for child in self._watched.children}
-            await next_poll(POLL_S)
+            await next_poll(allowed - charged)
             before = dict.fromkeys(self._watched.children, 0) | before
             sent = sum(child.received_bytes - count for child, count in before.items())
             grown = resources.own_bytes(os.getpid()) - size
@@ -531,13 +550,14 @@ class Watch:
         )
 
 
-async def next_poll(pause_s: float) -> None:
-    """Sleep for at most `pause_s`, until a multiple of `POLL_S` on trio's clock.
+def is_near(room_bytes: int) -> bool:
+    """Return True if a job could use up this much room between two rare measurements."""
+    return room_bytes < NEAR_BYTES_PER_CORE * len(capacity.allowed_cores())
 
-    Waking the peer takes a core from a task, and costs more than most measurements. All of them
-    therefore share their wake-ups.
-    """
-    await trio.sleep_until((trio.current_time() + pause_s) // POLL_S * POLL_S)
+
+async def next_poll(room_bytes: int) -> None:
+    """Sleep until the next measurement of something that is this far below its limit."""
+    await next_tick(POLL_S if is_near(room_bytes) else POLL_S_MAX)
 
 
 async def shrink() -> None:
@@ -555,8 +575,3 @@ async def shrink() -> None:
 def _job_bytes(given: int | None) -> int:
     """Return a job's memory limit on a machine whose `--memory` is `given`."""
     return given + OVERHEAD_BYTES if given else int(MEMORY_SHARE * resources.machine_bytes()[0])
-
-
-def _is_short(share: float) -> bool:
-    total, available = resources.machine_bytes()
-    return available < share * total

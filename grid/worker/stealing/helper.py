@@ -52,6 +52,7 @@ from dht.core.backoff import Backoff
 from dht.core.bounded import BoundedTable
 from dht.core.identity import BadSignature, Identity, PeerId, short_id
 from dht.supervision import Nursery
+from dht.ticks import next_tick_s
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import BlobLostError, PeerError, RefusedError, cause_of, in_one_line
@@ -390,7 +391,8 @@ class Helper:
         # than the leader can refer idle ones to them. Tasks are thus fetched ahead only once timed.
         is_timed = any(stage.pace.per_task_s for stage in runner.store.stages.values())
         is_due = is_timed and trio.current_time() > helped.granted_s + AHEAD_PAUSE_S
-        if is_due or not helped.remote.is_crowded:
+        # A busy machine doesn't keep asking in vain. It asks again when a slot is free.
+        if (is_due or not helped.remote.is_crowded) and not self._policy.is_dry(job):
             wanted += runner.busy - runner.stuck
         return wanted if runner.remaining_s() < limits.STEAL_LOW_WATER_S * wanted else 0
 
@@ -716,7 +718,7 @@ class Helper:
     async def _watch(self, job: JobId, helped: HelpedJob, remote: RemoteScheduler) -> None:
         """Return when the job ends, is handed over, or has had no leader for too long."""
         while not helped.leaving.is_set():
-            with trio.move_on_after(limits.HEARTBEAT_S):
+            with trio.move_on_at(next_tick_s(limits.HEARTBEAT_S)):
                 await helped.leaving.wait()
             entry = self._board.get(job)
             if entry is None or not entry.live:

@@ -31,6 +31,7 @@ import msgspec
 import trio
 
 from dht.core.identity import Identity, PeerId
+from dht.ticks import next_tick
 from grid.ipc import wire
 from grid.ipc.ranges import RangeSet, StageTasks, TaskRange
 from grid.protocol import features, limits
@@ -511,7 +512,7 @@ class RemoteScheduler:
                     > self._interval_s - limits.HEARTBEAT_S / 2
                 ):
                     self._claim()
-                await trio.sleep(limits.HEARTBEAT_S)
+                await next_tick(limits.HEARTBEAT_S)
 
     def _on_heartbeat(self) -> None:
         """Take back expired grants, resend overdue results, and renew the allowance for output."""

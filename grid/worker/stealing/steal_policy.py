@@ -130,6 +130,11 @@ class StealPolicy:
         if source is not None and source.asked_leader:
             source.backoff.max_s = min(max(most_s, limits.STEAL_BACKOFF_S_MAX), limits.JOB_FORGET_S)
 
+    def is_dry(self, job: JobId) -> bool:
+        """Return True if so many requests in a row were refused that the pauses are long."""
+        source = self._sources.get(job)
+        return source is not None and source.backoff.pause_s >= limits.STEAL_BACKOFF_S_MAX
+
     def sent_away(self, job: JobId, for_s: float, now_s: float) -> None:
         """Record that a refusal asks this peer to turn to its neighbours for about `for_s`.
 

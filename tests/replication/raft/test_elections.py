@@ -96,8 +96,8 @@ def test_election_timeouts_are_random_in_a_fixed_interval() -> None:
         cluster.tick(1)
         spans.append(cluster[1].election_due_s - before)
     assert min(spans) >= 2.0
-    assert max(spans) < 2.8
-    assert max(spans) - min(spans) > 0.7
+    assert max(spans) < 2.6
+    assert max(spans) - min(spans) > 0.55
     assert len(set(spans)) == 200
 
 

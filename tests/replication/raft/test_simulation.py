@@ -167,4 +167,4 @@ def test_calm_group_has_one_leader_and_few_messages() -> None:
     assert leader is not None
     assert leader.raft is not None
     assert leader.raft.role is Role.LEADER
-    assert world.points[Point.SEND_HEARTBEAT] == pytest.approx(60 / 0.2 * 4, rel=0.02)
+    assert world.points[Point.SEND_HEARTBEAT] == pytest.approx(60 / 0.5 * 4, rel=0.02)

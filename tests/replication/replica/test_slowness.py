@@ -95,7 +95,7 @@ async def test_leader_that_dies_after_delays_is_replaced_at_once(
     async with peers(3) as world:
         job = await world.found()
         host, _ = await world.led(job)
-        await stall(world, host, 1.5)
+        await stall(world, host, 1.25)
         await world.kill(host.number)
         await world.led(job, DOUBT_S + 0.1, but=host)
 
@@ -134,7 +134,8 @@ async def test_lease_ends_before_followers_that_promise_no_grace_may_vote(
             send(sender, to, data)
 
         world.send = without_grace
-        await stall(world, host, 1.5)
+        await trio.sleep(1)
+        await stall(world, host, 1.25)
         assert replica.leads()
         assert replica.raft.grace_s > ELECTION_S
         world.isolate(host.number)

@@ -91,6 +91,7 @@ async def test_pool_ends_an_idle_worker_and_not_the_largest(
     await trio.sleep(1)
     children = [*resting.workers, *busy.workers]
     for child, size in zip(children, (30 * GIB, 69 * GIB), strict=True):
+        child.memory_bytes_max = 0
         child.role, child.rss_bytes, child.exceeds = "worker", partial(int, size), lambda _: False
     monkeypatch.setattr(resources, "machine_bytes", lambda: (physical * GIB, available * GIB))
     monkeypatch.setattr(capacity, "memory_bytes", lambda: 100 * GIB)
