@@ -106,10 +106,11 @@ COPY_BYTES_PER_S: Final = 100e6
 """The assumed speed of copying a result, which is that of a gigabit network. A pure task's result
 is not stored if the task took less than `COPY_S` plus the time to copy the result.
 """
-SAVED_S_MAX: Final = 0.1
+SAVED_S_MAX: Final = 1.0
 """The time that was saved by not storing results is credited to the next ones, up to this amount.
 A quick task that had to wait for a core thus still counts as quick. Storing its result would make
-further tasks wait, until all results were stored.
+further tasks wait, until all results were stored. A quota of processor time stops all workers at
+once for up to 0.1 s, so the credit must be a multiple of that.
 """
 CHEAP_BYTES_MAX: Final = 2 << 20
 """A job stores this many bytes of such cheap results anyway, so that `--reuse` repeats none of the

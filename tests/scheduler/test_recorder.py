@@ -238,11 +238,11 @@ async def test_one_delayed_task_among_quick_ones_is_not_kept_but_a_slow_one_is(
     world: World, nursery: trio.Nursery
 ) -> None:
     data = bytes(CHEAP_BYTES_MAX + 1)
-    for number, elapsed_s in enumerate([*[0] * 20, SAVED_S_MAX, 2 * SAVED_S_MAX]):
+    for number, elapsed_s in enumerate([*[0] * 50, SAVED_S_MAX, 2 * SAVED_S_MAX]):
         world.done(number, data, elapsed_us=int(elapsed_s * 1e6))
     nursery.start_soon(world.recorder.run)
-    await settled(world, 22)
-    assert [event.result is None for event in world.replica.events] == [True] * 21 + [False]
+    await settled(world, 52)
+    assert [event.result is None for event in world.replica.events] == [True] * 51 + [False]
 
 
 async def test_impure_results_are_kept_however_cheap(world: World, nursery: trio.Nursery) -> None:

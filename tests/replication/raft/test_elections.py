@@ -330,7 +330,7 @@ def test_partitioned_member_does_not_disturb_when_it_is_back() -> None:
     cluster.advance(30)
     cluster.blocked.clear()
     cluster.campaign(3)
-    cluster.tick(1)
+    cluster.advance(0.5)
     cluster.stabilize()
     assert (cluster[1].role, cluster[1].term, cluster[3].leader) == (Role.LEADER, 1, node(1))
 

@@ -38,6 +38,8 @@ async def stall(world: World, host: Host, seconds: float) -> None:
     world.watch = before
     for sender, to, data in held:
         world.send(sender, to, data)
+        # A connection keeps the order of its messages.
+        await trio.sleep(1e-5)
     await trio.sleep(1)
 
 
