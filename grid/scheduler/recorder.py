@@ -90,6 +90,11 @@ much as the extra blob does.
 """
 GATHER_S: Final = 0.1
 """A result waits this long for others that can share its blob, unless an urgent event follows."""
+GATHER_PER_STORE: Final = 25
+GATHER_S_MAX: Final = 1.0
+"""On a slow machine, a result waits this many times as long as storing a blob takes, up to this
+limit. Storing, copying and logging thus take the same small share of every machine's time.
+"""
 ARGUMENTS_KEPT_BYTES_MAX: Final = 64 << 20
 """This many bytes of arguments are stored in blobs, so that a replay can compare its own
 arguments with them. For further segments, only a hash is stored. If the hash of one of those
@@ -304,6 +309,8 @@ class EventRecorder(Recorder):
         self._storing = trio.Lock()
         self.exposure = Exposure(self._append)
         self._lone_bytes = self._cheap_bytes = 0
+        self._store_s = 0.0
+        """A moving average of the time that it takes to store a blob."""
         self._saved_s = 0.0
         self._sequence = 0
         self.appended = 0
@@ -632,7 +639,8 @@ class EventRecorder(Recorder):
     async def _gather(self) -> None:
         first = self._queue[0]
         if isinstance(first, _Unstored):
-            with trio.move_on_at(first.since_s + GATHER_S):
+            wait_s = min(max(GATHER_S, GATHER_PER_STORE * self._store_s), GATHER_S_MAX)
+            with trio.move_on_at(first.since_s + wait_s):
                 while self._queue and self._gathering:
                     await self._wake.park()
 
@@ -679,7 +687,10 @@ class EventRecorder(Recorder):
             total += item.size
             if item.size >= ALONE_BYTES:
                 break
-        for at, where in zip(chosen, await self._store_items([*chosen.values()]), strict=True):
+        began_s = trio.current_time()
+        places = await self._store_items([*chosen.values()])
+        self._store_s += (trio.current_time() - began_s - self._store_s) / 4
+        for at, where in zip(chosen, places, strict=True):
             self._queue[at] = chosen[at].event(where)
             self._unstored_bytes -= chosen[at].size
 
