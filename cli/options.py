@@ -42,7 +42,7 @@ accepted. It does not disable the safety checks in `cli.destination`.
 """
 
 
-def _complete_job(incomplete: str) -> list[tuple[str, str]]:
+def complete_job(incomplete: str) -> list[tuple[str, str]]:
     """Return the tab completions for a job argument, each with a description.
 
     The newest job with a given name is offered by its name, and older ones by their ids.
@@ -61,9 +61,9 @@ JOB_HELP = (
     "A job's name, its id, or the start of its id. "
     "'last' is the newest job submitted from this machine."
 )
-JOB = argument(metavar="JOB", help=JOB_HELP, autocompletion=_complete_job)
+JOB = argument(metavar="JOB", help=JOB_HELP, autocompletion=complete_job)
 _LAST_HELP = f"{JOB_HELP.rstrip('.')}, or the grid's newest job if this machine submitted none."
-LAST_JOB = argument(default="last", metavar="JOB", help=_LAST_HELP, autocompletion=_complete_job)
+LAST_JOB = argument(default="last", metavar="JOB", help=_LAST_HELP, autocompletion=complete_job)
 """A job argument for commands in which it is optional and defaults to "last"."""
 
 

@@ -8,7 +8,7 @@ fields of a `Flags` struct instead.
   `status.py` and `doctor.py`. `grid add` has the package `cli.adding`.
 - Sharing machines: `sharing/` (set, usage).
 - Jobs: `submit.py`, `run.py`, `jobs.py` (jobs, show, cancel, explain), `results.py` (logs, wait,
-  result) and `forget.py`.
+  result), `retry.py` and `forget.py`.
 - SQL: `sql.py`, `sql_views.py`, `secrets.py`, and their helper `sql_tables.py`.
 - The shared file system, grid://: `fs.py` (ls, mv, rm, fsck) and `fs_transfer.py` (put, get, cat).
 """
@@ -52,7 +52,7 @@ FIRST_WEEK = {
     "status": "Show the machines and jobs, or with JOB, how one job is doing.",
     "logs": "Print the output of a job, or of one of its tasks.",
     "result": "Print a job's output, and download its files.",
-    "cancel": "Cancel a job.",
+    "cancel": "Cancel jobs.",
     "ui": "Watch the machines and jobs in a browser.",
     "doctor": "Check this machine, and say how to mend what is wrong.",
 }
@@ -82,6 +82,7 @@ COMMANDS = {
     "wait": Command("cli.commands.results", "wait", JOBS, SCRIPT_EXIT_STATUS),
     "result": Command("cli.commands.results", "result", JOBS, SCRIPT_EXIT_STATUS),
     "cancel": Command("cli.commands.jobs", "cancel", JOBS),
+    "retry": Command("cli.commands.retry", "retry", JOBS, SCRIPT_EXIT_STATUS),
     "forget": Command("cli.commands.forget", "forget", JOBS),
     "explain": Command("cli.commands.jobs", "explain", JOBS),
     "tasks": Command("cli.commands.watching.tasks", "tasks", JOBS),

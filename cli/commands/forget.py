@@ -52,6 +52,8 @@ def _report(result: Forgotten) -> None:
         console.say(f"job {job} is removed from {series(names)}")
     elif not result.kept_on:
         console.say(f"job {job} has already been removed")
+    for step in result.waiting:
+        console.warn(f"{clean(step.name)} ({short(step.id)}) needed job {job}, and now fails")
     for machine in result.kept_on:
         console.alert(f"{clean(machine.name)} still keeps job {job}: {clean(machine.reason)}")
     if result.kept_on:

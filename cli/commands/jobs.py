@@ -24,11 +24,21 @@ from cli.display.text import (
     wrap_line,
 )
 from cli.display.verify import checks_of, name_in
-from cli.options import JOB, JSON, LAST_JOB, job_rows, open_client, open_job
-from cli.parameters import option
+from cli.errors import FAILED, Exit
+from cli.options import (
+    JOB_HELP,
+    JSON,
+    LAST_JOB,
+    complete_job,
+    job_rows,
+    open_client,
+    open_job,
+    resolve_job,
+)
+from cli.parameters import argument, option
 from cli.records import Findings, JobList, JobState, NotableTasks, OfJob, UnreadableItem
 from grid.ipc.answers.jobs import Cancelled, Description, Explanation
-from grid.ipc.control_client import Client, ControlError, typed
+from grid.ipc.control_client import Client, ConnectionLost, ControlError, typed
 from grid.ipc.phrases import format_size
 from grid.replication import aside
 
@@ -198,17 +208,31 @@ def _finished_tasks(job: Description) -> Lines:
 
 
 def cancel(
-    job: str = JOB,
+    job: list[str] = argument(metavar="JOB...", help=JOB_HELP, autocompletion=complete_job),
     force: bool = option(help="Cancel another owner's job (needs the admin role)."),
     json: bool = JSON,
 ) -> None:
-    """Cancel a job, from any machine of the grid."""
-    with open_job(job, own=True) as (_, client, full):
-        found = client.call("cancel", job=full, force=force)
-    if json:
-        console.record(OfJob(full), found)
-    else:
-        console.say(f"job {short(full)} is {typed(Cancelled, found).state}")
+    """Cancel jobs, from any machine of the grid. With --json, each job gets one line."""
+    home, client = open_client()
+    status = 0
+    with client:
+        # The later jobs go first, or they would start in the slots of the earlier ones.
+        for text in reversed(job):
+            try:
+                full = resolve_job(home, client, text, own=True)
+                found = client.call("cancel", job=full, force=force)
+            except ControlError as error:
+                # A workflow tool cancels all of its jobs at once, and one must not spare the rest.
+                if len(job) == 1 or isinstance(error, ConnectionLost):
+                    raise
+                console.fail(error)
+                status = FAILED
+                continue
+            if json:
+                console.record(OfJob(full), found)
+            else:
+                console.say(f"job {short(full)} is {typed(Cancelled, found).state}")
+    raise Exit(status)
 
 
 def explain(job: str = LAST_JOB, json: bool = JSON) -> None:

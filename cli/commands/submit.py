@@ -43,11 +43,20 @@ from cli.submitting.command_jobs import CommandFollower
 from cli.submitting.notify import notifying
 from cli.submitting.submit_options import SubmitFlags, check_local
 from grid.ipc.answers.following import Accepted, Copying, Note, PackageIndex, Result
-from grid.ipc.control_client import Client, ControlError, NoPeer, Stream, plain, typed
+from grid.ipc.control_client import (
+    Client,
+    ConnectionLost,
+    ControlError,
+    NoPeer,
+    Stream,
+    plain,
+    typed,
+)
 from grid.packing.commands import gnu_parallel
 from grid.packing.commands.command import Command
 from grid.packing.terms import Notes, OptionValues
 from grid.peer.home import Home
+from grid.protocol import features
 
 if TYPE_CHECKING:
     from grid.packing.own_code.runnable import Runnable
@@ -67,10 +76,6 @@ ON_CTRL_C = {
     True: "Ctrl-C cancels the job.",
 }
 """The explanation of Ctrl-C, keyed by whether the job runs on a throwaway grid."""
-EARLY_ITEMS = (
-    "warning: --each lists the files that exist now, and not those that the earlier jobs will add: "
-    "name the items with --array or --each-line"
-)
 HEADER_STDIN = re.compile(r"^#\s*stdin\s*=", re.MULTILINE)
 
 
@@ -127,7 +132,7 @@ class Job:
 
     def remember(self, home: Home, id_: str) -> None:
         """Save the command line, so that it can be offered again if the job fails."""
-        if not (self.in_place or self.after):
+        if not self.in_place:
             reruns.remember(home, id_, self.typed, len(self.arguments), self.command)
 
     @property
@@ -213,9 +218,8 @@ def _dry_run(job: Job) -> int:
 
 def _submit(job: Job, local: int | None, notify: str | None) -> int:
     home = Home.open()
-    if job.after and (local is not None or job.reuse is not None):
-        option = "--reuse" if local is None else "--local"
-        raise UsageError(f"a job that waits for another can't have {option}", f"leave out {option}")
+    if job.after and local is not None:
+        raise UsageError("a job that waits for another can't have --local", "leave out --local")
     if local is None:
         try:
             client = Client.open(home.path)
@@ -253,15 +257,13 @@ def _run(job: Job, home: Home, client: Client, staging: Path, on_accepted: OnAcc
     if job.after:
         after = steps.resolve(home, client, job.after, job.in_place)
         job = replace(job, options=job.options | {"after": after})
-        if job.command and job.command.items and "--each" in job.typed:
-            job.notes.append(EARLY_ITEMS)
     submission = pack_job(job, staging, client)
     if earlier:
         submission |= {"reuse": earlier, "kept": list(job.kept)}
     console.busy(f"Handing {job.called} to the grid")
     if job.detach:
         stream = client.stream("submit", submission=submission, detach=True)
-        return _detached(job, home, stream, on_accepted)
+        return detached(job, home, stream, on_accepted)
     return _follow(job, home.path, client, submission, on_accepted, home=home)
 
 
@@ -275,7 +277,7 @@ def _stock(client: Client, hashes: Path, size: int) -> bytes:
     return b"".join(body for *_, body in client.stream("stock", hashes=str(hashes), size=size))
 
 
-def _detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> int:
+def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> int:
     """Show the progress of `--detach`, and return the exit status once the job is accepted.
 
     The peer accepts the job as soon as this machine can be switched off. If the peer can't ensure
@@ -310,6 +312,12 @@ def _detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> 
                 _report_detached(job, accepted, warning)
                 # A pipeline's script must not go on as if this step had been queued.
                 return GRID_FAILED if accepted.failure and (job.in_place or job.after) else 0
+    except ConnectionLost:
+        if not submitted:
+            raise
+        warning = "this machine's peer has stopped, so the job may wait until it is back"
+        _report_detached(job, Accepted(submitted, [], [], False), warning)
+        return 0
     except KeyboardInterrupt:
         if not submitted:
             raise
@@ -469,7 +477,9 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
         recipient = Recipient(console.busy, partial(_stock, client), partial(_peers_index, client))
     options = dict(job.options)
     stdin = "-" if job.stdin is None and _is_given_input(job) else job.stdin
-    if stdin is not None:
+    if job.after:
+        _send_replaceable(job, options)
+    if stdin is not None and "stdin-path" not in options:
         options["stdin"] = str(_stdin_file(stdin, staging))
     if job.command:
         options["name"] = job.called
@@ -503,8 +513,22 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
         from grid.data.sql.sources import urls
 
         submission.env.update(urls.for_submission())
+    if "stdin-path" in options:
+        submission.needs.append(features.LATE_INPUTS)
     job.notes.extend(submission.notes)
     return plain(submission) | {"locale": locale.variables()}
+
+
+def _send_replaceable(job: Job, options: OptionValues) -> None:
+    """Send a step's lists and its stdin as files of its folder, which earlier jobs may replace."""
+    from grid.packing.commands.sources import replaceable
+
+    paths = [source.file for source, _ in job.command.sources] if job.command else []
+    if job.stdin and (path := replaceable(job.stdin)):
+        options["stdin-path"] = path
+        paths.append(path)
+    if not job.in_place:
+        options["files"] = [*options.get("files", ()), *filter(os.path.isfile, paths)]
 
 
 def _is_given_input(job: Job) -> bool:

@@ -10,6 +10,7 @@ line also gives the command that lists them all.
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -221,6 +222,7 @@ def job_lines(
         done, total = job.done, job.total
         id_, name = short(job.id), clean(job.name)
         call = name if named[name] == 1 and " " not in name else id_
+        call = id_ if call == "last" or call.startswith("-") else shlex.quote(call)
         style = ENDED_STYLES.get(job.state, "cyan")
         whole = job.state == "finished" and done >= total
         row: dict[str, str | Cell] = {

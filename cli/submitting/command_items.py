@@ -7,16 +7,15 @@ columns in the order of the options. The last source varies fastest, as in neste
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from cli.errors import UsageError
-from grid.packing.commands import items, tables
+from grid.ipc.errors import PackError
+from grid.packing.commands import items
 from grid.packing.commands.command import Command
 from grid.packing.commands.items import Items
 from grid.packing.commands.programs import Program
+from grid.packing.commands.sources import Source
 from grid.packing.terms import Notes
 
 if TYPE_CHECKING:
@@ -24,6 +23,8 @@ if TYPE_CHECKING:
 
 LATER_COLUMN: Final = re.compile(r"(?<!\$)\{[2-9][./]*\}")
 """Matches a placeholder for any column but the first."""
+UNWRITTEN: Final = Items([("item",)], ("",))
+"""This stands for a list that an earlier job has yet to write (see `late.py` in packing)."""
 
 
 def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes: Notes) -> Command:
@@ -32,7 +33,7 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
     `line` is the command line. It gives the order of the options, which `flags` has lost.
     """
     given = {option: [*texts] for option, texts in flags.sources.items()}
-    # All patterns of --each form a single list, which `_source` reads from `flags`.
+    # All patterns of --each form a single list, which `read` takes from `flags`.
     given |= {"--each": [""]} if flags.each else {}
     (option, texts), *others = given.items()
     # In earlier releases the last value of these two options overrides the others, and users'
@@ -46,8 +47,11 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
         )
     order = [*(word.partition("=")[0] for word in line), *given]
     sources = [(option, given[option].pop(0)) for option in order if given.get(option)]
-    found = items.product([_source(option, text, flags) for option, text in sources])
+    lists = [read(option, text, flags) for option, text in sources]
+    found = items.product([each for _, each in lists])
     limit = max(items.split_limit(text)[1] if name == "--array" else 0 for name, text in sources)
+    if any(each is UNWRITTEN for _, each in lists):
+        return Command(program, UNWRITTEN.rows, limit, sources=lists)
     has_columns = len(sources) > 1 or flags.each_row or flags.each_value
     names = [name for name in found.headings if name]
     is_named = any(f"{{{name}" in word for name in names for word in program.words)
@@ -56,27 +60,17 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
             f"the table's first row is taken for headings ({', '.join(names)}): "
             "if it is data, add --no-header"
         )
-    return Command(program, found.rows, limit, headings=found.headings if has_columns else None)
+    headings = found.headings if has_columns else None
+    return Command(program, found.rows, limit, headings=headings, sources=lists)
 
 
-def _source(option: str, text: str, flags: SubmitFlags) -> Items:
-    source = f"{option} {text}"
-    if option == "--each-row":
-        return tables.table(read(option, text), source, has_headings=not flags.no_header)
-    if option == "--each-value":
-        return tables.values(text)
-    if option == "--each-line":
-        found = items.lines(read(option, text), source, null=flags.null)
-    elif option == "--array":
-        found = items.numbers(items.split_limit(text)[0])
-    else:
-        found = [*dict.fromkeys(path for each in flags.each or () for path in items.matching(each))]
-    return Items([(item,) for item in found], ("",))
-
-
-def read(option: str, path: str) -> bytes:
-    """Return the bytes of the file that an option names, or of stdin. Raises UsageError."""
+def read(option: str, text: str, flags: SubmitFlags) -> tuple[Source, Items]:
+    """Return a source with its items, or with `UNWRITTEN`. Raises PackError."""
+    texts = flags.each if option == "--each" and flags.each else [text]
+    source = Source(option, texts, flags.null, not flags.no_header)
     try:
-        return sys.stdin.buffer.read() if path == "-" else Path(path).read_bytes()
-    except OSError as error:
-        raise UsageError(f"{option} {path} can't be read: {error.strerror}") from None
+        return source, source.read()
+    except PackError:
+        if flags.has_steps and source.file and not flags.dry_run:
+            return source, UNWRITTEN
+        raise

@@ -54,12 +54,20 @@ def command_of(
     if (path := flags.commands) is not None:
         from grid.packing.commands import shell_lines
 
-        return shell_lines.command(command_items.read("--commands", path), path, null=flags.null)
+        return shell_lines.command(*command_items.read("--commands", path, flags))
     first, each, sources = words[0], flags.each, flags.sources
     if each and os.path.exists(each[-1]) and _is_stray_match(each[-1], first):
         raise UsageError(
             f"the shell has expanded the pattern of --each to {each[-1]!r}, {first!r}, …",
             "put the pattern in quotes, as in --each '*.txt'",
+        )
+    is_missing = first and _must_be_file(first) and not os.path.exists(first)
+    if is_missing and flags.has_steps and (sources or has_dashes):
+        program = programs.Program(words, is_unbuilt=True)
+        return (
+            command_items.with_items(program, flags, line, notes)
+            if sources
+            else Command(program, None)
         )
     if os.path.isfile(first):
         if not sources and programs.is_python_script(first):

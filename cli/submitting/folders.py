@@ -18,10 +18,13 @@ FOLDERS_MAX: Final = 1_000
 """Only this many jobs are kept, because the file is rewritten for each new one."""
 
 
-def remember(home: Home, job: str) -> None:
-    """Save the working folder as that of `job`. Errors of the disk are ignored."""
+def remember(home: Home, job: str, folder: str = os.curdir) -> None:
+    """Save `folder` as that of `job`, where "" means that it is unknown. Errors of the disk are
+    ignored.
+    """
     with suppress(OSError):
-        folders = dict(list(_folders(home).items())[1 - FOLDERS_MAX :]) | {job: os.getcwd()}
+        folders = dict(list(_folders(home).items())[1 - FOLDERS_MAX :])
+        folders[job] = folder and os.path.abspath(folder)
         write_file(home.path / FOLDERS, json.dumps(folders).encode())
 
 

@@ -13,6 +13,7 @@ from cli.display.console import console
 from cli.display.text import short
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, ControlError
+from grid.protocol import features
 from grid.storage.disk import write_file
 
 if TYPE_CHECKING:
@@ -52,10 +53,20 @@ def remember(
     first, end = typed.index("submit") + 1, len(typed) - arguments - has_script
     kept = ["--keep-results-of", command.program_name] if command else []
     options, hidden = _other_options(typed[first:end])
-    offers = dict(list(_offers(home).items())[1 - OFFERS_MAX :])
+    after = [*kept, *options, *typed[end:]]
     with suppress(OSError):
-        after = [*kept, *options, *typed[end:]]
-        offers[job] = Offer(os.getcwd(), [*typed[:first]], after, hidden, bool(command))
+        _save(home, job, Offer(os.getcwd(), [*typed[:first]], after, hidden, bool(command)))
+
+
+def inherit(home: Home, job: str, earlier: str) -> None:
+    """Give a retry the command line of the job that it repeats, if that is known."""
+    if saved := _offers(home).get(earlier):
+        _save(home, job, saved)
+
+
+def _save(home: Home, job: str, saved: Offer) -> None:
+    offers = dict(list(_offers(home).items())[1 - OFFERS_MAX :]) | {job: saved}
+    with suppress(OSError):
         write_file(home.path / OFFERS, json.dumps(offers).encode())
 
 
@@ -68,13 +79,11 @@ def _offers(home: Home) -> dict[str, Offer]:
 
 
 def offer(home: Home, client: Client, job: str) -> None:
-    """Print the command that runs a failed or cancelled job again without its finished tasks.
+    """Print the commands that run a failed or cancelled job again without its finished tasks.
 
-    Nothing is printed for any other job, for one without a finished task, or for one that was
-    submitted on another machine.
+    Nothing is printed for any other job. The line that sends mended files is known only on the
+    machine that has submitted the job.
     """
-    if (saved := _offers(home).get(job)) is None:
-        return
     try:
         shown = client.ask(Description, "show", job=job)
     except ControlError:
@@ -82,7 +91,11 @@ def offer(home: Home, client: Client, job: str) -> None:
     stages, is_cancelled = shown.stages, shown.state == "cancelled"
     if not (is_cancelled or shown.state == "failed"):
         return
-    if not any(stage.done for stage in stages):
+    if features.COMMANDS in shown.needs and any(stage.total > 1 for stage in stages):
+        console.raw_stderr(
+            f"To run the missing items as they are: grid retry {short(job)}\n".encode()
+        )
+    if (saved := _offers(home).get(job)) is None or not any(stage.done for stage in stages):
         return
     # A function whose task has failed or hung is likely to be changed.
     unfinished = [stage.name for stage in stages if stage.failed and stage.done]
@@ -94,15 +107,22 @@ def offer(home: Home, client: Client, job: str) -> None:
         )
     if saved.is_command:
         console.say(
-            "The next command keeps the items that succeeded, even if you edit their files."
+            "The next command sends your files again, and keeps the items that succeeded "
+            "even if you edit their files."
         )
     if saved.hidden:
         console.say(f"Export {', '.join(saved.hidden)} first. Long values of --env are not shown.")
-    line = shlex.join(["grid", *saved.before, "--reuse", short(job), *saved.after])
-    if os.path.realpath(".") != saved.folder:
-        line = f"cd {shlex.quote(saved.folder)} && {line}"
     # The line is not wrapped, because it could then not be pasted.
-    console.raw_stderr(os.fsencode(f"To run only what is missing: {line}\n"))
+    console.raw_stderr(os.fsencode(f"To run only what is missing: {line_of(home, job)}\n"))
+
+
+def line_of(home: Home, job: str) -> str:
+    """Return the command that submits a job again with `--reuse`, or "" if that is unknown."""
+    if (saved := _offers(home).get(job)) is None:
+        return ""
+    line = shlex.join(["grid", *saved.before, "--reuse", short(job), *saved.after])
+    is_elsewhere = os.path.realpath(".") != saved.folder
+    return f"cd {shlex.quote(saved.folder)} && {line}" if is_elsewhere else line
 
 
 def _other_options(options: Sequence[str]) -> tuple[list[str], list[str]]:

@@ -174,6 +174,11 @@ class SubmitFlags(Flags, frozen=True):
         }
         return {option: texts for option, texts in options.items() if texts}
 
+    @property
+    def has_steps(self) -> bool:
+        """True if the command line names jobs to wait for."""
+        return bool(self.after or self.dependency)
+
     def check(self) -> None:
         """Raise UsageError if the options don't go together, or the seed is out of range."""
         self._check_commands()
@@ -205,7 +210,7 @@ class SubmitFlags(Flags, frozen=True):
         if self.reuse is not None:
             raise UsageError(
                 "--reuse can't tell whether a result's files are still in the folder",
-                "leave out --reuse or --in-place",
+                "leave out --reuse or --in-place, or type: grid retry JOB",
             )
 
     def _check_commands(self) -> None:
@@ -235,7 +240,7 @@ class SubmitFlags(Flags, frozen=True):
             "files": self.file,
             "with": self.requirement,
             "requirements": self.requirements,
-            "env": _environment(self.env or []),
+            "env": environment(self.env or []),
             "network": self.network or None,
             "timeout": parse_duration(self.timeout) if self.timeout else None,
             "task-timeout": parse_duration(self.task_timeout) if self.task_timeout else None,
@@ -290,7 +295,8 @@ def _gpus(text: str) -> float:
         ) from None
 
 
-def _environment(words: list[str]) -> dict[str, str] | None:
+def environment(words: list[str]) -> dict[str, str] | None:
+    """Return the variables that the values of `--env` set. Raises UsageError."""
     found = {}
     for word in words:
         name, equals, value = word.partition("=")

@@ -317,6 +317,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """The job's kind. A running peer of an earlier release gives none."""
     keeps_records: bool = False
     """True if all of the job's machines follow `grid.api.commands.records`."""
+    stdin_path: str = ""
+    """The file in the working folder that the script, or each command, reads as its stdin."""
 
 
 class Function(ToChild, tag=2, frozen=True):

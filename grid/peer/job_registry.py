@@ -366,6 +366,18 @@ class JobRegistry:
         """Return whether a run or a replica here may still write to the job's folder."""
         return job in self.led or job in self.hosted
 
+    def awaited(self) -> dict[bytes, dict[JobId, JobSpec]]:
+        """Map each step of a job that has yet to start to the jobs that wait for it."""
+        pending = {job: held.spec for job, held in self.hosted.items() if held.state == PENDING}
+        for job, entry in self.board.entries():
+            if entry.announcement.state == PENDING:
+                pending[job] = entry.spec
+        found: dict[bytes, dict[JobId, JobSpec]] = {}
+        for job, spec in pending.items():
+            for step in spec.after:
+                found.setdefault(step.job, {})[job] = spec
+        return found
+
     def get(self, job: JobId) -> KnownJob | None:
         """Return the most informative record of a job that is led, archived or hosted here."""
         return self.running(job) or self.archived.get(job) or self.hosted.get(job)

@@ -117,10 +117,15 @@ RECORDS: Final = "command-records"
 records could leave such a command's files half written. See `grid.api.commands.records`.
 """
 
+LATE_INPUTS: Final = "late-inputs"
+"""The job reads its list, its stdin or its program when it starts, or it is a retry in place. See
+`grid.packing.commands.late` and `grid.peer.reuse.retries`.
+"""
+
 SUPPORTED: Final = (
     *(PREPARE, NEEDS, FORGET, FORMAT_1, PATHS, DESCRIBE, REST, USAGE, SUPPLY, TRACE, PACKS, HUBS),
     *(TASK_CHECKPOINTS, LONE_FAILURES, KEEPING, SILENT_SHARES),
-    *(COMMANDS, TABLES, MODELS, GPUS, ACTORS, FUTURES, OUTPUTS, HISTORY, RECORDS),
+    *(COMMANDS, TABLES, MODELS, GPUS, ACTORS, FUTURES, OUTPUTS, HISTORY, RECORDS, LATE_INPUTS),
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),
     *("libraries", "reuse", "setup", "slurm-signal", "sql-guards", "warnings", "wheels"),

@@ -216,6 +216,10 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """The jobs for which this one waits. Each comes after those for which it has waited itself."""
     kind: JobKind | None = None
     """The job's kind, which a signed spec may leave out. Read it only through `kind_of`."""
+    reuses: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    """The id of the job that `reuse` describes."""
+    stdin_path: str = ""
+    """The file of `--stdin` in a job with steps, which may write it. It is relative to `cwd`."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

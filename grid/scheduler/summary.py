@@ -77,6 +77,7 @@ def describe(
         in_place=spec.in_place.path if spec.in_place else UNSET,
         left_out=known.left_out or UNSET,
         after=[_earlier(step) for step in spec.after] or UNSET,
+        reuses=spec.reuses.hex() or UNSET,
         waits_for=UNSET if outcome else known.waits_for or UNSET,
         branch=known.branch or UNSET,
         uncopied_bytes=UNSET if outcome else known.uncopied_bytes or UNSET,

@@ -464,6 +464,7 @@ class _Builder:
             in_place=spec.in_place is not None,
             kind=self._kind,
             keeps_records=features.RECORDS in spec.needs,
+            stdin_path=spec.stdin_path,
         )
 
     def _copy_bytes(self) -> int:

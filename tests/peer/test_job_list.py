@@ -22,7 +22,7 @@ def jobs() -> JobList:
         ("a1292e06", "job.py", 4.0),
     ]
     known = {
-        id_: JobRow(id=id_, name=name, state="running", leader="", submitted_s=at_s)
+        id_: JobRow(id=id_, name=name, owner="ad", state="running", leader="", submitted_s=at_s)
         for id_, name, at_s in rows
     }
     part = SimpleNamespace(
@@ -32,7 +32,8 @@ def jobs() -> JobList:
         owner=b"\xad",
         owners=Owners(),
     )
-    return JobList(**cast(Any, dict.fromkeys(JobList.__annotations__, part)))
+    parts = dict.fromkeys(JobList.__annotations__, part) | {"count_members": lambda: 1}
+    return JobList(**cast(Any, parts))
 
 
 @pytest.mark.parametrize(
@@ -43,13 +44,19 @@ async def test_name_goes_before_the_start_of_an_id(jobs: JobList, text: str, fou
     assert await jobs.resolve(text) == Resolved(found)
 
 
-async def test_name_warns_only_if_a_colleagues_job_hides_ones_own(jobs: JobList) -> None:
+async def test_name_means_a_colleagues_job_only_if_one_has_none(jobs: JobList) -> None:
     older, newer = (jobs.jobs.known(())[id_] for id_ in ("e9e2e509", "2b77aa00"))
-    older.owner, newer.owner, newer.owner_name = "ad", "b0", "bob@ws1"
-    warning = "the newest 2b is bob's. For your own, give its id: e9e2e509"
+    newer.owner, newer.owner_name = "b0", "bob@ws1"
+    assert await jobs.resolve("2b") == Resolved("e9e2e509")
+    older.owner = "b0"
+    warning = "you have no job of that name, and 2b (2b77aa00) is bob's"
     assert await jobs.resolve("2b") == Resolved("2b77aa00", warning)
-    older.owner, newer.owner = "b0", "ad"
-    assert await jobs.resolve("2b") == Resolved("2b77aa00")
+
+
+async def test_machine_that_is_cut_off_doubts_a_name_but_not_an_id(jobs: JobList) -> None:
+    jobs.count_members = lambda: 2
+    assert "too few machines answer" in (await jobs.resolve("2b")).warning
+    assert await jobs.resolve("2b77aa00") == Resolved("2b77aa00")
 
 
 async def test_start_of_two_ids_is_ambiguous(jobs: JobList) -> None:

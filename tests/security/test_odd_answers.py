@@ -102,6 +102,7 @@ def job_list(*told: Any) -> JobList:
         mesh,
         PRESENCE,
         SimpleNamespace(owner=b"me"),
+        lambda: 1,
     )
 
 

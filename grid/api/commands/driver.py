@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import shlex
 import sys
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -21,6 +22,7 @@ from grid.api.session.current import current
 from grid.api.stages import input_reads
 from grid.ipc.patterns import plain_name
 from grid.ipc.phrases import plural
+from grid.ipc.reuse.book import EVERY_PROGRAM, Book
 
 FAILED: Final = 1
 """The exit status of a job in which some items have failed."""
@@ -28,12 +30,12 @@ GRID_FAILED: Final = 125
 """The status of a command that the grid could not run to its end, as for lack of memory."""
 
 
-def main() -> int:
-    """Run all commands of the plan, and return the job's exit status."""
+def main(revise: Callable[[list[str]], list[str]] = list) -> int:
+    """Run all commands of the plan, and return the job's exit status. `revise` may replace them."""
     with open(task.fetch(plan.PLAN), encoding="ascii") as file:
         settings, pace = plan.read_first_line(file.readline())
         # Some lines are padded (see `grid.packing.borders`), which `--reuse` must not notice.
-        lines = [line.lstrip() for line in file]
+        lines = revise([line.lstrip() for line in file])
     assert folder.current is not None, "a job of commands has no copy of its folder"
     conflicts: list[str] = []
     arrivals = folder.current.copy.arrivals
@@ -41,7 +43,7 @@ def main() -> int:
     arrivals.conflicts, arrivals.inputs = conflicts, own_files.names
     arrivals.check_miss, arrivals.siblings.is_log = own_files.check_miss, own_files.is_log
     if (judge := current().judge) is not None:
-        judge.commands = partial(_item, judge.book.kept), lambda result: result.ended.status != 0
+        judge.commands = partial(_item, judge.book), lambda result: result.ended.status != 0
     input_reads.paths_in = _own_files
     stage = CommandStage(settings, pace, lines)
     failures: list[str] = []
@@ -84,10 +86,13 @@ def _own_files(line: str) -> list[str]:
     return [plain_name(plan.input_name(path)) for path in plan.read_call(line).files]
 
 
-def _item(kept: tuple[str, ...], line: str) -> str | None:
-    """Return the item of a line of the plan, or None unless it runs one of the `kept` programs."""
+def _item(known: Book, line: str) -> str | None:
+    """Return the item of a line of the plan, or None unless its earlier result is to be kept."""
     call = plan.read_call(line)
-    return call.item if any(plan.runs(call.argv, program) for program in kept) else None
+    if known.edited and not call.named(os.getcwd()).isdisjoint(known.edited):
+        return None
+    is_kept = any(each == EVERY_PROGRAM or plan.runs(call.argv, each) for each in known.kept)
+    return call.item if is_kept else None
 
 
 def _quoted(text: str) -> str:

@@ -65,6 +65,10 @@ class Call(NamedTuple):
         """True if the command gets a signal before its time limit."""
         return any(self.slurm[NOTICE_FIELD:])
 
+    def named(self, folder: str) -> set[str]:
+        """Return the paths from the working `folder` that the command's words may stand for."""
+        return {os.path.relpath(os.path.join(folder, word), folder) for word in _words(self.argv)}
+
     @property
     def shown(self) -> list[str]:
         """The words by which users see the command.
@@ -104,8 +108,14 @@ def line_of(call: Call) -> str:
 
 def runs(argv: Iterable[str], program: str) -> bool:
     """Return True if a command names `program`, even inside the script of `sh -c`."""
-    words = (word for each in argv for word in (each, *re.split(r"[\s;|&()]+", each)))
-    return os.path.basename(program) in map(os.path.basename, filter(None, words))
+    return os.path.basename(program) in map(os.path.basename, _words(argv))
+
+
+def _words(argv: Iterable[str]) -> Iterable[str]:
+    """Return a command's arguments, and the words within them."""
+    return filter(
+        None, (word for each in argv for word in (each, *re.split(r"[\s;|&()<>]+", each)))
+    )
 
 
 def input_name(path: str) -> str:

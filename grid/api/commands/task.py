@@ -67,6 +67,8 @@ def run(settings: plan.Settings, line: str) -> Result:
         python = os.environ.get("GRID_CONDA_PYTHON", sys.executable)
         program = python if call.argv[0] == plan.JOB_PYTHON else call.argv[0]
         stdin = large_files.readable(fetch(plan.STDIN)) if settings.has_stdin else os.devnull
+        if path := current().setup.stdin_path:
+            stdin = os.path.abspath(path)
         if os.path.basename(program).startswith("python"):
             # With -c or -m, Python lists the working folder in order to import modules.
             observer.expect_listing(os.getcwd())

@@ -157,7 +157,7 @@ class Pairing:
         found = self._last[1]
         if found.doubt:
             return found
-        is_same = self._before.get(first) == data
+        is_same = self._before.get(first) == data and not self._judge.book.edited
         equal = (
             ((first, first + count, first),)
             if is_same

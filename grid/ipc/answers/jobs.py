@@ -184,6 +184,8 @@ class Description(Struct):
     """The number of an ended job's output files that no reachable machine has."""
     conflicts: list[Conflict] | UnsetType = UNSET
     """The outcomes of a job that ended on more than one branch."""
+    reuses: Hex | UnsetType = UNSET
+    """The id of the job that this one repeats with `--reuse` or `grid retry`."""
     errors: dict[str, str] | Unprinted = UNSET
     """The tracebacks of up to 100 failed tasks, by `STAGE:INDEX`. A stored description has them,
     and so may that of a trace. The answer to "show" does not.
@@ -275,6 +277,15 @@ class Resolved(Struct):
     """A sentence for the user if the name may have been meant for another job."""
 
 
+class Retryable(Struct):
+    """The answer to "retryable", with what a user must know before `grid retry`."""
+
+    variables: list[str]
+    """The names of the job's `--env` variables, whose values are not kept."""
+    edited: list[str]
+    """The job's files that have changed in its folder on this machine."""
+
+
 class Cancelled(Struct):
     """The answer to "cancel"."""
 
@@ -298,6 +309,8 @@ class Forgotten(Struct):
     """The machines that deleted their copy."""
     kept_on: list[Keeper]
     """The machines that still have a copy."""
+    waiting: list[Named] = []
+    """The jobs that were waiting for this one's files, and now fail."""
 
 
 class Holding(Struct):

@@ -42,6 +42,10 @@ OUTSIDE: Final = {
 }
 
 
+EVERY_PROGRAM: Final = "*"
+"""In `Book.kept`, this keeps the finished commands whatever program they run."""
+
+
 class _Row(msgspec.Struct, array_like=True, frozen=True):
     pass
 
@@ -115,6 +119,8 @@ class Earlier(_Row, frozen=True):
     has_actors: bool
     reused: bytes = b""
     """The id of the job that this one has reused, if any."""
+    variables: tuple[str, ...] = ()
+    """The names of the job's `--env` variables, for `grid retry`."""
 
 
 class Book(_Row, frozen=True):
@@ -136,6 +142,10 @@ class Book(_Row, frozen=True):
     """
     has_more_files: bool = False
     """True if files were added, as when the earlier job's output files are sent with this one."""
+    edited: tuple[str, ...] = ()
+    """The files that have changed in the folder of a job in place. A command that names one runs
+    again.
+    """
 
 
 class Segment(_Row, frozen=True):

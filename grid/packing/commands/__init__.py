@@ -7,7 +7,9 @@
 - `programs.py` tells commands from Python scripts, and works out how to start a command.
 - `items.py` reads the items of `--each`, `--each-line` and `--array`.
 - `tables.py` reads those of `--each-row` and `--each-value`, which have columns.
-- `shell_lines.py` reads the file of `--commands`.
+- `sources.py` reads the list of any of these options.
+- `late.py` reads the lists again when a job with steps starts.
+- `shell_lines.py` finds the files that the lines of `--commands` name.
 - `python_files.py` finds the files of the Python programs that a shell starts.
 - `placeholders.py` puts an item into a command's words.
 - `shells.py` finds the words of a command that a shell would run as code.

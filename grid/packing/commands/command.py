@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from grid.api.commands.plan import Call
-    from grid.packing.commands.items import Row
+    from grid.packing.commands.items import Items, Row
     from grid.packing.commands.programs import Program
+    from grid.packing.commands.sources import Source
 
 NAME_CHARS_MAX: Final = 60
 """A job is named after its command, cut to this length."""
@@ -40,6 +41,8 @@ class Command(NamedTuple):
     """Describes the files that were added to the option "files" for a Slurm script."""
     logs: str = ""
     """A regular expression for the absolute paths of a Slurm script's logs, from any run."""
+    sources: Sequence[tuple[Source, Items]] = ()
+    """The options that list the items, each with those that it has listed."""
 
     @property
     def name(self) -> str:

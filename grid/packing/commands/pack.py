@@ -13,6 +13,7 @@ As for a script, absolute paths are never sent, and a dotfile needs `--file`.
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -39,7 +40,7 @@ from grid.packing import (
     unsent,
 )
 from grid.packing.auto_files import FileCollector
-from grid.packing.commands import placeholders, programs, shell_lines, shells
+from grid.packing.commands import late, placeholders, programs, shell_lines, shells
 from grid.packing.commands.command import Command
 from grid.packing.commands.placeholders import Template
 from grid.packing.commands.programs import Program
@@ -54,7 +55,6 @@ from grid.packing.terms import (
     InputPaths,
     JobOptions,
     Notes,
-    OptionValues,
     OrderedSet,
     Sizes,
     Words,
@@ -132,6 +132,8 @@ def pack_command(
         linked += map(os.path.abspath, own.files)
         own.files.clear()
         calls = [call._replace(files={}) for call in calls]
+        # The items of a list that is yet to be written will need these folders too.
+        own.call(calls[0], template.own_paths)
     copies = databases.Copies([*in_tarball, *linked, *map(os.path.abspath, own.files)], staging)
     if copies.superseded:
         for call in calls:
@@ -139,7 +141,7 @@ def pack_command(
                 del call.files[path]
     if merged.get("stdin") and (size := os.path.getsize(merged["stdin"])):
         sent.append(f"stdin ({format_size(size)})")
-    generated = write_plan(command, calls, merged, staging)
+    generated = write_plan(command, calls, submission, staging)
     notes += _about_absolute(own.absolute, program.words[1:])
 
     snapshot = _snapshot(collector, found, own, in_tarball, "after" in merged)
@@ -150,6 +152,8 @@ def pack_command(
     submission.unsent = scan.write(staging)
     notes += sent_line.describe(sent, scan, collector)
     add_script(snapshot, staging)
+    if late.RECIPE in generated:
+        snapshot.folders.update(Path(os.path.abspath(path)) for path in own.folders)
     if program.file in in_tarball and (runnable := runnable_copy(program, staging, notes)):
         snapshot.substitutes[snapshot.name(collector.script)] = runnable
     job_path.add(snapshot, collector, found, staging)
@@ -168,13 +172,19 @@ def pack_command(
 
 
 def write_plan(
-    command: Command, calls: list[plan.Call], options: OptionValues, staging: Path
+    command: Command, calls: list[plan.Call], submission: Submission, staging: Path
 ) -> InputPaths:
-    """Write the plan, and take the commands' stdin out of `options`.
+    """Write the plan, its recipe and the script, and take the commands' stdin out of the options.
 
     Return those files by their names in the manifest.
     """
     has_items, files = command.items is not None, {plan.PLAN: str(staging / "plan")}
+    options = submission.options
+    if recipe := late.recipe_of(command) if "after" in options else None:
+        files[late.RECIPE] = str(staging / "recipe")
+        (staging / "recipe").write_text(json.dumps(recipe))
+        submission.needs += [features.LATE_INPUTS] if recipe.is_needed else []
+    (staging / "commands.py").write_text(late.SCRIPT if recipe else SOURCE)
     if stdin := options.pop("stdin", None):
         files[plan.STDIN] = str(stdin)
     retries, timeout_s = options.get("retries") or 0, options.get("task-timeout") or 0.0
@@ -187,7 +197,6 @@ def write_plan(
 
 def add_script(snapshot: archive.FolderSnapshot, staging: Path) -> None:
     """Add the script that runs the plan to the tarball."""
-    (staging / "commands.py").write_text(SOURCE)
     snapshot.substitutes[SCRIPT] = staging / "commands.py"
 
 

@@ -48,6 +48,8 @@ class Program(NamedTuple):
     """The programs that a machine must have, as names on PATH or as absolute paths. A compiled
     program that is sent requires a kind of machine instead (see `grid.platform.executables`).
     """
+    is_unbuilt: bool = False
+    """True if the program is missing, and an earlier job is expected to write it."""
 
     @property
     def is_python(self) -> bool:

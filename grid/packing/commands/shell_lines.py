@@ -1,4 +1,4 @@
-"""Reads the file of `--commands`, which has one shell command on each line.
+"""Makes a job of the file of `--commands`, which has one shell command on each line.
 
 Each line is an item, and is the script of a `bash -c`. It has no placeholders.
 """
@@ -10,12 +10,12 @@ import os
 import re
 from typing import Final
 
-from grid.ipc.errors import PackError
 from grid.packing.auto_files import SYSTEMS
 from grid.packing.commands import items, python_files
 from grid.packing.commands.command import Command
 from grid.packing.commands.placeholders import paths_in
 from grid.packing.commands.programs import DEFAULT_SHELL, Program
+from grid.packing.commands.sources import Source
 
 QUOTED: Final = re.compile(r"""'([^']*)'|"([^"]*)"|\\(.)""")
 WORD: Final = re.compile(rf"(?:{QUOTED.pattern}|[^\s;|&<>()=`])+")
@@ -23,17 +23,14 @@ EXPANSION: Final = re.compile(r"\$?\{[^{}]*\}|\$\w+")
 """Matches the variables and the lists in braces that a shell replaces within a word."""
 
 
-def command(data: bytes, path: str, *, null: bool) -> Command:
-    """Return the job that runs the lines of the file `path`, except comments. Raises PackError."""
-    lines = items.lines(data, f"--commands {path}", null=null)
-    lines = [line for line in lines if not line.lstrip().startswith("#") or "\n" in line]
-    if not lines:
-        raise PackError(f"--commands {path} has only comments", "write one command on each line")
+def command(source: Source, found: items.Items) -> Command:
+    """Return the job that runs the lines that `source` has listed. Raises PackError."""
+    lines, path = [line for (line,) in found.rows], source.texts[0]
     items.check_count(len(lines))
     program = Program([DEFAULT_SHELL, "-c"], required=[DEFAULT_SHELL])
     text, name = "\n".join(lines), "commands" if path == "-" else path
     named = python_files.used_by_shell(paths_in(text), text)
-    return Command(program, [(line,) for line in lines], named=named, lines_file=name)
+    return Command(program, found.rows, named=named, lines_file=name, sources=[(source, found)])
 
 
 def words_of(line: str) -> list[str]:

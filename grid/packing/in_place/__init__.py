@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+from collections.abc import Mapping
 from pathlib import Path
 
 from grid.api.commands import plan
@@ -26,6 +27,7 @@ from grid.packing.staging import Recipient
 from grid.packing.submission import TARBALL, Submission
 from grid.packing.terms import InputPaths, JobOptions, Notes
 from grid.protocol.job import InPlace
+from grid.storage.blobs.manifest import Manifest
 
 
 class _Folders(FolderSnapshot):
@@ -67,7 +69,7 @@ class InPlacePacker:
         else:
             submission.notes += _outside(prepared.code)
 
-        files |= commands.write_plan(command, calls, submission.options, staging)
+        files |= commands.write_plan(command, calls, submission, staging)
         snapshot = _Folders()
         commands.add_script(snapshot, staging)
         return self._finish(prepared, snapshot, files)
@@ -89,6 +91,15 @@ class InPlacePacker:
         if files or submission.models:
             add_inputs(submission, files, self.staging, self.recipient)
         return submission
+
+
+def named_by_commands(manifest: Path, packs: Mapping[bytes, Path], folder: str) -> set[str]:
+    """Return the paths that the commands of a packed job name in its `folder`. This blocks."""
+    file = Manifest.read(manifest).files[plan.PLAN]
+    with packs[file.pack].open("rb") as pack:
+        pack.seek(file.offset)
+        lines = pack.read(file.size).decode().splitlines()[1:]
+    return {path for line in lines for path in plan.read_call(line).named(folder)}
 
 
 def _outside(code: list[Path]) -> Notes:

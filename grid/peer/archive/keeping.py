@@ -3,9 +3,9 @@
 When a replica deletes the job's log, it writes the reusable part into the job's folder. The archive
 pins the blobs that this part refers to, and counts them towards the ended jobs' share of the disk.
 
-The values of `--env` are not kept. Their digest is, with a key that is derived from the job's own
-key. The digest's key is encrypted on the disk, and only the machines of the job's owner are given
-it, so other members can't test guesses against the digest.
+The values of `--env` are not kept. Their names are, and their digest, with a key that is derived
+from the job's own key. The digest's key is encrypted on the disk, and only the machines of the
+job's owner are given it, so other members can't test guesses against the digest.
 """
 
 from __future__ import annotations
@@ -18,16 +18,19 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 from blake3 import blake3
+from msgspec.structs import replace
 
 from dht.core.identity import Identity
+from grid.ipc.reuse import book
 from grid.peer.archive import folders
 from grid.protocol import codec, sealing
 from grid.protocol.codec import BlobSizes
-from grid.protocol.job import first_leader
+from grid.protocol.job import FINISHED, first_leader
 from grid.replication.state import exposure
 from grid.replication.state.snapshot import decode_state, encode_state
 from grid.scheduler.recorder import recorded_leaders
 from grid.scheduler.reuse import earlier
+from grid.scheduler.summary import unpack_outcome
 from grid.storage.blobs.blob import BlobId
 from grid.storage.copies import owner_of
 
@@ -67,14 +70,15 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     reused from this machine.
     """
     state, spec = replica.job_state, replica.spec
-    if state.outcome is None or not exposure.is_recorded(state.notes):
+    if state.outcome is None or (state.next_stage and not exposure.is_recorded(state.notes)):
         return []
     epochs = [epoch for _, epoch in recorded_leaders(replica, first_leader(spec))]
-    found = earlier.extract(replica.job, state, epochs)
+    variables = sealing.unseal(spec, replica.key)
+    found = replace(earlier.extract(replica.job, state, epochs), variables=tuple(variables))
     key = replica.key and blake3(replica.key, derive_key_context=KEY_DOMAIN).digest()
     kept = Kept(
         codec.encode(found),
-        env_digest(sealing.unseal(spec, replica.key), key),
+        env_digest(variables, key),
         sealing.wrap(key, replica.job + KEY_DOMAIN.encode(), identity),
         (encode_state(state), tuple(epochs)) if state.sealed_work.volumes else None,
     )
@@ -82,6 +86,9 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     if kept.sealed or any(stage.key and stage.results for stage in found.stages):
         blobs = {ref.id: ref.size for ref in (spec.code, spec.inputs) if ref is not None}
         blobs |= {part.blob: part.blob_size for part in earlier.parts_of(found)}
+    if unpack_outcome(state.outcome).state != FINISHED:
+        # `grid retry` needs all that the job was submitted with.
+        blobs |= {blob: size for blob, size in replica.info.blobs if store.has(BlobId(blob))}
     if kept.sealed:
         # Reading the volumes would take long, so all the job's copies on this machine are kept.
         blobs |= {blob: store.size(blob) or 0 for blob in store.pinned_by(owner_of(replica.job))}
@@ -110,6 +117,7 @@ async def whole(kept: Kept, job: bytes, store: BlobStore) -> bytes:
 
     def extract() -> bytes:
         earlier.unseal(state, ((volume, path.read_bytes()) for volume, path in paths if path))
-        return codec.encode(earlier.extract(job, state, epochs))
+        variables = codec.decode(kept.earlier, book.Earlier).variables
+        return codec.encode(replace(earlier.extract(job, state, epochs), variables=variables))
 
     return await trio.to_thread.run_sync(extract, abandon_on_cancel=True)

@@ -20,7 +20,7 @@ from __future__ import annotations
 import heapq
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -70,13 +70,15 @@ class Retention:
         store: BlobStore,
         disk_bytes: int,
         free_bytes: int,
+        awaited: Callable[[], Container[bytes]] = tuple,
     ) -> None:
         """Compute the share from the disk's total size, `disk_bytes`, and its `free_bytes`.
 
         `archive` must already be loaded. A job for which `is_open` returns True is still in use,
-        and is never removed.
+        and is never removed. Nor are the jobs that `awaited` returns, whose files others wait for.
         """
         self._archive, self._is_open, self._store = archive, is_open, store
+        self._awaited = awaited
         entries = archive.entries.values()
         spread = {blob: None for entry in entries if entry.is_spread for blob in entry.blobs}
         for blob in map(BlobId, spread):
@@ -94,16 +96,21 @@ class Retention:
     def sweep(self) -> None:
         """Remove the expired jobs, and then evict jobs until the rest fit into the share."""
         now_s, archive, share = time.time(), self._archive, self.share_bytes
+        awaited = self._awaited()
+
+        def may_go(job: JobId) -> bool:
+            return not self._is_open(job) and job not in awaited
+
         expired = (
             job for job, entry in archive.entries.items() if entry.since_s + archive.keep_s <= now_s
         )
-        if due := list(islice((job for job in expired if not self._is_open(job)), REMOVALS_MAX)):
+        if due := list(islice(filter(may_go, expired), REMOVALS_MAX)):
             archive.remove(due, EXPIRED)
         # Results that can never fit go at once, even if their job is safe from eviction.
         for entry in [each for each in self._counted() if each.blob_bytes > share]:
             if entry.is_reusable and stored_bytes(self._store, entry.blobs) > share:
                 archive.drop_reusable(JobId(entry.job), self._store.trim)
-        if len(due) < REMOVALS_MAX and (victims := self._victims(now_s)):
+        if len(due) < REMOVALS_MAX and (victims := self._victims(now_s, may_go)):
             if spare := self._reusable(victims):
                 for job in spare:
                     archive.drop_reusable(job, self._store.trim)
@@ -127,7 +134,7 @@ class Retention:
         oldest = heapq.nsmallest(len(victims), found, key=lambda entry: entry.since_s)
         return [JobId(entry.job) for entry in oldest]
 
-    def _victims(self, now_s: float) -> list[JobId]:
+    def _victims(self, now_s: float, may_go: Callable[[JobId], bool]) -> list[JobId]:
         """Return the jobs to evict, in order."""
         entries, least = self._counted(), self.share_bytes // KEPT_JOBS_MAX
         if (
@@ -147,7 +154,7 @@ class Retention:
         ):
             total.count(entry, 1)
             by_owner[entry.owner].count(entry, 1)
-            if (entry.fetched or entry is not latest) and not self._is_open(JobId(entry.job)):
+            if (entry.fetched or entry is not latest) and may_go(JobId(entry.job)):
                 queues[entry.owner].append(entry)
         victims: list[JobId] = []
         while total.size > self.share_bytes and len(victims) < REMOVALS_MAX:

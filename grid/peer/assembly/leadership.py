@@ -16,6 +16,7 @@ from grid.peer.jobs.gossip import Gossip
 from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.jobs.job_answers import JobAnswers
 from grid.peer.jobs.job_list import JobList
+from grid.peer.jobs.job_queue import JobQueue
 from grid.peer.jobs.leader_check import Witnesses
 from grid.peer.jobs.led_jobs import LedJobs
 from grid.peer.jobs.queries import JobQueries
@@ -29,6 +30,7 @@ from grid.peer.kept.repair import Repair
 from grid.peer.policy.quarantine import Quarantine
 from grid.peer.rest.manners import Manners
 from grid.peer.reuse.requests import ReuseRequests
+from grid.peer.reuse.retries import Retries
 from grid.peer.steps.waiting import Steps
 from grid.peer.takeover.readiness import Readiness
 from grid.peer.takeover.replicated_run import ReplicatedRun
@@ -72,6 +74,7 @@ class Leadership:
         self.readiness = Readiness(
             work.services, jobs, overseer, lambda: local.profile.leaving, net.mesh.connected
         )
+        self.job_queue = JobQueue(work.services.slots)
         self.led = LedJobs(
             membership.identity,
             local.profile,
@@ -94,13 +97,16 @@ class Leadership:
             local.home.path / "jobs.cancelled", self.queries, overseer
         )
         self.reuse: ReuseRequests = ReuseRequests(self.queries, store, net.fetcher, membership)
-        self.job_list = JobList(jobs, net.node, mesh, net.presence, membership)
+        self.retries = Retries(self.reuse)
+        self.job_list = JobList(
+            jobs, net.node, mesh, net.presence, membership, local.directory.count_members
+        )
         self.hosted: HostedJobs = HostedJobs(
             jobs, self.led, self.queries, work.helper, store, copies, overseer, self._replicas
         )
         self.replicas: ReplicaManager = self.hosted.replicas
         self.holdings = Holdings(jobs, local.profile, mesh, net.node, net.fetcher)
-        self.steps = Steps(self.queries, self.holdings)
+        self.steps = Steps(self.queries, self.holdings, self.job_list)
         self.adoption = Adoption(self.hosted, self.holdings, net.access)
         self.repair = Repair(jobs, self.holdings, self.adoption, net.access)
         self.removals = Removals(self.hosted, self.holdings, membership)
@@ -117,11 +123,13 @@ class Leadership:
             net.access,
             verification.check_owners,
             self.reuse.prepare,
+            self.retries.make,
         )
 
     async def _elected(self, run: ReplicatedRun) -> None:
         await self.steps.wait(run)
         await self.manners.scripts.elected(run)
+        self.job_queue.add(run)
 
     def _answers(self) -> JobAnswers:
         net = self._net

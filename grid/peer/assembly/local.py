@@ -99,7 +99,12 @@ class Local:
         self.jobs.load()
         disk = shutil.disk_usage(self.home.jobs)
         retention = Retention(
-            self.jobs.archived, self.jobs.is_open, self.store, disk.total, disk.free
+            self.jobs.archived,
+            self.jobs.is_open,
+            self.store,
+            disk.total,
+            disk.free,
+            self.jobs.awaited,
         )
         # The store's quota is `STORE_SHARE` of the disk's free space. The blobs of ended jobs count
         # against the quota. But they were already on the disk when the free space was measured, so

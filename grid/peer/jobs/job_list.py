@@ -7,7 +7,8 @@ this peer's own. If several peers report the same job, the most reliable row is 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+import re
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
 ASK_S: Final = 2.0
 PEERS_ASKED_MAX: Final = 32
 ID_CHARS: Final = 64
+ID_START: Final = re.compile("[0-9a-f]{8,}")
+"""Matches the start of an id that is too long to be a name by chance."""
 MACHINES_MAX: Final = 9
 """The most machines in a job's row, which lists the job's leader and the busiest other peers."""
 ROWS_BYTES_MAX: Final = 3 << 20
@@ -76,6 +79,8 @@ class JobList:
     mesh: Mesh
     presence: Presence
     membership: Membership
+    count_members: Callable[[], int]
+    """A function that returns the number of the grid's machines, including those that are off."""
 
     async def rows(self, leaders: set[str] | None = None, older: bool = False) -> list[JobRow]:
         """Return a row for each running or recent job, newest first.
@@ -124,52 +129,68 @@ class JobList:
     async def resolve(self, text: str) -> Resolved:
         """Return the full id of the job that `text` refers to.
 
-        This is the newest job named `text`, or else the job whose id starts with `text`. Other
-        peers are asked only if this peer knows no match. Raises ControlError if no job matches, or
-        if several ids start with `text`.
+        This is the user's newest job named `text`, or else another owner's, or else the job whose
+        id starts with `text`. Raises ControlError if no job matches, or if several ids do.
         """
-        if len(text) == ID_CHARS and not set(text) - set("0123456789abcdef"):
+        if len(text) == ID_CHARS and ID_START.fullmatch(text):
             return Resolved(text)
-        here = self.jobs.known(self.jobs.archived.matching(text, MATCHES_MAX))
-        # JSON can't hold lone surrogates, so we escape them with backslashes. The archive's index
-        # of job names escapes them in the same way.
-        match = text.encode(errors="backslashreplace").decode()
-        for elsewhere in (False, True):
-            rows = list(here.values())
-            if elsewhere:
-                rows = [each.row for each in (await self._elsewhere(match=match)).values()]
-            rows.sort(key=lambda row: -row.submitted_s)
-            if named := [row for row in rows if row.name == text]:
-                return Resolved(named[0].id, self._namesake_warning(named))
-            found = [row.id for row in rows if row.id.startswith(text.lower())]
-            if len(found) > 1:
-                some = " or ".join(job[:12] for job in found[:4])
-                raise ControlError(
-                    "ambiguous-job",
-                    f"{text!r} is ambiguous: it may be {some}",
-                    "type more of the id",
-                )
-            if found:
-                return Resolved(found[0])
+        rows = self._here(text)
+        is_known_id = ID_START.fullmatch(text) and any(row.id.startswith(text) for row in rows)
+        answered: list[PeerId] = []
+        if not is_known_id:
+            rows = await self.matching(text, answered)
+        if named := [row for row in rows if row.name == text]:
+            return self._by_name(named, len(answered))
+        found = [row.id for row in rows if row.id.startswith(text.lower())]
+        if len(found) > 1:
+            some = " or ".join(job[:12] for job in found[:4])
+            raise ControlError(
+                "ambiguous-job", f"{text!r} is ambiguous: it may be {some}", "type more of the id"
+            )
+        if found:
+            return Resolved(found[0])
         raise ControlError(
             "unknown-job", f"no job {text!r} is known to this grid", "list jobs with: grid jobs"
         )
 
-    def _namesake_warning(self, named: list[JobRow]) -> str:
-        """Return a warning if another owner's job, the first in `named`, hides one of ours."""
-        newest, owner = named[0], self.membership.owner.hex()
-        own = next((row for row in named if row.owner == owner), newest)
-        if own is newest:
-            return ""
-        label = self.jobs.owners.label(newest.owner, newest.owner_name)
-        return f"the newest {newest.name} is {label}'s. For your own, give its id: {own.id[:8]}"
+    def _here(self, text: str) -> list[JobRow]:
+        return [*self.jobs.known(self.jobs.archived.matching(text, MATCHES_MAX)).values()]
+
+    async def matching(self, text: str, answered: list[PeerId] | None = None) -> list[JobRow]:
+        """Return the recent jobs and those that match `text`, newest first, from all peers.
+
+        This peer's own list is not enough, because it lacks the jobs that ran while it was off. The
+        peers that have answered are added to `answered`.
+        """
+        # JSON can't hold lone surrogates, so we escape them with backslashes. The archive's index
+        # of job names escapes them in the same way.
+        match = text.encode(errors="backslashreplace").decode()
+        table = await self._elsewhere(answered=answered, match=match)
+        rows = [report.row for report in table.values()]
+        rows += [row for row in self._here(text) if row.id not in table]
+        return sorted(rows, key=lambda row: -row.submitted_s)
+
+    def _by_name(self, named: list[JobRow], answers: int) -> Resolved:
+        """Choose among jobs of one name, newest first. `answers` peers have sent their lists."""
+        owner = self.membership.owner.hex()
+        row = next((row for row in named if row.owner == owner), named[0])
+        job, warnings = f"{row.name} ({row.id[:8]})", []
+        if row.owner != owner:
+            label = self.jobs.owners.label(row.owner, row.owner_name)
+            warnings.append(f"you have no job of that name, and {job} is {label}'s")
+        # A job's replicas are on several machines, so the answers of most machines are enough.
+        if 2 * (answers + 1) <= min(self.count_members(), PEERS_ASKED_MAX):
+            warnings.append(
+                f"too few machines answer to tell whether {job} is the newest job of that name"
+            )
+        return Resolved(row.id, "; ".join(warnings))
 
     async def _elsewhere(
-        self, leaders: set[str] | None = None, **question: Any
+        self, leaders: set[str] | None = None, answered: list[PeerId] | None = None, **question: Any
     ) -> dict[str, _Report]:
         """Ask other peers for their lists, and return the best report for each job, by its id.
 
-        `question` holds the fields of a `ListQuestion`.
+        `question` holds the fields of a `ListQuestion`, and `answered` is as in `matching`.
         """
         contacts = [contact for contact in self.node.contacts() if contact.id != self.jobs.me]
         if leaders is not None:
@@ -189,6 +210,8 @@ class JobList:
             except (TransportError, CodecError, trio.TooSlowError) as error:
                 self.mesh.counters["malformed"] += isinstance(error, CodecError)
                 return
+            if answered is not None:
+                answered.append(peer)
             for place, row in enumerate(rows):
                 report = _Report(row, peer.hex(), place)
                 if row.id not in found or report.rank() > found[row.id].rank():

@@ -99,6 +99,10 @@ class Submissions:
         None
     )
     """A function that adds the book of `--reuse` to a spec (see `grid.peer.reuse.requests`)."""
+    retry: (
+        Callable[[dict[str, Any], str, bytes], Awaitable[tuple[JobSpec, list[BlobRef]]]] | None
+    ) = None
+    """A function that makes the spec of `grid retry` (see `grid.peer.reuse.retries`)."""
     _unflushed: dict[BlobId, None] = field(default_factory=dict)
     """The packs that may not be on the disk yet. The store's quota bounds their number."""
     _adopted: trio.Event = field(default_factory=trio.Event)
@@ -186,7 +190,8 @@ class Submissions:
         self.check_allowed()
         key = secrets.token_bytes(sealing.KEY_BYTES) if submission.get("env") else b""
         try:
-            spec, blobs = await self._make(submission, pins, key)
+            make = self.retry if self.retry and submission.get("retry") else self._make
+            spec, blobs = await make(submission, pins, key)
             if submission.get("reuse") and self.reuse is not None:
                 spec, book = await self.reuse(spec, submission, pins)
                 blobs.append(book)
@@ -299,7 +304,8 @@ class Submissions:
         options = submission.get("options") or {}
         gpus, priority = _checked_demands(options)
         needs = {features.FLOOR, *msgspec.convert(submission.get("needs") or (), features.Names)}
-        if submission.get("in_place") and features.COMMANDS in needs and self._all_keep_records():
+        may_record = features.LATE_INPUTS in needs or self._all_keep_records()
+        if submission.get("in_place") and features.COMMANDS in needs and may_record:
             needs.add(features.RECORDS)
         blobs: list[BlobRef] = []
 
@@ -364,6 +370,7 @@ class Submissions:
             in_place=msgspec.convert(submission.get("in_place"), InPlace | None),
             after=msgspec.convert(options.get("after") or (), Steps),
             kind=msgspec.convert(submission.get("kind"), JobKind | None),
+            stdin_path=str(options.get("stdin-path") or ""),
         )
         return spec, blobs
 

@@ -88,6 +88,7 @@ class OwnerRequests:
             known += self.queries.replicas(job)
         await self.removals.holdings.connect(known)
         order = await self.removals.order(job)
+        waiting = self.jobs.awaited().get(job, {})
         peers = list(dict.fromkeys((self.jobs.me, *known, *self.queries.holders(job))))[
             :MACHINES_ASKED_MAX
         ]
@@ -115,6 +116,7 @@ class OwnerRequests:
             job.hex(),
             [Named(peer.hex(), names([peer])) for peer in peers if peer in removed],
             [Keeper(peer.hex(), names([peer]), kept[peer]) for peer in peers if peer in kept],
+            [Named(each.hex(), spec.name) for each, spec in waiting.items()],
         )
 
     async def _forget_on(self, peer: PeerId, job: JobId, order: Notice) -> None:

@@ -102,6 +102,10 @@ class Directory:
             self.roster, [*self._met.values(), (self._name, self._membership.chain)]
         )
 
+    def count_members(self) -> int:
+        """Return the number of known machines that are not revoked."""
+        return sum(not self.is_out(machine) for machine in self.machines().values())
+
     def roles(self) -> dict[PeerId, str]:
         """Return the role of each machine with a known certificate. The roles have the names that
         `grid invite --role` accepts.

@@ -2,6 +2,7 @@
 
 Files are compared by their path from the working folder, their content and whether they are
 executable. A copy of a project in another folder, or on another machine, thus counts as the same.
+In a job with steps, a file's time counts too, because it decides whether a step's file replaces it.
 The functions block, so use a thread.
 """
 
@@ -40,13 +41,15 @@ def in_tarballs(
     return is_edited, sources, bool(others) or before.keys() != after.keys()
 
 
-def _files(tarball: Path, spec: JobSpec) -> dict[str, tuple[int, bytes | None]]:
-    """Return the executable bit and the content of each entry. A folder's content is None."""
-    found: dict[str, tuple[int, bytes | None]] = {}
+def _files(tarball: Path, spec: JobSpec) -> dict[str, tuple[object, bytes | None]]:
+    """Return the attributes and the content of each entry. A folder's content is None."""
+    found: dict[str, tuple[object, bytes | None]] = {}
     with tarfile.open(tarball, "r:") as tar:
         for member in tar:
             file = tar.extractfile(member) if member.isreg() and not member.issparse() else None
-            found[_name(member.name, spec)] = member.mode & 0o100, file.read() if file else None
+            has_time = spec.after and file and not member.name.startswith(".grid/")
+            attributes = member.mode & 0o100, member.mtime if has_time else 0
+            found[_name(member.name, spec)] = attributes, file.read() if file else None
     return found
 
 
@@ -55,20 +58,23 @@ def _name(name: str, spec: JobSpec) -> str:
     return name if name.startswith(".grid/") else posixpath.relpath(f"/{name}", f"/{spec.cwd}")
 
 
-def in_manifests(old: Path | None, new: Path | None) -> tuple[bool, bool]:
-    """Compare two lists of input files, apart from the files' times.
+def in_manifests(old: Path | None, new: Path | None, with_times: bool = False) -> tuple[bool, bool]:
+    """Compare two lists of input files.
 
     Return whether a file was edited or removed, and whether one was added. Raises OSError or
     ValueError.
     """
-    before, after = _sizes_and_digests(old), _sizes_and_digests(new)
+    before, after = _attributes(old, with_times), _attributes(new, with_times)
     return not before.items() <= after.items(), not after.keys() <= before.keys()
 
 
-def _sizes_and_digests(manifest: Path | None) -> dict[str, object]:
+def _attributes(manifest: Path | None, with_times: bool) -> dict[str, object]:
     if manifest is None:
         return {}
-    return {name: (file.size, file.digest) for name, file in Manifest.read(manifest).files.items()}
+    return {
+        name: (file.size, file.digest, with_times and file.changed_s)
+        for name, file in Manifest.read(manifest).files.items()
+    }
 
 
 def in_locks(old: Path | None, new: Path | None) -> bool:

@@ -11,6 +11,7 @@ import contextlib
 import tarfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from posixpath import basename
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
     from grid.storage.blobs.store import BlobStore
 
 WITHOUT = "submit the job without --reuse"
+STEPS_BACK_MAX = 8
+"""This many jobs without results are skipped on the way to the job that has some."""
 T = TypeVar("T")
 
 
@@ -46,6 +49,17 @@ class _Answer(NamedTuple):
 
     signed: SignedSpec
     earlier: BlobRef
+    env_digest: bytes
+    env_key: bytes
+
+
+class Kept(NamedTuple):
+    """An ended job, as the machines in `holders` keep it."""
+
+    job: JobId
+    holders: Sequence[PeerId]
+    spec: JobSpec
+    earlier: book.Earlier
     env_digest: bytes
     env_key: bytes
 
@@ -99,16 +113,12 @@ class ReuseRequests:
         Raises ControlError if the earlier job can't be reused.
         """
         job, kept = JobId(bytes.fromhex(submission["reuse"])), tuple(submission.get("kept") or ())
-        holders = await self._holders(job, spec)
-        old, earlier, (digest, key) = await self._ask(job, holders, pins)
-        if earlier.reused and not any(stage.results for stage in earlier.stages):
-            # That job ended before its first result, as after a second typo.
-            with contextlib.suppress(ControlError):
-                keepers = await self._holders(JobId(earlier.reused), spec)
-                found = await self._ask(JobId(earlier.reused), keepers, pins)
-                job, holders, (old, earlier, (digest, key)) = JobId(earlier.reused), keepers, found
+        named = await self.find(job, pins)
+        job, holders, old, earlier, digest, key = await self.with_results(named, pins)
+        if old.in_place and not submission.get("retry"):
+            text = f"job {job.hex()[:8]} can't be reused, because it was submitted with --in-place"
+            raise ControlError("not-reusable", text, f"type: grid retry {job.hex()[:8]}")
         _check_verified(job, old, spec)
-        _check_kept(job, old, spec, earlier, kept)
         if (submission.get("options") or {}).get("seed") is None:
             spec = replace(spec, seed=old.seed)
         changed = ""
@@ -118,7 +128,18 @@ class ReuseRequests:
             changed = book.ENVIRONMENT
         elif old.seed != spec.seed:
             changed = book.SEED
-        known = book.Book(job.hex(), earlier, tuple(holders), kept, changed)
+        elif old.after != spec.after:
+            changed = book.FILES
+        is_same = not changed and (old.code, old.inputs) == (spec.code, spec.inputs)
+        if submission.get("retry") and (is_same or kept):
+            # A Python script's calls are judged one by one, unless the user vouches for them all.
+            is_commands = kind_of(spec) is JobKind.COMMANDS
+            names = tuple(stage.name for stage in earlier.stages if kept)
+            kept = (book.EVERY_PROGRAM,) if is_commands else names
+        else:
+            _check_kept(job, old, spec, earlier, kept)
+        edited = tuple(submission.get("edited") or ())
+        known = book.Book(job.hex(), earlier, tuple(holders), kept, changed, edited=edited)
         try:
             known = await self._compare(known, old, spec, pins)
         except (OSError, ValueError, tarfile.TarError, *BLOB_ERRORS):
@@ -128,9 +149,28 @@ class ReuseRequests:
         needs = {*spec.needs}
         if any(part.is_file for stage in earlier.stages for _, part in stage.blobs):
             needs.add(features.OUTPUTS)
-        return replace(spec, reuse=ref, needs=tuple(sorted(needs))), ref
+        return replace(spec, reuse=ref, reuses=named.job, needs=tuple(sorted(needs))), ref
 
-    async def _holders(self, job: JobId, spec: JobSpec) -> list[PeerId]:
+    async def find(self, job: JobId, pins: str) -> Kept:
+        """Return what the replicas keep of an ended job of this user. Raises ControlError."""
+        return await self._ask(job, await self._holders(job), pins)
+
+    async def with_results(self, found: Kept, pins: str) -> Kept:
+        """Go back to the job that `found` has reused, if it has ended before its first result.
+
+        That happens after a second typo, or if a step has failed.
+        """
+        for _ in range(STEPS_BACK_MAX):
+            reused = found.earlier.reused or found.spec.reuses
+            if not reused or any(stage.results for stage in found.earlier.stages):
+                break
+            try:
+                found = await self.find(JobId(reused), pins)
+            except ControlError:
+                break
+        return found
+
+    async def _holders(self, job: JobId) -> list[PeerId]:
         """Return the machines that may keep the job, if it is an ended job of the same owner."""
         try:
             shown = await self.queries.show(job)
@@ -138,12 +178,8 @@ class ReuseRequests:
             hint = WITHOUT if error.code == REMOVED else error.hint
             raise ControlError(error.code, error.message, hint) from None
         name = job.hex()[:8]
-        if shown.owner != spec.owner.hex():
+        if shown.owner != self.membership.owner.hex():
             raise _foreign(job)
-        if shown.in_place or shown.after:
-            option = "--in-place" if shown.in_place else "--after"
-            text = f"job {name} can't be reused, because it was submitted with {option}"
-            raise ControlError("not-reusable", text, WITHOUT)
         if shown.state not in FINAL:
             raise ControlError(
                 "running",
@@ -156,10 +192,8 @@ class ReuseRequests:
         connected = self.queries.mesh.connected()
         return [*here, *sorted(dict.fromkeys(others), key=lambda peer: peer not in connected)]
 
-    async def _ask(
-        self, job: JobId, holders: Sequence[PeerId], pins: str
-    ) -> tuple[JobSpec, book.Earlier, tuple[bytes, bytes]]:
-        """Return the job's spec, its reusable part, and its variables' digest and key."""
+    async def _ask(self, job: JobId, holders: Sequence[PeerId], pins: str) -> Kept:
+        """Return the answer of the first of `holders` that has one."""
         codes = []
         for peer in holders:
             try:
@@ -171,7 +205,7 @@ class ReuseRequests:
                 if job_id(signed.payload) == job and len(key) in (0, 32):
                     data = await trio.Path(await self._path(ref, [peer], pins)).read_bytes()
                     old = codec.decode(signed.payload, JobSpec)
-                    return old, codec.decode(data, book.Earlier), (digest, key)
+                    return Kept(job, holders, old, codec.decode(data, book.Earlier), digest, key)
             except ControlError as error:
                 codes.append(error.code)
             except (codec.CodecError, OSError, *BLOB_ERRORS):
@@ -200,8 +234,12 @@ class ReuseRequests:
             differences.in_tarballs, before, old, after, new
         )
         if old.inputs != new.inputs:
-            edits, adds = await compare(differences.in_manifests, old.inputs, new.inputs)
+            in_manifests = partial(differences.in_manifests, with_times=bool(new.after))
+            edits, adds = await compare(in_manifests, old.inputs, new.inputs)
             differs, has_more = differs or edits, has_more or adds
+        # Any file that is sent may take the place of one that a step has written, even a module.
+        if new.after and (has_more or differs):
+            return replace(known, changed=known.changed or book.FILES)
         inputs = ""
         if old.lock != new.lock:
             # A package that was only added can't affect a call that merely computes.

@@ -130,6 +130,13 @@ class Inheritance:
             self._files[path] = replace(self._files[path], name=path)
         return is_edited
 
+    def lacked(self, step: Step, files: Sequence[File]) -> str:
+        """Name a few of another job's files in the step's folder that no step has written."""
+        folder = _joined(self._spec.cwd, step.folder)
+        names = (file.name for file in files if not stat.S_ISDIR(file.mode or 0))
+        missing = [name for name in names if _joined(folder, name) not in self._writers]
+        return first_few(missing, SHOWN_MAX) if missing else ""
+
     def manifest(self) -> bytes:
         """Return the list of all the job's inputs, in the format of `Manifest`."""
         self._find_leftovers()

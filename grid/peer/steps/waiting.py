@@ -4,6 +4,7 @@
   been removed. It never fails because a machine can't be reached. It then waits, and says for what.
 - A lone failure may still be withdrawn (see `grid.replication.minority`). It counts only against a
   job that lacks its majority too, so that the job's own failure is withdrawn with it.
+- Every machine keeps the steps of an unfinished job from expiring (see `JobRegistry.awaited`).
 - The result of the wait is noted in the job's log, and the inherited blobs get copies like the
   job's own inputs. From then on, the job doesn't depend on its steps being kept.
 """
@@ -14,6 +15,7 @@ import os
 import stat
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -21,13 +23,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from dht.core.identity import PeerId, short_id
+from dht.ticks import next_tick
 from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
 from grid.peer.jobs.queries import recently_live
 from grid.peer.steps.inheritance import Ended, Inheritance
-from grid.protocol import codec, limits, listing
+from grid.protocol import codec, features, limits, listing
 from grid.protocol.errors import PeerError, RefusedError, cause_of
 from grid.protocol.job import FAILED, FINAL, FINISHED, BlobRef, JobId, Outcome, Step, Stored
 from grid.protocol.messages import Inherited, InheritedWanted
@@ -39,6 +42,7 @@ from grid.storage.blobs.manifest import Manifest
 from grid.storage.copies import owner_of
 
 if TYPE_CHECKING:
+    from grid.peer.jobs.job_list import JobList
     from grid.peer.jobs.queries import JobQueries
     from grid.peer.kept.holdings import Holdings
     from grid.peer.takeover.replicated_run import ReplicatedRun
@@ -57,6 +61,11 @@ class StepFailed(PeerError):
     code = "dependency"
 
 
+def _fail_if_removed(step: Step, error: Exception) -> None:
+    if isinstance(error, ControlError) and error.code == REMOVED:
+        raise StepFailed(f"{step.label} has been removed: submit both again") from None
+
+
 class _Start(NamedTuple):
     """The end of a job's wait."""
 
@@ -70,6 +79,7 @@ class Steps:
 
     queries: JobQueries
     holdings: Holdings
+    job_list: JobList
 
     def declare(self, wiring: Wiring) -> None:
         """Tell helpers which files a job has inherited."""
@@ -86,7 +96,7 @@ class Steps:
         if not run.spec.after:
             return
         try:
-            await _Wait(run, self.queries, self.holdings).run()
+            await _Wait(run, self).run()
         except StepFailed as error:
             run.end(FAILED, None, f"the job did not start, because {error}", error.code)
             await trio.sleep_forever()
@@ -102,24 +112,46 @@ class Steps:
 class _Wait:
     """One leader's wait for the steps of one job."""
 
-    def __init__(self, run: ReplicatedRun, queries: JobQueries, holdings: Holdings) -> None:
+    def __init__(self, run: ReplicatedRun, steps: Steps) -> None:
         self._run, self._copies = run, run.copies
-        self._queries, self._holdings = queries, holdings
+        self._queries, self._holdings = steps.queries, steps.holdings
+        self._job_list = steps.job_list
 
     async def run(self) -> None:
         """Raises StepFailed, or OSError or StoreFull if this machine's disk fails."""
         run = self._run
-        start = await self._noted_start()
-        is_first = start is None
-        if start is None:
-            ended = await self._outcomes()
-            inherited = None if run.spec.in_place else await self._inherit(ended)
-            start = _Start(time.time(), inherited)
-        if start.inherited is not None:
-            await self._keep(start.inherited, is_first)
-        if is_first:
+        if (start := await self._noted_start()) is None:
+            try:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._watch_for_removals)
+                    start = await self._first_start()
+                    nursery.cancel_scope.cancel()
+            except ExceptionGroup as failures:
+                raise cause_of(failures) from None
             await run.commit([Noted(NOTE, codec.encode(start))])
+        elif start.inherited is not None:
+            await self._keep(start.inherited, is_first=False)
         run.began_s, run.inherited = start
+
+    async def _first_start(self) -> _Start:
+        """Wait for the steps, and for machines that have their files."""
+        ended = await self._outcomes()
+        inherited = None if self._run.spec.in_place else await self._inherit(ended)
+        if inherited is not None:
+            await self._keep(inherited, is_first=True)
+        return _Start(time.time(), inherited)
+
+    async def _watch_for_removals(self) -> None:
+        """Raise StepFailed once a step has been removed, even if its outcome is already known."""
+        run, archive = self._run, self._holdings.jobs.archived
+        while True:
+            await next_tick(AGAIN_S)
+            for step in run.spec.after:
+                if run.held_up == LOST_FILES or archive.was_removed(JobId(step.job)):
+                    try:
+                        await self._queries.show(JobId(step.job))
+                    except ControlError as error:
+                        _fail_if_removed(step, error)
 
     async def _noted_start(self) -> _Start | None:
         """Return what an earlier leader has noted, unless the lists that it names are lost."""
@@ -143,12 +175,9 @@ class _Wait:
             found[step] = await self._outcome(step)
             run.waits_for.remove(step)
 
-        try:
-            async with trio.open_nursery() as nursery:
-                for step in run.spec.after:
-                    nursery.start_soon(watch, step)
-        except ExceptionGroup as failures:
-            raise cause_of(failures) from None
+        async with trio.open_nursery() as nursery:
+            for step in run.spec.after:
+                nursery.start_soon(watch, step)
         return [(step, *found[step]) for step in run.spec.after]
 
     async def _outcome(self, step: Step) -> tuple[Description, Outcome]:
@@ -161,8 +190,7 @@ class _Wait:
                 if found := await self._final_outcome(step):
                     return found
             except (ControlError, codec.CodecError) as error:
-                if isinstance(error, ControlError) and error.code == REMOVED:
-                    raise StepFailed(f"{step.label} has been removed: submit both again") from None
+                _fail_if_removed(step, error)
                 run.held_up = f"nothing can be learned about {step.label}: {error}"
             await trio.sleep(AGAIN_S)
 
@@ -206,9 +234,43 @@ class _Wait:
             await in_thread(Manifest.read, await self._path(inputs))
         except (ValueError, RefusedError) as error:
             raise StepFailed(f"the earlier jobs' files can't be merged: {error}") from None
-        if notice := self._run.notice(NOTE, merged.warnings()):
+        warnings = [*merged.warnings(), *await self._about_namesakes(steps, merged)]
+        if notice := self._run.notice(NOTE, warnings):
             await self._run.commit(notice)
         return Inherited(inputs, await self._store(merged.layout()))
+
+    async def _about_namesakes(
+        self, steps: Sequence[tuple[Step, Description, Outcome]], merged: Inheritance
+    ) -> list[str]:
+        """Return a warning for each step that has only some items of an earlier job of its name.
+
+        On a cluster, users repeat the failed items of an array as a new job, and the files of both
+        lie in one folder. Here the job would get only those of the second.
+        """
+        warnings, ids = [], {shown.id for _, shown, _ in steps}
+        for step, shown, _ in {each[0].name: each for each in steps}.values():
+            if features.COMMANDS not in shown.needs:
+                continue
+            total = sum(stage.total for stage in shown.stages)
+            for row in await self._job_list.matching(step.name):
+                is_namesake = (row.name, row.owner) == (shown.name, shown.owner)
+                is_larger = row.submitted_s < shown.submitted_s and row.total > total
+                if is_namesake and is_larger and row.id not in ids:
+                    if lacked := merged.lacked(step, await self._listed_files(row.id)):
+                        warnings.append(
+                            f"{step.label} has run {total:,} of the {row.total:,} items of an "
+                            f"earlier job of that name, so this job lacks {lacked}. To get those "
+                            f"too, write: --dependency afterany:{row.id[:8]},afterok:{shown.id[:8]}"
+                        )
+                    break
+        return warnings
+
+    async def _listed_files(self, job: str) -> list[File]:
+        """Return the files of a job that is no step, or [] if they can't be listed soon."""
+        with trio.move_on_after(limits.CONTROL_TIMEOUT_S), suppress(ControlError, codec.CodecError):
+            _, data = await self._queries.ask(JobId(bytes.fromhex(job)), "outcome", {})
+            return await self._files_of(codec.decode(data, Outcome))
+        return []
 
     async def _files_of(self, outcome: Outcome) -> list[File]:
         files = []

@@ -70,7 +70,9 @@ async def until_durable(jobs: JobRegistry, job: JobId, report_missing: Report) -
             if missing < before:
                 nursery.cancel_scope.deadline = trio.current_time() + DURABLE_S
             before = missing
-            await report_missing(missing)
+            # Cancelling a send would close the connection, and the user would get no job id.
+            with trio.CancelScope(shield=True):
+                await report_missing(missing)
 
     fewest = None
     async with trio.open_nursery() as nursery:

@@ -35,7 +35,7 @@ MANIFEST_RETRY_S: Final = 2.0
 log = logging.getLogger(__name__)
 
 
-def _named(spec: JobSpec) -> BlobSizes:
+def named(spec: JobSpec) -> BlobSizes:
     """Return the sizes of the job's blobs other than its packs."""
     values = (*astuple(spec), *(wheel.blob for wheel in spec.wheels))
     return {ref.id: ref.size for ref in values if isinstance(ref, BlobRef)}
@@ -44,7 +44,7 @@ def _named(spec: JobSpec) -> BlobSizes:
 def listed(spec: JobSpec, blobs: Iterable[BlobRef]) -> list[SizedBlob]:
     """Return the name and size of those of a new job's `blobs` that each replica is told about."""
     sizes = {ref.id: ref.size for ref in blobs}
-    return list((sizes if len(sizes) <= LISTED_MAX else _named(spec)).items())
+    return list((sizes if len(sizes) <= LISTED_MAX else named(spec)).items())
 
 
 async def keep_inputs(
@@ -56,8 +56,8 @@ async def keep_inputs(
 
     The task counts as started once the listed blobs are tracked.
     """
-    named = _named(replica.spec)
-    packs = {blob: size for blob, size in replica.info.blobs if blob not in named}
+    others = named(replica.spec)
+    packs = {blob: size for blob, size in replica.info.blobs if blob not in others}
     is_large = sum(packs.values()) > SMALL_INPUTS_BYTES_MAX
     for blob, size in replica.info.blobs:
         if is_large and blob in packs:

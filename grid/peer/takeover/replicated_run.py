@@ -134,6 +134,9 @@ class ReplicatedRun(JobRun):
         """`on_elected` waits for the job's steps, and may pass the job on before it starts here."""
         super().__init__(replica.job, replica.spec, services, connect, term, replica, output)
         self.readiness, self.candidates, self._on_elected = readiness, candidates, on_elected
+        self.admitted = trio.Event()
+        """This is unset while the job waits for a slot (see `grid.peer.jobs.job_queue`)."""
+        self.admitted.set()
         self.waits_for: list[Step] = []
         """The job's steps that have yet to end, the latest first (see `grid.peer.steps`)."""
 
@@ -144,6 +147,9 @@ class ReplicatedRun(JobRun):
             await trio.lowlevel.checkpoint()
         await self._on_elected(self)
         async with trio.open_nursery() as nursery:
+            if not self.admitted.is_set():
+                self._start_timer(nursery)
+                await self.admitted.wait()
             outcome = None
             while outcome is None:
                 must_wait = self._services.refusal(self.spec) or self.readiness.is_in_doubt(
@@ -485,6 +491,8 @@ class ReplicatedRun(JobRun):
             return leaderless(why, self.replica.job_state)
         if self.is_ending:
             return []
+        if not self.admitted.is_set():
+            return [Reason("busy", "the job waits for a free slot, and starts nothing until then")]
         if self.search is None:
             texts = [f"the job waits for {step.label} to end" for step in self.waits_for]
             return [Reason("dependency", text) for text in (self.held_up, *texts) if text]

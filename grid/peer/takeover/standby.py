@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from grid.peer.takeover.replicated_run import note_startable
+from grid.peer.takeover.replicated_run import ReplicatedRun, note_startable
 from grid.peer.takeover.successors import Candidates, Search
 from grid.protocol.job import RUNNING, JobId
 from grid.replication.placement import Tenure, tenure
@@ -48,8 +48,10 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
                 note_startable(replica)
                 return _warning_if_all_borrowed(candidates, replica), []
             # Even if no candidate is left, wait until the job has started on this machine. If the
-            # start fails, the user then sees the error. A job with steps may not start for days.
-            if search.is_exhausted and (held.state == RUNNING or held.spec.after):
+            # start fails, the user then sees the error. A queued job may not start for days.
+            run = candidates.jobs.led.get(job)
+            is_queued = isinstance(run, ReplicatedRun) and not run.admitted.is_set()
+            if search.is_exhausted and (held.state == RUNNING or held.spec.after or is_queued):
                 break
             await search.pause()
     if held.output.outcome is not None:

@@ -56,6 +56,10 @@ def main(sock: socket.socket) -> int:
     atexit.register(_fail_if_interrupted, os.getpid())
     atexit.register(folder.report_end, os.getcwd())
     try:
+        if setup.stdin_path:
+            with open(setup.stdin_path, "rb") as stdin:
+                os.dup2(stdin.fileno(), 0)
+            _renew_streams()
         if import_path.module:
             sys.argv[0] = "-m"
             runpy._run_module_as_main(import_path.module)  # type: ignore[attr-defined]

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.grids import Peer, runs
+from tests.e2e.grids import Peer, runs, until
 from tests.e2e.lab.labs import queue
 
 HELD = 'until [ -e "$GATE" ]; do sleep 0.05; done; '
@@ -121,3 +121,94 @@ def test_dependencies_that_can_not_be_followed(peer: Peer, tmp_path: Path) -> No
     assert "its files won't be in this folder" in refused.error
     for job in (sent, in_place):
         assert peer("cancel", job).status == 0
+
+
+@pytest.mark.parametrize("place", [[], ["--in-place"]], ids=["sent", "in-place"])
+@pytest.mark.parametrize("is_stale", [False, True], ids=["missing", "stale"])
+def test_lists_stdin_and_program_come_from_the_step(
+    peer: Peer, place: list[str], is_stale: bool
+) -> None:
+    files = {
+        "list": "a\nb\n",
+        "table.csv": "n,m\n1,2\n3,4\n",
+        "lines": "echo one\n# no\necho two\n",
+        "tool": "#!/bin/sh\necho tool $1\n",
+    }
+    for name in files if is_stale else ():
+        peer.script("#!/bin/sh\necho,old\n" if name == "tool" else "n,m\n0,0\n", name)
+    make = "; ".join(f"printf '{text}' > {name}" for name, text in files.items())
+    after = [*place, "--after", queue(peer, *place, "--", "sh", "-c", make)]
+    peer.script("#SBATCH --output=/dev/null\necho $1 $SLURM_JOB_NAME\n", "job.sh")
+    peer.script("import sys\nprint(sys.stdin.read().split())\n", "read.py")
+    cases = {
+        ("--each-line", "list", "--array", "1-2", "--", "echo", "{1}{2}"): "a1\na2\nb1\nb2\n",
+        ("--each-row", "table.csv", "--", "echo", "{m}"): "2\n4\n",
+        ("--commands", "lines"): "one\ntwo\n",
+        ("--each-line", "list", "job.sh"): "a job.sh\nb job.sh\n",
+        ("--stdin", "list", "--", "cat"): "a\nb\n",
+        ("--stdin", "list", "read.py"): "['a', 'b']\n",
+        ("--array", "7", "--", "./tool"): "tool 7\n",
+    }
+    jobs = {queue(peer, *after, *words): out for words, out in cases.items()}
+    for job, out in jobs.items():
+        runs(peer("result", job), out)
+
+
+def test_item_that_names_an_unsent_file_fails_and_a_missing_list_is_named(peer: Peer) -> None:
+    for name in ("old.dat", "new.dat"):
+        peer.script("data\n", name)
+    peer.script("old.dat\n", "list")
+    plan = queue(peer, "--", "sh", "-c", "printf 'old.d%s\\nnew.d%s\\n' at at > list")
+    done = peer("submit", "--after", plan, "--each-line", "list", "--", "echo")
+    assert (done.status, done.out) == (1, "old.dat\n")
+    assert "add --file new.dat" in done.err
+    done = peer("submit", "--after", plan, "--each-line", "typo", "--", "echo")
+    assert (done.status, "--each-line typo can't be read" in done.err) == (125, True)
+
+
+def test_pattern_warns_only_if_the_step_would_change_its_matches(peer: Peer) -> None:
+    for name in ("a.txt", "a.csv", "other"):
+        peer.script("", name)
+    step = queue(peer, "--", "touch", "b.txt")
+    done = peer("submit", "--after", step, "--each", "*.txt", "--", "echo")
+    runs(done, "a.txt\n")
+    assert "so it leaves out b.txt" in done.err
+    assert "warning" not in peer("submit", "--after", step, "--each", "*.csv", "--", "echo").err
+
+
+def test_step_after_a_partial_namesake_is_told_what_it_lacks(peer: Peer) -> None:
+    whole = queue(peer, "--name", "part", "--array", "1-3", "--", "touch", "{}.out")
+    assert peer("wait", whole).status == 0
+    queue(peer, "--name", "part", "--array", "2", "--", "touch", "{}.out")
+    done = peer("submit", "--after", "part", "--", "true")
+    assert "this job lacks 1.out, 3.out" in done.err
+    assert f"afterany:{whole[:8]}" in done.err
+
+
+def test_forgetting_a_step_fails_the_job_that_still_waits_for_another(
+    peer: Peer, tmp_path: Path
+) -> None:
+    ended = queue(peer, "--", "touch", "made")
+    held = queue(peer, "--env", f"GATE={tmp_path / 'gate'}", "--", "sh", "-c", HELD)
+    merge = queue(peer, "--name", "merge", "--after", ended, "--after", held, "--", "true")
+    until(lambda: len(peer.show(merge)["waits_for"]) == 1, "the first step has ended")
+    assert f"merge ({merge[:8]}) needed job {ended[:8]}" in peer("forget", ended).err
+    assert f"({ended[:8]}) has been removed" in peer("wait", merge).error
+    done = peer("cancel", "no-such-job", held)
+    assert (done.status, peer("wait", held).status) == (1, 130)
+
+
+def test_jobs_stay_pending_until_a_slot_is_free(one: Peer, tmp_path: Path) -> None:
+    gate = tmp_path / "gate"
+    slots = one.status()["peers"][0]["slots"]["total"]
+    held = "--env", f"GATE={gate}", "--array", f"1-{slots}", "--", "sh", "-c", HELD
+    queue(one, *held)
+    until(lambda: one.status()["peers"][0]["slots"]["busy"] == slots, "all slots are busy")
+    jobs = [queue(one, "--", "echo", str(number)) for number in range(4)]
+    assert [one.show(job)["state"] for job in jobs] == ["pending"] * 4
+    assert "waits for a free slot" in one("explain", jobs[0]).out + one("explain", jobs[0]).err
+    assert one("wait", queue(one, "--timeout", "0.1s", "--", "true")).status == 124
+    assert one("cancel", jobs.pop()).status == 0
+    gate.touch()
+    for number, job in enumerate(jobs):
+        runs(one("result", job), f"{number}\n")

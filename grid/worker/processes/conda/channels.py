@@ -17,6 +17,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote, urlsplit
@@ -30,18 +31,34 @@ from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed
 ANACONDA_ORG: Final = "https://conda.anaconda.org"
 DEFAULTS: Final = "https://repo.anaconda.com/pkgs/main", "https://repo.anaconda.com/pkgs/r"
 """The channels for which the name "defaults" stands."""
-FILES: Final = (
-    *("/etc/conda/.condarc", "/etc/conda/condarc", "$CONDA_EXE/../../.condarc"),
-    *("$CONDA_ROOT/.condarc", "$MAMBA_ROOT_PREFIX/.condarc", "~/.config/conda/.condarc"),
-    *("~/.config/conda/condarc", "$XDG_CONFIG_HOME/conda/.condarc", "~/.conda/.condarc"),
-    *("~/.conda/condarc", "~/.condarc", "~/.mambarc", "$CONDARC", "$MAMBARC"),
+FOLDERS: Final = (
+    *("/etc/conda", "/var/lib/conda", "$CONDA_EXE/../..", "$CONDA_ROOT", "$MAMBA_ROOT_PREFIX"),
+    *("~/.config/conda", "$XDG_CONFIG_HOME/conda", "~/.conda"),
 )
-"""The places of the settings. A later file takes priority over an earlier one."""
+IN_FOLDER: Final = ".condarc", "condarc", "condarc.d"
+PLACES: Final = (
+    *(f"{folder}/{name}" for folder in FOLDERS for name in IN_FOLDER),
+    *("~/.condarc", "~/.mambarc"),
+    *(f"$CONDA_PREFIX/{name}" for name in IN_FOLDER),
+    *("$CONDARC", "$MAMBARC"),
+)
+"""The files and folders with settings. A later one takes priority over an earlier one."""
 _FINAL: Final = re.compile(rb"^(\w+) *:.*#!final", re.MULTILINE)
 """Matches a setting that is marked so that later files can't change it."""
 _PATHS: Final = "/", ".", "~"
 """A channel that begins with one of these is a folder."""
 _NAME: Final = re.compile(r"\w[\w.-]*(/\w[\w.-]*)*", re.ASCII)
+
+
+def _files() -> Iterator[Path]:
+    """Yield the files in `PLACES`. Like conda, take only the YAML files of a folder."""
+    for name in PLACES:
+        path = Path(os.path.normpath(os.path.expanduser(os.path.expandvars(name))))
+        if path.is_absolute():
+            inside = (
+                sorted([*path.glob("*.yml"), *path.glob("*.yaml")]) if os.path.isdir(path) else []
+            )
+            yield from filter(os.path.isfile, [path, *inside])
 
 
 class Channels(msgspec.Struct):
@@ -62,22 +79,20 @@ class Channels(msgspec.Struct):
         """Return this machine's settings. Raises EnvironmentFailed if a file is malformed."""
         found: dict[str, Any] = {}
         final: list[str] = []
-        for name in FILES:
-            path = os.path.normpath(os.path.expanduser(os.path.expandvars(name)))
-            if os.path.isabs(path) and os.path.isfile(path):
-                try:
-                    text = Path(path).read_bytes()
-                    table = {
-                        key: value
-                        for key, value in (yaml.safe_load(text) or {}).items()
-                        if value is not None and key not in final
-                    }
-                    found = _merged(found, table)
-                    final += map(bytes.decode, _FINAL.findall(text))
-                    msgspec.convert(found, cls)
-                # The parser's message is left out, because it may quote a password.
-                except (OSError, yaml.YAMLError, AttributeError, msgspec.ValidationError):
-                    raise EnvironmentFailed(f"{CANT_BUILD}{path} is not a valid .condarc") from None
+        for path in _files():
+            try:
+                text = path.read_bytes()
+                table = {
+                    key: value
+                    for key, value in (yaml.safe_load(text) or {}).items()
+                    if value is not None and key not in final
+                }
+                found = _merged(found, table)
+                final += map(bytes.decode, _FINAL.findall(text))
+                msgspec.convert(found, cls)
+            # The parser's message is left out, because it may quote a password.
+            except (OSError, yaml.YAMLError, AttributeError, msgspec.ValidationError):
+                raise EnvironmentFailed(f"{CANT_BUILD}{path} is not a valid .condarc") from None
         for key in ("channel_alias", "ssl_verify", "channel_priority"):
             if value := os.environ.get(f"CONDA_{key.upper()}"):
                 found[key] = value

@@ -1,0 +1,206 @@
+"""Implements `grid retry`, which repairs a job and the pipeline behind it.
+
+Each retry is a new job with the old one's name, and says which job it repeats. Steps are matched by
+these links and never by their names, because two pipelines may use the same names.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Container
+from contextlib import suppress
+from pathlib import Path
+
+from cli.commands.results import logs
+from cli.commands.submit import Job, detached
+from cli.display.console import console
+from cli.display.text import clean, short
+from cli.errors import DETACHED, Exit, UsageError, status_of_outcome
+from cli.options import LAST_JOB, job_rows, open_job
+from cli.parameters import Repeated, option
+from cli.submitting import folders, reruns
+from cli.submitting.steps import Wanted
+from cli.submitting.submit_options import environment
+from grid.ipc.answers.following import Ending
+from grid.ipc.answers.jobs import Description, JobBatch, Retryable
+from grid.ipc.control_client import Client, ControlError, plain, typed
+from grid.ipc.phrases import first_few
+from grid.peer.home import Home
+from grid.protocol.job import CANCELLED, FAILED, Step
+
+UNSUCCESSFUL = FAILED, CANCELLED
+
+
+def retry(
+    job: str = LAST_JOB,
+    detach: bool = option("--detach", "-d", help="Return as soon as the jobs are queued."),
+    env: Repeated = option(
+        metavar="NAME[=VALUE]", help="Give a variable of --env again, since no value is kept."
+    ),
+    keep_finished: bool = option(
+        help="Keep the finished items even if their variables or files have changed."
+    ),
+) -> None:
+    """Run what a failed or cancelled job has missed, and then the jobs that failed for lack of it.
+
+    The jobs run with the files that were sent with them.
+    """
+    given = environment(env or []) or {}
+    with open_job(job, own=True) as (home, client, full):
+        pipeline = _Pipeline(client, full)
+        doomed = pipeline.repairs()
+        variables = {each.id: _check(home, client, each, given) for each in doomed}
+        if extra := given.keys() - {name for names in variables.values() for name in names}:
+            variables[doomed[0].id] += extra
+        jobs, status = [], 0
+        for old in doomed:
+            submission = {
+                "retry": old.id,
+                "env": {name: given[name] for name in variables[old.id]},
+                "after": plain(pipeline.steps_of(old)),
+                "kept": ["*"] if keep_finished else [],
+            }
+            new, submitted = _submit(home, client, old, submission)
+            jobs.append(new)
+            status = status or submitted
+            pipeline.add(new)
+            reruns.inherit(home, new, old.id)
+        for id_ in () if detach else jobs:
+            logs(id_, follow=True, task=None, json=False)
+            if status := status_of_outcome(client.ask(Ending, "wait", job=id_)):
+                break
+    raise Exit(status)
+
+
+class _Pipeline:
+    """A job and the user's later jobs.
+
+    Jobs of one name that repeat each other are *attempts* at the same step. The id of the first
+    attempt, their *origin*, stands for all of them.
+    """
+
+    def __init__(self, client: Client, job: str) -> None:
+        self._client = client
+        self._show = functools.cache(lambda id_: client.ask(Description, "show", job=id_))
+        self._named = named = self._show(job)
+        self._newest: dict[str, Description] = {}
+        """The newest attempt for each origin. Each comes after its steps."""
+        # The job's own steps may have been retried before it was submitted.
+        since_s = named.submitted_s
+        for id_ in (job, *(step.id for step in named.after or ())):
+            with suppress(ControlError):
+                since_s = min(since_s, self._show(self._origin(id_)).submitted_s)
+        stream = client.stream("jobs", older=True)
+        rows = [row for _, data, _ in stream for row in typed(JobBatch, data).jobs]
+        for row in sorted([*rows, *job_rows(stream.result)], key=lambda row: row.submitted_s):
+            if row.owner == named.owner and row.submitted_s >= since_s:
+                with suppress(ControlError):
+                    self.add(row.id)
+
+    def add(self, job: str) -> None:
+        """Record a job that is newer than all that were added before."""
+        self._newest[self._origin(job)] = self._show(job)
+
+    def _origin(self, job: str) -> str:
+        with suppress(ControlError):
+            while earlier := self._show(job).reuses:
+                name, later, job = self._show(job).name, job, earlier
+                if self._show(earlier).name != name:
+                    return later
+        return job
+
+    def _latest(self, job: str) -> Description:
+        """Return a job, or the newest attempt in its place if it has not succeeded."""
+        shown = self._show(job)
+        return self._newest.get(self._origin(job), shown) if shown.state in UNSUCCESSFUL else shown
+
+    def _has_failed(self, job: str) -> bool:
+        with suppress(ControlError):
+            return self._show(job).state in UNSUCCESSFUL
+        return False
+
+    def steps_of(self, job: Description) -> list[Step]:
+        """Return the steps for a new attempt at `job`."""
+        return [
+            Step(bytes.fromhex(self._latest(each.id).id), each.name, each.must_succeed, each.folder)
+            for each in job.after or ()
+        ]
+
+    def _failed_step(self, job: Description, repaired: Container[str]) -> Description | None:
+        """Return a step that would keep `job` from starting, although `repaired` are retried."""
+        steps = (self._latest(each.id) for each in job.after or () if each.must_succeed)
+        return next((s for s in steps if s.state in UNSUCCESSFUL and s.id not in repaired), None)
+
+    def repairs(self) -> list[Description]:
+        """Return the jobs to retry, each after its steps. Raises UsageError if there are none."""
+        root, found = self._latest(self._named.id), dict[str, Description]()
+        if root.state in UNSUCCESSFUL:
+            if step := self._failed_step(root, ()):
+                text = f"{_label(root)} needs {_label(step)}, which has not succeeded"
+                raise UsageError(text, f"type: grid retry {short(step.id)}")
+            found[root.id] = root
+        affected = {self._origin(root.id)}
+        for origin, job in self._newest.items():
+            steps = [each for each in job.after or () if self._origin(each.id) in affected]
+            if steps:
+                affected.add(origin)
+            broken = [each for each in steps if self._has_failed(each.id)]
+            is_doomed = any(each.must_succeed for each in broken)
+            if broken and not is_doomed and job.id != root.id:
+                console.warn(
+                    f"{_label(job)} has only the files of the unsuccessful "
+                    f"{clean(broken[-1].name)}, and is not repeated: submit it again"
+                )
+            if not is_doomed or job.state == CANCELLED:
+                continue
+            if step := self._failed_step(job, found):
+                console.say(f"{_label(job)} also needs {_label(step)}: grid retry {short(step.id)}")
+            else:
+                # It may have yet to notice that its step has failed.
+                job.state = self._client.ask(Ending, "wait", job=job.id).state
+                found[job.id] = job
+        if not found:
+            raise UsageError(
+                f"{_label(root)} is {root.state}, and no job has failed for lack of it"
+            )
+        return [*found.values()]
+
+
+def _label(job: Description) -> str:
+    return f"{clean(job.name)} ({short(job.id)})"
+
+
+def _check(home: Home, client: Client, job: Description, given: dict[str, str]) -> list[str]:
+    """Return the names of a job's variables. Raises UsageError unless all are `given`."""
+    folder = os.fsencode(folders.of_job(home, job.id))
+    found = client.ask(Retryable, "retryable", job=job.id, folder=folder)
+    if missing := [name for name in found.variables if name not in given]:
+        options = " ".join(f"--env {clean(name)}=VALUE" for name in missing)
+        raise UsageError(
+            f"{_label(job)} had variables, whose values are not kept", f"add: {options}"
+        )
+    if found.edited:
+        line = reruns.line_of(home, job.id) or f"grid submit --reuse {short(job.id)} …"
+        console.warn(
+            f"{_label(job)} runs with the files that were sent with it, and not with your newer "
+            f"{first_few(found.edited, 3)}. To send those, cancel it and type: {line}. "
+            "Then grid retry repeats the later jobs"
+        )
+    return found.variables
+
+
+def _submit(
+    home: Home, client: Client, old: Description, submission: dict[str, object]
+) -> tuple[str, int]:
+    """Submit one retry and print its id. Return the id, and the status of `grid submit -d`."""
+    ids: list[str] = []
+    options = {"name": old.name} | ({"in-place": True} if old.in_place else {})
+    job = Job(
+        Path(), [], options, None, True, None, after=[Wanted(each.id) for each in old.after or ()]
+    )
+    stream = client.stream("submit", submission=submission, detach=True)
+    if (status := detached(job, home, stream, ids.append)) == DETACHED:
+        raise Exit(status)
+    folders.remember(home, ids[0], folders.of_job(home, old.id))
+    return ids[0], status

@@ -1,0 +1,143 @@
+"""Writes the plan of a job with steps again when the job starts, because its files are final then.
+
+An earlier job may write the job's list of items, or its program. The plan that was written at
+submission has served to choose the files to send. The job also gets a `Recipe`, from which its
+script makes the commands that really run. This module thus runs in the job's own process.
+
+The job's folder is the same for each leader, so each gets the same commands. A job in place has no
+such guarantee, so it saves its commands in its marker.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from grid.api.commands import driver, plan, task
+from grid.api.errors import tell
+from grid.api.folders import unsent_hooks
+from grid.api.session.current import current
+from grid.ipc import patterns
+from grid.ipc.errors import PackError
+from grid.ipc.phrases import first_few
+from grid.packing.commands import items, programs
+from grid.packing.commands.command import Command
+from grid.packing.commands.items import Items, Row
+from grid.packing.commands.placeholders import Template
+from grid.packing.commands.programs import Program
+from grid.packing.commands.sources import Source
+
+RECIPE: Final = "@/recipe"
+"""The name of the recipe among the job's input files."""
+SCRIPT: Final = """\
+try:
+    from grid.packing.commands.late import main
+except ImportError:
+    from grid.api.commands.driver import main
+
+raise SystemExit(main())
+"""
+"""The job's script. A peer of release 0.10.0 leads it only if the recipe serves just a warning."""
+
+
+class Recipe(NamedTuple):
+    """The parts of a `Command` from which its plan follows."""
+
+    program: Program
+    sources: list[tuple[Source, Items | None]]
+    """Each source has the items from the submission, or None if it is read at the start."""
+    has_columns: bool
+
+    @property
+    def is_needed(self) -> bool:
+        """True if the commands may differ from those of the plan that was submitted."""
+        return self.program.is_unbuilt or any(found is None for _, found in self.sources)
+
+
+def recipe_of(command: Command) -> Recipe | None:
+    """Return the recipe of a job with steps, or None if their files can't affect its plan."""
+    sources = [(source, None if source.file else found) for source, found in command.sources]
+    has_tables = any(each.option in ("--each-row", "--each-value") for each, _ in sources)
+    recipe = Recipe(command.program, sources, has_tables or len(sources) > 1)
+    has_pattern = any(each.option == "--each" for each, _ in sources)
+    return recipe if recipe.is_needed or has_pattern else None
+
+
+def main() -> int:
+    """Run the job's commands, and return its exit status."""
+    try:
+        return driver.main(_plan)
+    except PackError as error:
+        tell(f"the job can't start: {error}")
+        return driver.GRID_FAILED
+
+
+def _plan(lines: list[str]) -> list[str]:
+    """Return the lines of the plan that take the place of the submitted `lines`."""
+    recipe = msgspec.convert(json.loads(Path(task.fetch(RECIPE)).read_bytes()), Recipe)
+    for source, found in recipe.sources:
+        if source.option == "--each" and found is not None:
+            _compare_matches(source, found)
+    if not recipe.is_needed:
+        return lines
+    setup = current().setup
+    saved = Path(patterns.marker_name(setup.job), patterns.RECORDS, "plan")
+    if setup.in_place and saved.exists():
+        return saved.read_text().splitlines(keepends=True)
+    lines = [*map(plan.line_of, _calls(recipe, plan.read_call(lines[0])))]
+    if setup.in_place:
+        with (new := saved.with_suffix(".new")).open("w") as file:
+            file.writelines(lines)
+            file.flush()
+            os.fchmod(file.fileno(), 0o644)
+            os.fsync(file.fileno())
+        new.replace(saved)
+    return lines
+
+
+def _compare_matches(source: Source, submitted: Items) -> None:
+    """Warn if the patterns of `--each` match other files than they did at submission."""
+    matches: set[Row] = set()
+    for text in source.texts:
+        with suppress(PackError):
+            matches.update((path,) for path in items.matching(text))
+    added, gone = matches.difference(submitted.rows), set(submitted.rows) - matches
+    for rows, what in ((added, "it leaves out"), (gone, "it has the removed")):
+        if names := sorted(path for (path,) in rows if not os.path.isabs(path)):
+            tell(
+                f"warning: --each lists the files from before the earlier jobs ran, so {what} "
+                f"{first_few(names, 5)}: let an earlier job write a list for --each-line"
+            )
+
+
+def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
+    """Yield the job's commands. `sample` has a Slurm script's settings. Raises PackError."""
+    program = recipe.program
+    if program.is_unbuilt:
+        program = programs.program_of(program.words)
+    if not recipe.sources:
+        yield sample._replace(argv=[*program.interpreter, *program.words])
+        return
+    found = items.product([known or source.read() for source, known in recipe.sources])
+    command = Command(program, found.rows, headings=found.headings if recipe.has_columns else None)
+    template = Template(program.words, command.headings)
+    is_script = recipe.sources[0][0].option == "--commands"
+    start = os.path.relpath(os.getcwd(), current().setup.code)
+    unsent = set(unsent_hooks.names())
+    for number, row in enumerate(found.rows, 1):
+        words = [*program.words, *row] if is_script else template.command(row, number)
+        argv = [*program.interpreter, *words]
+        if sample.slurm:
+            argv[len(program.interpreter)] = sample.argv[len(program.interpreter)]
+        for value in row:
+            if os.path.normpath(os.path.join(start, value)) in unsent:
+                error = f"grid: {value} was not sent with the job: add --file {shlex.quote(value)}"
+                argv = [plan.JOB_PYTHON, "-c", f"raise SystemExit({error!r})"]
+        yield plan.Call(command.label(row), argv, {}, [], sample.slurm)

@@ -1,0 +1,67 @@
+"""Reads the items that one option of `grid submit` lists."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from grid.ipc.errors import PackError
+from grid.packing.commands import items, tables
+from grid.packing.commands.items import Items
+
+IN_FILES: Final = "--each-line", "--each-row", "--commands"
+"""The options whose value is the path of a list."""
+
+
+class Source(NamedTuple):
+    """An option that lists items. All patterns of `--each` form one source."""
+
+    option: str
+    texts: list[str]
+    null: bool = False
+    has_headings: bool = True
+
+    @property
+    def file(self) -> str:
+        """The path of the list if an earlier job could write it, and otherwise ""."""
+        return replaceable(self.texts[0]) if self.option in IN_FILES else ""
+
+    def read(self) -> Items:
+        """Return the items. Raises PackError."""
+        option, text = self.option, self.texts[0]
+        label = f"{option} {text}"
+        if option == "--each-row":
+            return tables.table(self._bytes(), label, has_headings=self.has_headings)
+        if option == "--each-value":
+            return tables.values(text)
+        if option == "--array":
+            found = items.numbers(items.split_limit(text)[0])
+        elif option == "--each":
+            found = [*dict.fromkeys(path for each in self.texts for path in items.matching(each))]
+        else:
+            found = items.lines(self._bytes(), label, null=self.null)
+        if option == "--commands":
+            found = [line for line in found if not line.lstrip().startswith("#") or "\n" in line]
+            if not found:
+                raise PackError(f"{label} has only comments", "write one command on each line")
+        return Items([(item,) for item in found], ("",))
+
+    def _bytes(self) -> bytes:
+        path = self.texts[0]
+        try:
+            return sys.stdin.buffer.read() if path == "-" else Path(path).read_bytes()
+        except OSError as error:
+            raise PackError(f"{self.option} {path} can't be read: {error.strerror}", "") from None
+
+
+def replaceable(path: str) -> str:
+    """Return a file's path from the working folder, or "" if no earlier job could write it.
+
+    That excludes stdin, pipes, and absolute paths outside the working folder.
+    """
+    if path == "-" or (os.path.exists(path) and not os.path.isfile(path)):
+        return ""
+    relative = os.path.relpath(path)
+    return "" if os.path.isabs(path) and relative.startswith("../") else relative

@@ -1,0 +1,183 @@
+"""Submits an ended job again, for `grid retry`.
+
+The new job is a copy of the old job's spec with `--reuse`. It has the files that were sent with the
+old job, so it needs none on this machine. `requests.py` decides which results are kept.
+
+A job in place has no copies of its files. Their times show which have changed since the job ended.
+The commands that name such a file run again. Any command might have read a file that none names, so
+the user must then vouch for the finished ones.
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import secrets
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from dht.core.identity import PeerId, short_id
+from grid.ipc import patterns
+from grid.ipc.answers.jobs import Retryable
+from grid.ipc.control_client import ControlError
+from grid.ipc.phrases import first_few
+from grid.peer.control import Call, job_in
+from grid.peer.members.profile import user
+from grid.peer.takeover import in_place, input_copies
+from grid.protocol import features, sealing
+from grid.protocol.job import BlobRef, JobId, JobSpec, Steps
+from grid.storage.blobs.blob import BLOB_ERRORS, BlobId
+from grid.storage.blobs.manifest import Manifest
+from grid.worker.archive import members
+
+if TYPE_CHECKING:
+    from grid.peer.reuse.requests import Kept, ReuseRequests
+    from grid.peer.wiring import Wiring
+
+
+@dataclass
+class Retries:
+    """Builds the specs of the jobs that repeat ended ones."""
+
+    reuse: ReuseRequests
+
+    def declare(self, wiring: Wiring) -> None:
+        """Handle the request that precedes a retry."""
+        wiring.methods(self.retryable)
+
+    async def retryable(self, call: Call) -> Retryable:
+        """Check that a job can be retried. "folder" is where it was submitted here, or is empty."""
+        pins = f"retry:{secrets.token_hex(8)}"
+        try:
+            old = await self.reuse.find(job_in(call.params), pins)
+            paths = await self._fetch(old, pins)
+            edited = []
+            if (folder := os.fsdecode(call.params["folder"])) and not old.spec.in_place:
+                edited = await trio.to_thread.run_sync(_edited_at_home, old.spec, paths, folder)
+            return Retryable([*old.earlier.variables], edited)
+        finally:
+            self.reuse.store.unpin(pins)
+
+    async def make(
+        self, submission: Mapping[str, Any], pins: str, key: bytes
+    ) -> tuple[JobSpec, list[BlobRef]]:
+        """Return the unsigned spec of a retry, and its blobs. Raises ControlError."""
+        old = await self.reuse.find(JobId(bytes.fromhex(submission["retry"])), pins)
+        if old.spec.sealed_env and not submission["env"]:
+            text = f"job {short_id(old.job)} had variables, whose values are not kept"
+            raise ControlError("not-reusable", text, "add each as --env NAME=VALUE")
+        paths = await self._fetch(old, pins)
+        spec = replace(
+            old.spec,
+            nonce=secrets.token_bytes(16),
+            submitter=self.reuse.membership.identity.public,
+            owner_name=user(),
+            created_s=time.time(),
+            sealed_env=sealing.seal(submission["env"], key),
+            after=msgspec.convert(submission["after"], Steps),
+            needs=tuple(sorted({*old.spec.needs, features.FLOOR})),
+            reuse=None,
+            reuses=old.job,
+        )
+        blobs = [BlobRef(blob, path.stat().st_size) for blob, path in paths.items()]
+        if in_place.always_starts_afresh(spec):
+            return spec, blobs
+        request = {**submission, "reuse": submission["retry"]}
+        if spec.in_place:
+            spec = replace(spec, needs=tuple(sorted({*spec.needs, features.LATE_INPUTS})))
+            if not submission["kept"]:
+                request["edited"] = await self._edited_in_place(old, paths, pins)
+        spec, book = await self.reuse.prepare(spec, request, pins)
+        return spec, [*blobs, book]
+
+    async def _fetch(self, old: Kept, pins: str) -> dict[bytes, Path]:
+        """Fetch and pin all blobs that a job was submitted with, and return their paths."""
+        mesh, spec = self.reuse.queries.mesh, replace(old.spec, reuse=None)
+        holders = [
+            peer for peer in dict.fromkeys([*old.holders, *mesh.connected()]) if peer != mesh.id
+        ]
+
+        async def fetch(sizes: Mapping[bytes, int], holders: list[PeerId]) -> dict[bytes, Path]:
+            get = self.reuse.fetcher.fetch
+            return {b: await get(BlobId(b), size, holders, owner=pins) for b, size in sizes.items()}
+
+        try:
+            paths = await fetch(input_copies.named(spec), holders)
+            if spec.inputs is not None:
+                manifest = await trio.to_thread.run_sync(Manifest.read, paths[spec.inputs.id])
+                paths |= await fetch({b: pack.size for b, pack in manifest.packs.items()}, holders)
+        except (ValueError, *BLOB_ERRORS) as error:
+            raise ControlError(
+                "not-reusable",
+                f"the files that were sent with job {short_id(old.job)} can't be fetched: {error}",
+                "switch on the machine that submitted it, or submit the job with --reuse",
+            ) from None
+        return paths
+
+    async def _edited_in_place(
+        self, old: Kept, paths: Mapping[bytes, Path], pins: str
+    ) -> list[str]:
+        """Return `Book.edited`. Raises ControlError if a file that no command names has changed."""
+        # Imported here because it would slow down each peer's start.
+        from grid.packing.in_place import named_by_commands
+
+        spec = old.spec
+        assert spec.in_place is not None
+        assert spec.inputs is not None
+        # A retry that never got a result says nothing about when the kept results were made.
+        source = await self.reuse.with_results(old, pins)
+        if not any(stage.results for stage in source.earlier.stages):
+            return []
+        ended_s = (await self.reuse.queries.show(source.job)).ended_s or 0.0
+
+        def search(folder: str, manifest: Path) -> tuple[list[str], list[str]]:
+            edited = [*_changed_since(folder, ended_s)]
+            named = named_by_commands(manifest, paths, folder)
+            return edited, [path for path in edited if path not in named]
+
+        edited, unnamed = await trio.to_thread.run_sync(
+            search, spec.in_place.path, paths[spec.inputs.id], abandon_on_cancel=True
+        )
+        if unnamed:
+            raise ControlError(
+                "not-reusable",
+                f"the finished commands of job {short_id(old.job)} may have read what has changed "
+                f"since: {first_few(unnamed, 5)}",
+                "if their results are still good, add --keep-finished. Otherwise submit it again",
+            )
+        return edited
+
+
+def _changed_since(folder: str, time_s: float) -> Iterator[str]:
+    """Yield the relative paths of the files below `folder` that were modified after `time_s`."""
+    for name, _ in patterns.walk(folder):
+        if _is_newer(os.path.join(folder, name), time_s):
+            yield name
+
+
+def _edited_at_home(spec: JobSpec, paths: Mapping[bytes, Path], folder: str) -> list[str]:
+    """Return the job's files that were modified in the user's `folder` after their submission."""
+    names = [member.name for _, member in members(paths[spec.code.id]) if member.isreg()]
+    own = []
+    for name in Manifest.read(paths[spec.inputs.id]).files if spec.inputs else ():
+        plain = patterns.plain_name(name.removeprefix(patterns.COMMAND_FILES))
+        if name.startswith(patterns.COMMAND_FILES):
+            own.append(plain)
+        else:
+            names.append(posixpath.join(posixpath.dirname(spec.script), plain))
+    relative = [*(posixpath.relpath(f"/{name}", f"/{spec.cwd}") for name in names), *own]
+    return [name for name in relative if _is_newer(os.path.join(folder, name), spec.created_s)]
+
+
+def _is_newer(path: str, time_s: float) -> bool:
+    with suppress(OSError):
+        return os.stat(path).st_mtime > time_s
+    return False
