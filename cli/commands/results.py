@@ -162,11 +162,12 @@ def result(
     json: bool = JSON,
 ) -> None:
     """Print a job's output, and download its files if -o is given."""
-    from cli.download import FileList, fetch
-    from cli.staging import Staging
-
     with open_job(job) as (home, client, full):
-        staging = Staging(full, output) if output else None
+        staging = None
+        if output:
+            from cli.staging import Staging
+
+            staging = Staging(full, output)
 
         def ask() -> Stream:
             if staging:
@@ -183,6 +184,9 @@ def result(
         see_files(client, full)
         outcome = typed(Result, answer)
         files, status = outcome.files, status_of_outcome(outcome)
+        if files or json or output:
+            # Imported here because it would take half the time of a job without files.
+            from cli.download import FileList, fetch
         if text is not None:
             named = [NamedFile(file.name, file.size) for file in FileList(client, full, files)]
             stdout = text.decode("utf-8", "surrogateescape")

@@ -18,7 +18,6 @@ from grid.ipc.control_client import Client, NoPeer
 from grid.ipc.phrases import series
 from grid.packing.commands import programs
 from grid.packing.commands.command import Command
-from grid.packing.commands.slurm.directives import Directives
 from grid.packing.commands.slurm.inputs import text_of
 from grid.packing.terms import Notes, OptionValues
 from grid.peer.home import Home
@@ -44,10 +43,16 @@ def adapt(
     """
     command = found if isinstance(found, Command) else Command(programs.program_of(found), None)
     program = command.program
-    lines = Directives(program.file, text_of(program.file), notes)
-    is_batch = lines.exist or program.file.endswith(programs.SLURM_SUFFIXES)
+    text, has_suffix = text_of(program.file), program.file.endswith(programs.SLURM_SUFFIXES)
     # A script may also follow its interpreter and one option, as in `Rscript --vanilla fit.R`.
     has_index = INDEX_VARIABLE in " ".join([*program.words, *map(text_of, program.words[:3])])
+    if not (has_index or has_suffix or "#SBATCH" in text):
+        return found
+    # Imported here because it takes a fifth of the time that a submission does.
+    from grid.packing.commands.slurm.directives import Directives
+
+    lines = Directives(program.file, text, notes)
+    is_batch = lines.exist or has_suffix
     # An array that is combined with other lists has no index that would name a single command.
     array = flags.array[-1] if flags.array and command.headings is None else None
     if lines.late:

@@ -28,6 +28,8 @@ TOLD_MAX: Final = 3
 FAILURES_MAX: Final = 20
 ERROR_BYTES_MAX: Final = 8 << 10
 """Names are sought in this many bytes at the end of the stderr of the first failed commands."""
+NOT_FOUND: Final = re.compile(r"(/[^\s:']+)/bin/[^\s/:]+: (not found|No such file|bad interpreter)")
+"""Matches a shell's complaint about a program or an `activate` script in a missing folder."""
 
 
 class OwnFiles:
@@ -65,6 +67,13 @@ class OwnFiles:
         text = os.fsdecode(bytes(memoryview(stderr)[-ERROR_BYTES_MAX:]))
         if name := self._named_in(text, unsent_hooks.names()):
             unsent_hooks.review([Read(Reading.MISSED, os.path.join(self._root, name))])
+        match = NOT_FOUND.search(text)
+        if match and match[1] not in self._told and not os.path.lexists(match[1]):
+            self._told.add(match[1])
+            tell(
+                f"the job can't see {match[1]}. If that is your virtual environment, type on "
+                f"each machine: grid set --share {shlex.quote(match[1])}"
+            )
         others = self.names.difference(self._names_in(self._lines[position]))
         if name := self._named_in(text, sorted(others)):
             self.check_miss(name, False, (0, position))

@@ -20,6 +20,8 @@ from grid.ipc.patterns import COMMAND_FILES, manifest_name
 
 PLAN: Final = "@/plan"
 STDIN: Final = "@/stdin"
+RECIPE: Final = "@/recipe"
+"""A job with steps may have this file, from which it writes its plan again when it starts."""
 SCRIPTS: Final = "@/script/"
 """A command's word that begins like this names the copy of a Slurm script that works in place."""
 JOB_PYTHON: Final = ""

@@ -34,8 +34,6 @@ from grid.packing.commands.placeholders import Template
 from grid.packing.commands.programs import Program
 from grid.packing.commands.sources import Source
 
-RECIPE: Final = "@/recipe"
-"""The name of the recipe among the job's input files."""
 SCRIPT: Final = """\
 try:
     from grid.packing.commands.late import main
@@ -81,7 +79,7 @@ def main() -> int:
 
 def _plan(lines: list[str]) -> list[str]:
     """Return the lines of the plan that take the place of the submitted `lines`."""
-    recipe = msgspec.convert(json.loads(Path(task.fetch(RECIPE)).read_bytes()), Recipe)
+    recipe = msgspec.convert(json.loads(Path(task.fetch(plan.RECIPE)).read_bytes()), Recipe)
     for source, found in recipe.sources:
         if source.option == "--each" and found is not None:
             _compare_matches(source, found)

@@ -40,7 +40,7 @@ from grid.packing import (
     unsent,
 )
 from grid.packing.auto_files import FileCollector
-from grid.packing.commands import late, placeholders, programs, shell_lines, shells
+from grid.packing.commands import placeholders, programs, shell_lines, shells
 from grid.packing.commands.command import Command
 from grid.packing.commands.placeholders import Template
 from grid.packing.commands.programs import Program
@@ -152,7 +152,7 @@ def pack_command(
     submission.unsent = scan.write(staging)
     notes += sent_line.describe(sent, scan, collector)
     add_script(snapshot, staging)
-    if late.RECIPE in generated:
+    if plan.RECIPE in generated:
         snapshot.folders.update(Path(os.path.abspath(path)) for path in own.folders)
     if program.file in in_tarball and (runnable := runnable_copy(program, staging, notes)):
         snapshot.substitutes[snapshot.name(collector.script)] = runnable
@@ -180,11 +180,16 @@ def write_plan(
     """
     has_items, files = command.items is not None, {plan.PLAN: str(staging / "plan")}
     options = submission.options
-    if recipe := late.recipe_of(command) if "after" in options else None:
-        files[late.RECIPE] = str(staging / "recipe")
-        (staging / "recipe").write_text(json.dumps(recipe))
-        submission.needs += [features.LATE_INPUTS] if recipe.is_needed else []
-    (staging / "commands.py").write_text(late.SCRIPT if recipe else SOURCE)
+    (staging / "commands.py").write_text(SOURCE)
+    if "after" in options:
+        # Imported here because it loads much of what runs in a job.
+        from grid.packing.commands import late
+
+        if recipe := late.recipe_of(command):
+            files[plan.RECIPE] = str(staging / "recipe")
+            (staging / "recipe").write_text(json.dumps(recipe))
+            (staging / "commands.py").write_text(late.SCRIPT)
+            submission.needs += [features.LATE_INPUTS] if recipe.is_needed else []
     if stdin := options.pop("stdin", None):
         files[plan.STDIN] = str(stdin)
     retries, timeout_s = options.get("retries") or 0, options.get("task-timeout") or 0.0
@@ -275,7 +280,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
 
     argv = _required_by(command)
     submission = assemble(str(merged["name"]), SCRIPT, argv, merged, shipment, staging)
-    submission.notes += found.notes
+    submission.notes += [*found.notes, *_about_environment(program, shipment.lock)]
     submission.kind = JobKind.COMMANDS
     submission.needs.append(features.COMMANDS)
     code = [script, *found.files] if program.file else []
@@ -321,6 +326,18 @@ def _about_conda(script: str, has_conda: bool) -> Notes:
         "environment.yml, and add -r environment.yml"
     )
     return [f"warning: `{found[1]}` needs conda on each machine: {advice}"] if found else []
+
+
+def _about_environment(program: Program, lock: str | None) -> Notes:
+    """Return a warning if the program comes from a virtual environment that the job won't get."""
+    name = program.words[0]
+    path = None if program.file or lock or name.startswith("python") else shutil.which(name)
+    if path is None or not (root := Path(path).parent.parent).joinpath("pyvenv.cfg").exists():
+        return []
+    return [
+        f"warning: {name} is in your virtual environment, which is not sent: add --with PACKAGE, "
+        f"or give its full path and type on each machine: grid set --share {shlex.quote(str(root))}"
+    ]
 
 
 def _about_absolute(paths: list[str], arguments: Words) -> Notes:
