@@ -56,6 +56,7 @@ nav:
       - use/slurm.md
       - use/steps.md
       - use/in-place.md
+      - use/workflows.md
       - use/failures.md
       - use/long-tasks.md
       - use/reuse.md

@@ -120,7 +120,7 @@ def test_peer_stopped_since_it_joined(grid: Grid) -> None:
     [
         ("nosuch", "no such command 'nosuch'"),
         ("status --nosuch", "no such option: --nosuch"),
-        ("cancel", "missing argument 'JOB'"),
+        ("cancel", "missing argument 'JOB...'"),
         ("submit", "missing argument"),
         ("submit --retries", "requires an argument"),
         ("submit --retries many job.py", "retries"),

@@ -13,7 +13,8 @@ from typing import Any, cast
 import pytest
 
 from cli import follow
-from cli.commands.submit import Job, _detached
+from cli.commands.submit import Job
+from cli.commands.submit import detached as show_detached
 from cli.display.console import console
 from cli.errors import DETACHED, GRID_FAILED, Failure
 from cli.follow import Follower
@@ -41,7 +42,7 @@ def for_people(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def detached(job: Job, home: Any, events: Iterator[Event]) -> int:
-    return _detached(job, home, cast(Any, events), on_accepted=lambda id_: None)
+    return show_detached(job, home, cast(Any, events), on_accepted=lambda id_: None)
 
 
 def test_id_alone_is_on_stdout_and_what_it_is_worth_on_stderr(

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import uv
 
-from tests import ROOT
 from tests.e2e.grids import Grid, Peer, until
+from tests.program import ROOT
 
 pytestmark = [pytest.mark.full, pytest.mark.real, pytest.mark.clocks("failures")]
 SNAKEFILE = """
@@ -34,8 +34,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def peers(grid: Grid, environment: Path) -> list[Peer]:
-    grid.options = ["--share", str(environment)]
+def peers(grid: Grid) -> list[Peer]:
     first = grid.found()
     found = [first, grid.join(first), grid.join(first)]
     until(lambda: len(first.status()["peers"]) == 3, "the peers see each other")

@@ -18,8 +18,10 @@ from grid.ipc.errors import PackError
 from grid.packing import archive
 from grid.packing.commands import items, shell_lines
 from grid.packing.commands.command import Command
+from grid.packing.commands.items import Items
 from grid.packing.commands.pack import pack_command
 from grid.packing.commands.placeholders import Template
+from grid.packing.commands.sources import Source
 
 
 @pytest.fixture(autouse=True)
@@ -211,7 +213,8 @@ def test_each_line_gets_the_files_that_it_names():
         "cat in/x_{1,2}.fq --ref=ref | awk '{print $1 * 2 / 3}'",
         "python train.py ./ref ref .",
     ]
-    calls, shared, notes = packed(shell_lines.command("\n".join(lines).encode(), "-", null=False))
+    found = Items([(line,) for line in lines], ("",))
+    calls, shared, notes = packed(shell_lines.command(Source("--commands", ["-"]), found))
     assert [call.argv for call in calls] == [["bash", "-c", line] for line in lines]
     assert [(sorted(call.files), call.folders) for call in calls] == [
         (["a b", "c d"], ["out"]),

@@ -71,8 +71,8 @@ class OwnFiles:
         if match and match[1] not in self._told and not os.path.lexists(match[1]):
             self._told.add(match[1])
             tell(
-                f"the job can't see {match[1]}. If that is your virtual environment, type on "
-                f"each machine: grid set --share {shlex.quote(match[1])}"
+                f"the job can't see {match[1]}. If that is your virtual environment, add it to "
+                f"each machine's shares: grid set --share {shlex.quote(match[1])}"
             )
         others = self.names.difference(self._names_in(self._lines[position]))
         if name := self._named_in(text, sorted(others)):

@@ -304,8 +304,8 @@ class Submissions:
         options = submission.get("options") or {}
         gpus, priority = _checked_demands(options)
         needs = {features.FLOOR, *msgspec.convert(submission.get("needs") or (), features.Names)}
-        may_record = features.LATE_INPUTS in needs or self._all_keep_records()
-        if submission.get("in_place") and features.COMMANDS in needs and may_record:
+        can_record = submission.get("in_place") and features.COMMANDS in needs
+        if can_record and (features.LATE_INPUTS in needs or self._all_keep_records()):
             needs.add(features.RECORDS)
         blobs: list[BlobRef] = []
 

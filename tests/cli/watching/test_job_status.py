@@ -34,6 +34,9 @@ class Peer(contextlib.nullcontext):
     def call(self, method: str, job: str, reach: bool = False) -> Any:
         return plain(self.answers[method])
 
+    def ask(self, kind: type, method: str, job: str) -> Any:
+        return self.answers[method]
+
     def stream(self, method: str, **params: object) -> list[Any]:
         return []
 
