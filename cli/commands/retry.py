@@ -50,9 +50,12 @@ def retry(
     with open_job(job, own=True) as (home, client, full):
         pipeline = _Pipeline(client, full)
         doomed = pipeline.repairs()
-        variables = {each.id: _check(home, client, each, given) for each in doomed}
-        if extra := given.keys() - {name for names in variables.values() for name in names}:
-            variables[doomed[0].id] += extra
+        variables = {each.id: _check(home, client, each) for each in doomed}
+        needed = {name for names in variables.values() for name in names}
+        if missing := sorted(needed - given.keys()):
+            options = " ".join(f"--env {clean(name)}=VALUE" for name in missing)
+            raise UsageError("the jobs had variables, whose values are not kept", f"add: {options}")
+        variables[doomed[0].id] += given.keys() - needed
         jobs, status = [], 0
         for old in doomed:
             submission = {
@@ -132,6 +135,17 @@ class _Pipeline:
         steps = (self._latest(each.id) for each in job.after or () if each.must_succeed)
         return next((s for s in steps if s.state in UNSUCCESSFUL and s.id not in repaired), None)
 
+    def _obstacle(self, job: Description, repaired: Container[str]) -> str:
+        """Return why a later job can't follow the `repaired` ones, or ""."""
+        if job.state == CANCELLED:
+            return f"it was cancelled. To run it, type: grid retry {short(job.id)}"
+        try:
+            self.steps_of(job)
+        except ControlError as error:
+            return error.message
+        step = self._failed_step(job, repaired)
+        return f"it needs {_label(step)} too. Type: grid retry {short(step.id)}" if step else ""
+
     def repairs(self) -> list[Description]:
         """Return the jobs to retry, each after its steps. Raises UsageError if there are none."""
         root, found = self._latest(self._named.id), dict[str, Description]()
@@ -152,10 +166,10 @@ class _Pipeline:
                     f"{_label(job)} has only the files of the unsuccessful "
                     f"{clean(broken[-1].name)}, and is not repeated: submit it again"
                 )
-            if not is_doomed or job.state == CANCELLED:
+            if not is_doomed:
                 continue
-            if step := self._failed_step(job, found):
-                console.say(f"{_label(job)} also needs {_label(step)}: grid retry {short(step.id)}")
+            if obstacle := self._obstacle(job, found):
+                console.warn(f"{_label(job)} is not repeated: {obstacle}")
             else:
                 # It may have yet to notice that its step has failed.
                 job.state = self._client.ask(Ending, "wait", job=job.id).state
@@ -171,20 +185,15 @@ def _label(job: Description) -> str:
     return f"{clean(job.name)} ({short(job.id)})"
 
 
-def _check(home: Home, client: Client, job: Description, given: dict[str, str]) -> list[str]:
-    """Return the names of a job's variables. Raises UsageError unless all are `given`."""
+def _check(home: Home, client: Client, job: Description) -> list[str]:
+    """Return the names of a job's variables, and warn if its files have been edited here."""
     folder = os.fsencode(folders.of_job(home, job.id))
     found = client.ask(Retryable, "retryable", job=job.id, folder=folder)
-    if missing := [name for name in found.variables if name not in given]:
-        options = " ".join(f"--env {clean(name)}=VALUE" for name in missing)
-        raise UsageError(
-            f"{_label(job)} had variables, whose values are not kept", f"add: {options}"
-        )
     if found.edited:
-        line = reruns.line_of(home, job.id) or f"grid submit --reuse {short(job.id)} …"
+        line = reruns.line_of(home, job.id) or f"its grid submit line, with --reuse {short(job.id)}"
         console.warn(
             f"{_label(job)} runs with the files that were sent with it, and not with your newer "
-            f"{first_few(found.edited, 3)}. To send those, cancel it and type: {line}. "
+            f"{first_few(found.edited, 3)}. To send those, cancel the new job and type: {line}. "
             "Then grid retry repeats the later jobs"
         )
     return found.variables

@@ -47,11 +47,11 @@ def remember(
 
     `typed` are the words of the command line. The last `arguments` belong to the job's script.
     """
-    if "submit" not in typed or (command and command.items is None):
+    if "submit" not in typed:
         return
     has_script = not (command and command.lines_file)
     first, end = typed.index("submit") + 1, len(typed) - arguments - has_script
-    kept = ["--keep-results-of", command.program_name] if command else []
+    kept = ["--keep-results-of", command.program_name] if command and command.items else []
     options, hidden = _other_options(typed[first:end])
     after = [*kept, *options, *typed[end:]]
     with suppress(OSError):

@@ -40,7 +40,7 @@ def check_programs(
 
     if command is None:
         return
-    if reuse is not None and not kept:
+    if reuse is not None and not kept and command.items:
         notes.append(
             "warning: all commands run again, because --reuse can't tell what a program depends "
             "on. To keep the finished ones, add: "

@@ -86,7 +86,7 @@ class Inheritance:
         self._removed: set[str] = set()
         self._writers: dict[str, str] = {}
         """The id of the step that has last written each path. Any other file was sent."""
-        self._remarks: dict[str, list[str]] = {}
+        self._remarks: dict[str, dict[str, None]] = {}
 
     def add(self, ended: Ended) -> None:
         """Apply the removals and the files of the next step."""
@@ -130,12 +130,21 @@ class Inheritance:
             self._files[path] = replace(self._files[path], name=path)
         return is_edited
 
-    def lacked(self, step: Step, files: Sequence[File]) -> str:
-        """Name a few of another job's files in the step's folder that no step has written."""
-        folder = _joined(self._spec.cwd, step.folder)
-        names = (file.name for file in files if not stat.S_ISDIR(file.mode or 0))
-        missing = [name for name in names if _joined(folder, name) not in self._writers]
-        return first_few(missing, SHOWN_MAX) if missing else ""
+    def compare(self, step: Step, files: Sequence[File]) -> list[str]:
+        """Return those `files` of another run of `step` that the job lacks.
+
+        The ones that it gets from the user's folder are noted as leftovers.
+        """
+        folder, lacked = _joined(self._spec.cwd, step.folder), []
+        for file in files:
+            path = _joined(folder, file.name)
+            if path in self._writers or stat.S_ISDIR(file.mode or 0):
+                continue
+            if path in self._files:
+                self._remark(LEFT_OVER, path)
+            else:
+                lacked.append(file.name)
+        return lacked
 
     def manifest(self) -> bytes:
         """Return the list of all the job's inputs, in the format of `Manifest`."""
@@ -183,11 +192,13 @@ class Inheritance:
 
     def _remark(self, text: str, path: str) -> None:
         name = posixpath.relpath(f"/{path}", f"/{self._spec.cwd}")
-        self._remarks.setdefault(text, []).append(name)
+        self._remarks.setdefault(text, {})[name] = None
 
     def warnings(self) -> list[str]:
         """Return what the user should know about the merge. Call this after `manifest`."""
-        return [text.format(first_few(names, SHOWN_MAX)) for text, names in self._remarks.items()]
+        return [
+            text.format(first_few([*names], SHOWN_MAX)) for text, names in self._remarks.items()
+        ]
 
 
 def _in_tarball(spec: JobSpec, tarball: Path) -> Iterator[tuple[str, InputFile]]:

@@ -27,9 +27,10 @@ from dht.ticks import next_tick
 from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import ControlError
+from grid.ipc.phrases import first_few
 from grid.peer.archive.archive import REMOVED
 from grid.peer.jobs.queries import recently_live
-from grid.peer.steps.inheritance import Ended, Inheritance
+from grid.peer.steps.inheritance import SHOWN_MAX, Ended, Inheritance
 from grid.protocol import codec, features, limits, listing
 from grid.protocol.errors import PeerError, RefusedError, cause_of
 from grid.protocol.job import FAILED, FINAL, FINISHED, BlobRef, JobId, Outcome, Step, Stored
@@ -234,8 +235,8 @@ class _Wait:
             await in_thread(Manifest.read, await self._path(inputs))
         except (ValueError, RefusedError) as error:
             raise StepFailed(f"the earlier jobs' files can't be merged: {error}") from None
-        warnings = [*merged.warnings(), *await self._about_namesakes(steps, merged)]
-        if notice := self._run.notice(NOTE, warnings):
+        partial = await self._about_namesakes(steps, merged)
+        if notice := self._run.notice(NOTE, [*merged.warnings(), *partial]):
             await self._run.commit(notice)
         return Inherited(inputs, await self._store(merged.layout()))
 
@@ -245,24 +246,29 @@ class _Wait:
         """Return a warning for each step that has only some items of an earlier job of its name.
 
         On a cluster, users repeat the failed items of an array as a new job, and the files of both
-        lie in one folder. Here the job would get only those of the second.
+        lie in one folder. Here the job would get only those of the second. `merged` also learns
+        which of the files that were sent are left from such a job.
         """
         warnings, ids = [], {shown.id for _, shown, _ in steps}
         for step, shown, _ in {each[0].name: each for each in steps}.values():
-            if features.COMMANDS not in shown.needs:
+            earlier = [
+                row
+                for row in await self._job_list.matching(step.name)
+                if (row.name, row.owner) == (shown.name, shown.owner)
+                and row.submitted_s < shown.submitted_s
+                and row.id not in ids
+            ]
+            if not earlier or features.COMMANDS not in shown.needs:
                 continue
             total = sum(stage.total for stage in shown.stages)
-            for row in await self._job_list.matching(step.name):
-                is_namesake = (row.name, row.owner) == (shown.name, shown.owner)
-                is_larger = row.submitted_s < shown.submitted_s and row.total > total
-                if is_namesake and is_larger and row.id not in ids:
-                    if lacked := merged.lacked(step, await self._listed_files(row.id)):
-                        warnings.append(
-                            f"{step.label} has run {total:,} of the {row.total:,} items of an "
-                            f"earlier job of that name, so this job lacks {lacked}. To get those "
-                            f"too, write: --dependency afterany:{row.id[:8]},afterok:{shown.id[:8]}"
-                        )
-                    break
+            row = next((each for each in earlier if each.total > total), earlier[0])
+            lacked = merged.compare(step, await self._listed_files(row.id))
+            if lacked and row.total > total:
+                warnings.append(
+                    f"{step.label} has run {total:,} of the {row.total:,} items of an earlier job "
+                    f"of that name, so this job lacks {first_few(lacked, SHOWN_MAX)}. To get those "
+                    f"too, write: --dependency afterany:{row.id[:8]},afterok:{shown.id[:8]}"
+                )
         return warnings
 
     async def _listed_files(self, job: str) -> list[File]:

@@ -64,6 +64,8 @@ class Reuse(Extension):
 
     def conclude(self) -> str:
         """Tell the user how many results were reused."""
-        if (reuser := self.scheduler.reuser) is not None:
+        reuser = self.scheduler.reuser
+        # A step that has never started is repeated without a word.
+        if reuser is not None and (reuser.known.earlier.stages or not self.run.spec.after):
             self.scheduler.recorder.tell("reuse", reuser.summary())
         return ""

@@ -92,6 +92,17 @@ def test_another_machine_repairs_a_pipeline_with_the_offered_line(
     assert "no job has failed for lack of it" in peer("retry", work).error
 
 
+def test_later_jobs_that_can_not_follow_are_named(peer: Peer, fault: Path) -> None:
+    work, _ = pipeline(peer)
+    other = queue(peer, "--", "true")
+    both = queue(peer, "--after", other, "--after", work, "--", "true")
+    assert [peer("wait", job).status for job in (other, both)] == [0, 125]
+    assert peer("forget", other).status == 0
+    fault.unlink()
+    done = peer("retry", work)
+    assert (done.status, f"({both[:8]}) is not repeated" in done.err) == (0, True), done.err
+
+
 def test_variables_are_asked_for_and_a_new_value_repeats_all(peer: Peer, fault: Path) -> None:
     work, _ = pipeline(peer, "--env", "TOKEN=a-long-secret")
     assert "Add: --env TOKEN=VALUE" in peer("retry", work).error

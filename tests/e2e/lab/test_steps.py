@@ -183,6 +183,12 @@ def test_step_after_a_partial_namesake_is_told_what_it_lacks(peer: Peer) -> None
     done = peer("submit", "--after", "part", "--", "true")
     assert "this job lacks 1.out, 3.out" in done.err
     assert f"afterany:{whole[:8]}" in done.err
+    assert peer("result", whole, "-o", ".").status == 0
+    done = peer("submit", "--after", "part", "--", "sh", "-c", "cat *.out")
+    assert ("the job gets 1.out, 3.out from your folder" in done.err, "lacks" in done.err) == (
+        True,
+        False,
+    )
 
 
 def test_forgetting_a_step_fails_the_job_that_still_waits_for_another(
