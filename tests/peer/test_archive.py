@@ -12,6 +12,7 @@ import shutil
 import time
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -21,7 +22,7 @@ from grid.peer.archive.retention import FRESH_S, Retention, delete_pinned
 from grid.peer.job_registry import RECENT_JOBS, JobRegistry
 from grid.protocol import codec
 from grid.protocol.gossip.job_board import JobBoard
-from grid.protocol.job import FINISHED, BlobRef, Outcome, OutputFile, job_id
+from grid.protocol.job import FINISHED, BlobRef, Outcome, OutputFile, Step, job_id
 from grid.storage.blobs.blob import StoreFull
 from grid.storage.blobs.store import RESTART, BlobStore
 from tests.doubles.material import LEADER, signed_spec, spec
@@ -68,7 +69,9 @@ class Machine:
         self.jobs.load()
         self.store.unpin(RESTART)
         self.archive = self.jobs.archived
-        self.retention = Retention(self.archive, self.jobs.is_open, self.store, 1 << 40, free_bytes)
+        self.retention = Retention(
+            self.archive, self.jobs.is_open, self.store, 1 << 40, free_bytes, self.jobs.awaited
+        )
 
     async def ends(self, owner=LEADER.id, content=b""):
         """End a job. If `content` is given, the job has one output file with that content."""
@@ -100,6 +103,17 @@ async def machine(tmp_path, monkeypatch):
     machine = Machine(tmp_path)
     monkeypatch.setattr(time, "time", lambda: machine.now_s)
     return machine
+
+
+async def test_job_does_not_expire_while_another_waits_for_it(machine):
+    job = await machine.ends(content=b"result")
+    waiting = SimpleNamespace(
+        state="pending", spec=SimpleNamespace(after=[Step(job, "", True, "")])
+    )
+    machine.jobs.hosted[b"waiting"] = waiting
+    assert machine.after(31 * DAY_S) == [job]
+    waiting.state = "running"
+    assert machine.after(1) == []
 
 
 async def test_job_stays_for_thirty_days_and_is_then_called_removed(machine):

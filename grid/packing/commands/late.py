@@ -130,7 +130,7 @@ def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
     start = os.path.relpath(os.getcwd(), current().setup.code)
     unsent = set(unsent_hooks.names())
     for number, row in enumerate(found.rows, 1):
-        words = [*program.words, *row] if is_script else template.command(row, number)
+        words = [*program.words, row[0]] if is_script else template.command(row, number)
         argv = [*program.interpreter, *words]
         if sample.slurm:
             argv[len(program.interpreter)] = sample.argv[len(program.interpreter)]

@@ -66,6 +66,22 @@ print(os.path.exists("scratch"), os.environ["WORD"])
 MERGED = "sent\npart 2\nPART 1\nPART 2\nPART 3\n"
 
 
+def test_retry_and_a_late_list_work_beside_the_last_release(grid, old, tmp_path):
+    new, other = start(grid, None, old, same_owner=True)
+    fault = tmp_path / "fault"
+    fault.touch()
+    plan = queue(other, "--", "sh", "-c", "seq 3 > list")
+    command = "--", "sh", "-c", f"test {{}} != 2 -o ! -e {fault} && echo {{}}"
+    jobs = [
+        queue(new, "--after", plan, "--array", "1-3", *command),
+        queue(new, "--after", plan, "--each-line", "list", *command),
+    ]
+    assert [other("wait", job).status for job in jobs] == [1, 1]
+    fault.unlink()
+    for job in jobs:
+        runs(other("result", new("retry", "-d", job).out.strip()), "1\n2\n3\n")
+
+
 def test_waiting_steps_start_after_the_upgrade_with_the_files_of_earlier_ones(
     machines, gate, diary
 ):

@@ -199,6 +199,19 @@ def test_lock_has_no_paths(position: int, value: str) -> None:
         lock.read(lock.MARK + json.dumps(honest))
 
 
+def test_folders_of_settings_and_the_active_environment_are_read(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for folder in (".conda/condarc.d", "env"):
+        (home / folder).mkdir(parents=True)
+    (home / ".conda/condarc.d/site.yml").write_text("custom_channels: {lab: 'http://lab'}\n")
+    (home / ".conda/condarc.d/notes.txt").write_text("{")
+    (home / "env/.condarc").write_text("channels: [bioconda]\n")
+    monkeypatch.setenv("CONDA_PREFIX", str(home / "env"))
+    found = Channels.configured()
+    assert (found.custom_channels, found.channels[0]) == ({"lab": "http://lab"}, "bioconda")
+
+
 def test_proxies_and_certificates_come_from_condarc(server: Server, home: Path) -> None:
     (home / "ca.pem").touch()
     (home / ".condarc").write_text("ssl_verify: ~/ca.pem\nproxy_servers: {https: 'http://p:1'}\n")

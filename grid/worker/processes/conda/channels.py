@@ -15,6 +15,7 @@ credentials. A channel without a name appears in the lock in one of two forms:
 from __future__ import annotations
 
 import hashlib
+import itertools
 import os
 import re
 from collections.abc import Iterator
@@ -37,10 +38,9 @@ FOLDERS: Final = (
 )
 IN_FOLDER: Final = ".condarc", "condarc", "condarc.d"
 PLACES: Final = (
-    *(f"{folder}/{name}" for folder in FOLDERS for name in IN_FOLDER),
-    *("~/.condarc", "~/.mambarc"),
-    *(f"$CONDA_PREFIX/{name}" for name in IN_FOLDER),
-    *("$CONDARC", "$MAMBARC"),
+    *map("/".join, itertools.product(FOLDERS, IN_FOLDER)),
+    *("~/.condarc", "~/.mambarc", "$CONDA_PREFIX/.condarc", "$CONDA_PREFIX/condarc"),
+    *("$CONDA_PREFIX/condarc.d", "$CONDARC", "$MAMBARC"),
 )
 """The files and folders with settings. A later one takes priority over an earlier one."""
 _FINAL: Final = re.compile(rb"^(\w+) *:.*#!final", re.MULTILINE)
@@ -54,11 +54,10 @@ def _files() -> Iterator[Path]:
     """Yield the files in `PLACES`. Like conda, take only the YAML files of a folder."""
     for name in PLACES:
         path = Path(os.path.normpath(os.path.expanduser(os.path.expandvars(name))))
-        if path.is_absolute():
-            inside = (
-                sorted([*path.glob("*.yml"), *path.glob("*.yaml")]) if os.path.isdir(path) else []
-            )
-            yield from filter(os.path.isfile, [path, *inside])
+        if path.is_absolute() and os.path.isfile(path):
+            yield path
+        elif path.is_absolute() and os.path.isdir(path):
+            yield from sorted([*path.glob("*.yml"), *path.glob("*.yaml")])
 
 
 class Channels(msgspec.Struct):
