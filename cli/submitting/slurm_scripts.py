@@ -54,7 +54,7 @@ def adapt(
     lines = Directives(program.file, text, notes)
     is_batch = lines.exist or has_suffix
     # An array that is combined with other lists has no index that would name a single command.
-    array = flags.array[-1] if flags.array and command.headings is None else None
+    array = flags.array[-1] if flags.array and len(command.sources) == 1 else None
     if lines.late:
         lines.ignored.append(f"line {series(lines.late, 5)} (after the first command)")
     if is_batch or (has_index and array):

@@ -21,6 +21,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dht.core.identity import Identity
+from grid.ipc.patterns import SMALL_INPUTS_BYTES_MAX
 from grid.ipc.reuse import book
 from grid.peer.archive import folders
 from grid.protocol import codec, sealing
@@ -86,9 +87,12 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     if kept.sealed or any(stage.key and stage.results for stage in found.stages):
         blobs = {ref.id: ref.size for ref in (spec.code, spec.inputs) if ref is not None}
         blobs |= {part.blob: part.blob_size for part in earlier.parts_of(found)}
-    if unpack_outcome(state.outcome).state != FINISHED:
-        # `grid retry` needs all that the job was submitted with.
-        blobs |= {blob: size for blob, size in replica.info.blobs if store.has(BlobId(blob))}
+    inputs = {blob: size for blob, size in replica.info.blobs if store.has(BlobId(blob))}
+    is_small = sum(inputs.values()) <= SMALL_INPUTS_BYTES_MAX
+    if is_small and unpack_outcome(state.outcome).state != FINISHED:
+        # `grid retry` needs all that the job was submitted with. Large inputs would crowd out the
+        # results, so they only stay in the machines' caches.
+        blobs |= inputs
     if kept.sealed:
         # Reading the volumes would take long, so all the job's copies on this machine are kept.
         blobs |= {blob: store.size(blob) or 0 for blob in store.pinned_by(owner_of(replica.job))}
