@@ -189,6 +189,11 @@ def _check(home: Home, client: Client, job: Description) -> list[str]:
     """Return the names of a job's variables, and warn if its files have been edited here."""
     folder = os.fsencode(folders.of_job(home, job.id))
     found = client.ask(Retryable, "retryable", job=job.id, folder=folder)
+    if found.edited and job.in_place:
+        raise UsageError(
+            f"{_label(job)} would run {found.edited[0]} as it was submitted, but you have edited it",
+            "submit it again with the items that are missing",
+        )
     if found.edited:
         line = reruns.line_of(home, job.id) or f"its grid submit line, with --reuse {short(job.id)}"
         console.warn(

@@ -30,6 +30,8 @@ MODELS = "@/.models/"
 """The beginning of the names of models' files in a manifest (see `grid.worker.model_cache`)."""
 COMMAND_FILES = "@/files/"
 """In a job of commands, the names of the files that belong to single commands begin like this."""
+SLURM_SCRIPTS = "@/script/"
+"""In a job in place, the name of the copy of a Slurm script begins like this."""
 PEER_HOME = frozenset({"identity", "machine.json"})
 """The file names by which a peer's home is recognised (see `grid.peer.home`). That folder holds a
 secret key, so it is never sent as an input.

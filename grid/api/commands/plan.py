@@ -16,13 +16,13 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from grid.ipc.patterns import COMMAND_FILES, manifest_name
+from grid.ipc.patterns import COMMAND_FILES, SLURM_SCRIPTS, manifest_name
 
 PLAN: Final = "@/plan"
 STDIN: Final = "@/stdin"
 RECIPE: Final = "@/recipe"
 """A job with steps may have this file, from which it writes its plan again when it starts."""
-SCRIPTS: Final = "@/script/"
+SCRIPTS: Final = SLURM_SCRIPTS
 """A command's word that begins like this names the copy of a Slurm script that works in place."""
 JOB_PYTHON: Final = ""
 """As the first word of a command, this stands for the job's own Python interpreter."""

@@ -60,7 +60,7 @@ class Retries:
             old = await self.reuse.find(job_in(call.params), pins)
             paths = await self._fetch(old, pins)
             edited = []
-            if (folder := os.fsdecode(call.params["folder"])) and not old.spec.in_place:
+            if folder := os.fsdecode(call.params["folder"]):
                 edited = await trio.to_thread.run_sync(_edited_at_home, old.spec, paths, folder)
             return Retryable([*old.earlier.variables], edited)
         finally:
@@ -164,17 +164,20 @@ def _changed_since(folder: str, time_s: float) -> Iterator[str]:
 
 
 def _edited_at_home(spec: JobSpec, paths: Mapping[bytes, Path], folder: str) -> list[str]:
-    """Return the job's files that were modified in the user's `folder` after their submission."""
-    names = [member.name for _, member in members(paths[spec.code.id]) if member.isreg()]
-    own = []
-    for name in Manifest.read(paths[spec.inputs.id]).files if spec.inputs else ():
-        plain = patterns.plain_name(name.removeprefix(patterns.COMMAND_FILES))
-        if name.startswith(patterns.COMMAND_FILES):
-            own.append(plain)
-        else:
-            names.append(posixpath.join(posixpath.dirname(spec.script), plain))
-    relative = [*(posixpath.relpath(f"/{name}", f"/{spec.cwd}") for name in names), *own]
-    return [name for name in relative if _is_newer(os.path.join(folder, name), spec.created_s)]
+    """Return the job's files that the user has modified in `folder` since they were sent."""
+    sent = {each.name: each.mtime for _, each in members(paths[spec.code.id]) if each.isreg()}
+    for name, file in Manifest.read(paths[spec.inputs.id]).files.items() if spec.inputs else ():
+        own = name.removeprefix(patterns.COMMAND_FILES).removeprefix(patterns.SLURM_SCRIPTS)
+        if not own.startswith("@/"):
+            base = posixpath.dirname(spec.script) if own == name else spec.cwd
+            sent[posixpath.join(base, patterns.plain_name(own))] = file.changed_s
+    edited = []
+    for name, time_s in sent.items():
+        path = posixpath.relpath(f"/{name}", f"/{spec.cwd}")
+        # A tarball's times may be rounded down to whole seconds.
+        if _is_newer(os.path.join(folder, path), min(time_s + 1, spec.created_s)):
+            edited.append(path)
+    return edited
 
 
 def _is_newer(path: str, time_s: float) -> bool:

@@ -29,6 +29,8 @@ class Reuse(Extension):
     place: Workspace
     nursery: trio.Nursery
     run: Run
+    _is_first_start: bool = False
+    """True if the job repeats a step that has never started, which needs no summary."""
 
     async def prepare(self) -> None:
         """Update the script's setup, and give the scheduler a `Reuser` if the job has a book.
@@ -42,6 +44,7 @@ class Reuse(Extension):
         record = scheduler.recorder.again
         path = await place.data.path(run.spec.reuse.id, run.spec.reuse.size)
         known = await trio.to_thread.run_sync(lambda: codec.decode(path.read_bytes(), Book))
+        self._is_first_start = bool(run.spec.after) and not known.earlier.stages
         record(Noted(NAMESPACE, known.earlier.namespace.encode()))
         record(Noted(REUSED, bytes.fromhex(known.job)))
         scheduler.reuser = Reuser(
@@ -64,8 +67,6 @@ class Reuse(Extension):
 
     def conclude(self) -> str:
         """Tell the user how many results were reused."""
-        reuser = self.scheduler.reuser
-        # A step that has never started is repeated without a word.
-        if reuser is not None and (reuser.known.earlier.stages or not self.run.spec.after):
+        if (reuser := self.scheduler.reuser) is not None and not self._is_first_start:
             self.scheduler.recorder.tell("reuse", reuser.summary())
         return ""

@@ -84,7 +84,7 @@ def test_another_machine_repairs_a_pipeline_with_the_offered_line(
     fault.unlink()
     done = three[2]("retry", work)
     assert done.status == 0, done.err
-    assert "reused 2 of 3" in done.err
+    assert ("reused 2 of 3" in done.err, "your newer" in done.err) == (True, False)
     assert f"({report[:8]}) has only the files of the unsuccessful work" in done.err
     assert peer("logs", "work").out.splitlines()[::2] == before.out.splitlines()
     runs(peer("result", "merge"), "10 1 \n10 2 \n10 3 \n")
@@ -154,6 +154,14 @@ def test_in_place_only_the_missing_and_the_changed_items_run(peer: Peer, tmp_pat
         2,
     ]
     runs(peer("result", "count"), "ran\n" * 4)
+
+
+def test_edited_slurm_script_in_place_is_not_run_in_its_old_form(peer: Peer) -> None:
+    job = queue(peer, "--in-place", peer.script("#SBATCH --array=1-2\nexit 3\n", "job.sh"))
+    assert peer("wait", job).status == 1
+    assert peer("retry", job).status == 1
+    peer.script("#SBATCH --array=1-2\n", "job.sh")
+    assert "but you have edited it" in peer("retry", "--keep-finished", job).error
 
 
 def test_cancelled_python_job_keeps_its_results(peer: Peer, tmp_path: Path) -> None:
