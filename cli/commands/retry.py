@@ -187,11 +187,11 @@ def _label(job: Description) -> str:
 
 def _check(home: Home, client: Client, job: Description) -> list[str]:
     """Return the names of a job's variables, and warn if its files have been edited here."""
-    folder = os.fsencode(folders.of_job(home, job.id))
+    folder = os.fsencode(job.in_place or folders.of_job(home, job.id))
     found = client.ask(Retryable, "retryable", job=job.id, folder=folder)
     if found.edited and job.in_place:
         raise UsageError(
-            f"{_label(job)} would run {found.edited[0]} as it was submitted, but you have edited it",
+            f"{_label(job)} would run {found.edited[0]} as it was sent, but you have edited it",
             "submit it again with the items that are missing",
         )
     if found.edited:
