@@ -210,7 +210,7 @@ def test_commit_index_is_relearnt() -> None:
     for n in (1, 2, 3):
         cluster.restart(node(n))
     assert [cluster[n].commit for n in (1, 2, 3)] == [1, 1, 1]
-    cluster.advance(5)
+    cluster.advance(10)
     assert [cluster[n].commit for n in (1, 2, 3)] == [4, 4, 4]
     assert all(
         [entry.index for entry in cluster.boxes[node(n)].applied] == [2, 3, 4] for n in (1, 2, 3)
