@@ -24,7 +24,10 @@ def run(tmp_path: Path) -> Run:
     """Runs a script that has two tasks and two cores, and returns its stdout and stderr."""
     (own := tmp_path / "run's own").mkdir()
     env = {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "2", "SLURM_CPUS_ON_NODE": "2"}
-    env |= slurm.install_tools(str(own))
+    # Beside a real srun, ours is a shell function, to which a script can send no signal.
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(slurm.shutil, "which", lambda name: None)
+        env |= slurm.install_tools(str(own))
 
     def run(script: str) -> tuple[str, str]:
         done = subprocess.run(
