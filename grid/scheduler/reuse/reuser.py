@@ -179,9 +179,7 @@ class Reuser:
             return found.doubt
         if not (stage.options.pure and source.stage.pure):
             # Once a job has an actor, all of its further stages count as impure.
-            return (
-                book.ACTOR if self.known.earlier.has_actors else self.known.changed or book.IMPURE
-            )
+            return book.ACTOR if self.known.earlier.has_actors else book.IMPURE
         if resources_of(stage.options) != source.stage.resources:
             return found.doubt or book.FUNCTION
         moved = found.is_seeded and stage.index != source.stage.index
