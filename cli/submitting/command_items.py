@@ -10,6 +10,7 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from cli.errors import UsageError
 from grid.ipc.errors import PackError
 from grid.packing.commands import items
 from grid.packing.commands.command import Command
@@ -65,12 +66,14 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
 
 
 def read(option: str, text: str, flags: SubmitFlags) -> tuple[Source, Items]:
-    """Return a source with its items, or with `UNWRITTEN`. Raises PackError."""
+    """Return a source with its items, or with `UNWRITTEN`. Raises UsageError or PackError."""
     texts = flags.each if option == "--each" and flags.each else [text]
     source = Source(option, texts, flags.null, not flags.no_header)
     try:
         return source, source.read()
-    except PackError:
+    except PackError as error:
         if flags.has_steps and source.file and not flags.dry_run:
             return source, UNWRITTEN
+        if isinstance(error.__cause__, OSError):
+            raise UsageError(error.message) from None
         raise

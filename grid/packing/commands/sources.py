@@ -53,7 +53,7 @@ class Source(NamedTuple):
         try:
             return sys.stdin.buffer.read() if path == "-" else Path(path).read_bytes()
         except OSError as error:
-            raise PackError(f"{self.option} {path} can't be read: {error.strerror}", "") from None
+            raise PackError(f"{self.option} {path} can't be read: {error.strerror}", "") from error
 
 
 def replaceable(path: str) -> str:
