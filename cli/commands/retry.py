@@ -56,6 +56,11 @@ def retry(
             options = " ".join(f"--env {clean(name)}=VALUE" for name in missing)
             raise UsageError("the jobs had variables, whose values are not kept", f"add: {options}")
         variables[doomed[0].id] += given.keys() - needed
+        if doomed[0].in_place and doomed[0].stages and not keep_finished:
+            console.note(
+                "a file that you edited while the job was still running counts as unchanged: "
+                "if there is one, submit the job again"
+            )
         jobs, status = [], 0
         for old in doomed:
             submission = {

@@ -148,6 +148,7 @@ def test_in_place_only_the_missing_and_the_changed_items_run(peer: Peer, tmp_pat
     (peer.folder / "settings").unlink()
     done = peer("retry", job)
     assert done.status == 0, done.err
+    assert "while the job was still running" in done.err
     assert [(peer.folder / f"{name}.in.log").read_text().count("ran") for name in "abc"] == [
         1,
         1,
