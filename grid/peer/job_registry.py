@@ -50,6 +50,7 @@ from grid.storage.disk import write_file
 from grid.storage.job_output import JobOutput
 
 if TYPE_CHECKING:
+    from grid.replication.dormant import Dormant
     from grid.replication.replica import Replica
     from grid.replication.state.events import TaskFailed
 
@@ -73,6 +74,10 @@ class HostedJob:
         self.folder = folder
         self.output = JobOutput(folder)
         self.replica: Replica | None = None
+        self.dormant: Dormant | None = None
+        """The record of the replica while that is closed."""
+        self.dormant_row: JobRow | None = None
+        """The job's row while it is dormant. A long queue would otherwise slow `grid jobs` down."""
         self.history = folders.read(folder / HISTORY, optional=True)
         """The name of the branch that wrote the contents of this job's stdout and stderr files.
 
@@ -82,6 +87,15 @@ class HostedJob:
         self.shown: Description | None = None
         """The leader's final description of the job, or None if the job has not ended."""
         self._me = me
+
+    def attach(self, replica: Replica | None, dormant: Dormant | None) -> None:
+        """Record that the job's replica is open, or that it is dormant."""
+        self.replica, self.dormant = replica, dormant
+        self.dormant_row = None
+        if dormant is not None:
+            self.output.state = PENDING
+            if answers.valid_row(row := summary(self.describe())):
+                self.dormant_row = row
 
     def enter(self, branch: bytes, same: tuple[int, int]) -> None:
         """Switch the output files to another branch of the job.
@@ -112,6 +126,9 @@ class HostedJob:
             known.epoch, known.leader = replica.term, (replica.leader or b"").hex()
             known.replicas = [peer.hex() for peer in replica.voters]
             known.branch, known.needs = replica.branch.name.hex(), list(replica.job_state.needs)
+        elif (record := self.dormant) is not None:
+            known.epoch, known.leader = record.term, (record.leader or b"").hex()
+            known.replicas = [peer.hex() for peer in record.members]
         if (final := self.shown) is not None:
             known = replace(
                 final, needs=final.needs or known.needs, branch=final.branch or known.branch
@@ -439,7 +456,10 @@ class JobRegistry:
         The archive may be very large, so only its recent jobs and those in `also` are included.
         """
         table: dict[JobId, JobRow] = {}
+        dormant = {job: row for job, held in self.hosted.items() if (row := held.dormant_row)}
         for job, entry in self.board.entries():
+            if job in dormant:
+                continue
             announcement = entry.announcement
             holders = max(announcement.proof.voters, entry.spec.replicas, key=len)
             heard = Description(
@@ -455,8 +475,7 @@ class JobRegistry:
             dict.fromkeys((*table, *self.archived.newest(RECENT_JOBS), *also))
         )
         for job in dict.fromkeys((*self.hosted, *self.led)):
-            source = self.get(job)
-            if source is None:
+            if job in dormant or (source := self.get(job)) is None:
                 continue
             row = summary(source.describe())
             if source.output.outcome is not None:
@@ -471,6 +490,7 @@ class JobRegistry:
             row.conflict = known is not None and known.conflict is not None
         # The rows contain values from other peers, so malformed rows are dropped.
         sound = [(job, row) for job, row in table.items() if answers.valid_row(row)]
+        sound += dormant.items()
         return dict(sorted(sound, key=lambda item: -item[1].submitted_s))
 
     def counted(self, job: JobId) -> tuple[int, int]:
@@ -481,7 +501,7 @@ class JobRegistry:
         stages = known.describe().stages if known is not None else ()
         return sum(stage.done for stage in stages), sum(stage.total for stage in stages)
 
-    def stranded(self) -> tuple[list[JobRun], list[JobRun]]:
+    def stranded(self) -> tuple[list[KnownJob], list[JobRun]]:
         """Return the running jobs that no other machine could continue.
 
         The result is two lists. The jobs in the first list have their only replica on this peer.
@@ -491,10 +511,16 @@ class JobRegistry:
         runs = [
             run for run in self.led.values() if run.output.outcome is None and not run.abandoned
         ]
-        alone = [
+        alone: list[KnownJob] = [
             run
             for run in runs
             if run.replica is not None and all(peer == self.me for peer in run.replica.voters)
+        ]
+        # The other members of a stale dormant group may all have left the grid.
+        alone += [
+            held
+            for held in self.hosted.values()
+            if held.dormant and (held.dormant.is_stale or len(held.dormant.members) == 1)
         ]
         return alone, [run for run in runs if run.replica is None]
 

@@ -75,6 +75,9 @@ KEEPING: Final = "keeping"
 SILENT_SHARES: Final = "silent-shares"
 """The peer answers the message `SharesWanted`. See `grid.peer.jobs.file_servers`."""
 
+DORMANT: Final = "dormant"
+"""The peer closes a queued job's replica when its leader asks. See `grid.replication.dormant`."""
+
 FLOOR: Final = KEEPING
 """Every job needs this feature, which stands for release 0.10.0. That release was the first to have
 it, and attaches no meaning to it among a job's needs. It would not announce a name of today's.
@@ -124,7 +127,7 @@ LATE_INPUTS: Final = "late-inputs"
 
 SUPPORTED: Final = (
     *(PREPARE, NEEDS, FORGET, FORMAT_1, PATHS, DESCRIBE, REST, USAGE, SUPPLY, TRACE, PACKS, HUBS),
-    *(TASK_CHECKPOINTS, LONE_FAILURES, KEEPING, SILENT_SHARES),
+    *(TASK_CHECKPOINTS, LONE_FAILURES, KEEPING, SILENT_SHARES, DORMANT),
     *(COMMANDS, TABLES, MODELS, GPUS, ACTORS, FUTURES, OUTPUTS, HISTORY, RECORDS, LATE_INPUTS),
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),

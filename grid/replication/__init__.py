@@ -6,6 +6,7 @@ leader runs the job's script. The catalogue of file names in `grid.filesystem` i
 parts of this package too. Start with `replicas.py` and `replica.py`.
 
 - `replicas.py` manages all replicas on this peer, and `store.py` finds their folders on disk.
+- `dormant.py` is the record that stands in for the closed replica of a queued job.
 - `replica.py` is one replica. It applies the log's events to the job's state.
 - `raft_loop.py` connects Raft to the disk and the network. It uses `batch.py` to pack events into
   log entries, `stickiness.py` to protect a working leader from disruption, and `delays.py` to adapt

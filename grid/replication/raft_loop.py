@@ -221,6 +221,11 @@ class RaftLoop:
         self._inbox_bytes += size
         self.wake()
 
+    def campaign_at(self, time_s: float) -> None:
+        """Bring the first election forward, unless a leader is heard before `time_s`."""
+        self.raft.election_due_s = min(self.raft.election_due_s, time_s)
+        self.push(fx.Tick())
+
     def wake(self) -> None:
         """Wake the loop, so that it checks its inbox and its deadlines again."""
         self._wake.unpark_all()
@@ -267,15 +272,16 @@ class RaftLoop:
             if isinstance(effect, fx.SteppedDown) and effect.why is not fx.Why.LOST_QUORUM:
                 for node in self.raft.log.config.members:
                     if node != self.raft.node:
-                        self._post_data(node, STEPPED_DOWN, False)
+                        self.post_data(node, STEPPED_DOWN)
             await take(effect)
 
     def _send(self, to: NodeId, message: RaftMessage) -> None:
         """Send a message. It is urgent unless it must stay behind the entries sent before it."""
         in_order = isinstance(message, AppendEntries | InstallSnapshot | TimeoutNow)
-        self._post_data(to, encode(message), is_pulse(message) or not in_order)
+        self.post_data(to, encode(message), urgent=is_pulse(message) or not in_order)
 
-    def _post_data(self, to: NodeId, data: bytes, urgent: bool) -> None:
+    def post_data(self, to: NodeId, data: bytes, *, urgent: bool = False) -> None:
+        """Send `data` to another member. An urgent message overtakes those that wait."""
         info = self._journal.info
         self._post(
             PeerId(to.peer),

@@ -41,6 +41,7 @@ from grid.protocol.gossip.needs import NeedTable, in_words
 from grid.protocol.job import JobId, JobSpec
 from grid.replication import aside
 from grid.replication.batch import PENDING_BYTES_MAX, Batch
+from grid.replication.dormant import Dormant
 from grid.replication.journal.journal import Journal
 from grid.replication.raft import effects as fx
 from grid.replication.raft.base import Role
@@ -123,6 +124,12 @@ class Hooks(Protocol):
         The change should be announced to other peers.
         """
 
+    def slept(self, record: Dormant) -> None:
+        """Handle a replica that is closed until it is needed. `enlisted` reports its waking."""
+
+    def unreadable(self, job: JobId) -> None:
+        """Handle a dormant replica that could not be woken."""
+
     def gone(self, replica: Replica) -> None:
         """Handle the end of the replica. `replica.fate` gives the reason."""
 
@@ -189,6 +196,8 @@ class Replica:
         """If this peer has opened this branch after a restart or a suspension, this is the parent's
         `position`. The job may have failed while the machine was off.
         """
+        self.planned_term = 1
+        """The leaders up to this term are no takeovers: they founded the group, or woke it."""
         self._takeovers = 0
         """The number of takeovers since the job last made progress."""
         self._futile_takeovers = 0
@@ -423,7 +432,7 @@ class Replica:
             self._hooks.changed(self)
         else:
             self._active_term = term
-            if term > 1 or self.branch.name:
+            if term > self.planned_term or self.branch.name:
                 self._batch.be_quick(self._clock(), NO_DELAY_S)
             self._hooks.took_over(self, term)
         self.progress.unpark_all()
@@ -501,7 +510,7 @@ class Replica:
                     self._hooks.applied(self, event)
                     if isinstance(event, events.PROGRESS):
                         self._takeovers = 0
-            elif entry.kind is Kind.NOOP and entry.term > 1:
+            elif entry.kind is Kind.NOOP and entry.term > self.planned_term:
                 self._count_takeover()
             self.applied_index = entry.index
             self._batch.applied(entry.index)

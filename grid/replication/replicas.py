@@ -22,6 +22,7 @@ import logging
 import random
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -33,7 +34,7 @@ from msgspec.structs import replace
 from dht.core.callbacks import Clock, Entropy, NameOf, PeerPredicate
 from dht.core.identity import Identity, PeerId, short_id
 from dht.supervision import Overseer
-from grid.protocol import codec, sealing
+from grid.protocol import codec, features, sealing
 from grid.protocol.branches import Branch, Standing, endorse
 from grid.protocol.codec import CodecError, SizedBlob
 from grid.protocol.errors import PeerError, RefusedError
@@ -51,7 +52,7 @@ from grid.protocol.messages import (
     Survey,
     Surveyed,
 )
-from grid.replication import aside, membership, placement
+from grid.replication import aside, dormant, membership, placement
 from grid.replication.branch_choice import BranchChoice, surveyed
 from grid.replication.client import ReplicaClient, collect_endorsements
 from grid.replication.former import FormerReplicas
@@ -63,6 +64,7 @@ from grid.replication.journal.journal import (
     ReplicaInfo,
     no_fault,
 )
+from grid.replication.raft.limits import DOUBT_S
 from grid.replication.raft.log import InvariantError
 from grid.replication.raft.messages import NodeId, config_of
 from grid.replication.recovery import SURVEY_TIMEOUT_S, Knowledge, QuorumRecovery
@@ -82,12 +84,15 @@ The limit must not exceed `survey.RECOVERY_S`. After that time without a leader,
 branch. With a longer limit, a member could start a branch of a group that is about to be abandoned.
 """
 REPLICAS_HELD_MAX: Final = 512
-"""The maximum number of replicas on one peer, since each takes open files and some memory."""
+"""A peer with this many open replicas accepts no more, since each takes files and memory."""
+DORMANT_MAX: Final = 10_000
+"""The maximum number of groups that are dormant on a peer when it puts another to sleep."""
 LOAD_RETRY_S: Final = 5.0
 """The delay before another attempt to load a replica, for example after the disk was full."""
-KEPT_FATES: Final = frozenset({"", aside.FAILED})
-"""`Replica.fate` says why a replica ended. With these values, its files are kept: either this peer
-is shutting down (""), or the replica failed and will be tried again at the peer's next start.
+KEPT_FATES: Final = frozenset({"", dormant.FATE, aside.FAILED})
+"""`Replica.fate` says why a replica ended. With these values, its files are kept: this peer
+is shutting down (""), the replica is dormant, or it failed and will be tried again at the peer's
+next start.
 """
 UNREPORTED_FATES: Final = frozenset({"", "abandoned"})
 """The values of `Replica.fate` for which `Hooks.gone` is not called: this peer is shutting down
@@ -168,6 +173,7 @@ class ReplicaManager:
         self._knowledge = knowledge
         self._clock = environment.clock
         self._held: dict[JobId, dict[bytes, Replica]] = {}
+        self._dormant: dict[JobId, dormant.Dormant] = {}
         self._branches = BranchChoice(self.me, self._client, knowledge, self._clock)
         self.name = name
         """A function that returns a machine's name for a message to the user."""
@@ -186,7 +192,10 @@ class ReplicaManager:
             async with trio.open_nursery() as nursery:
                 self._nursery = Overseer(nursery)
                 for place in self._store.places():
-                    await self._load(place)
+                    if (record := dormant.load(place)) and self._place(record.info) == place:
+                        self._note_dormant(record)
+                    else:
+                        await self._load(place)
                 self._loaded.set()
                 task_status.started()
                 await trio.sleep_forever()
@@ -212,6 +221,9 @@ class ReplicaManager:
                     self._store.folder.parent, place, f"the job's journal can't be opened ({error})"
                 )
             self._running.start_soon(self._load_later, place)
+
+    def _place(self, info: ReplicaInfo) -> Path:
+        return self._store.place(info.job, info.branch.name)
 
     def _set_aside(self, place: Path, reason: str) -> None:
         try:
@@ -338,7 +350,7 @@ class ReplicaManager:
 
     async def _leave(self, replica: Replica) -> None:
         """Clean up after an ended replica. `Replica.fate` decides whether its files are kept."""
-        place = self._store.place(replica.job, replica.branch.name)
+        place = self._place(replica.info)
         unreadable = replica.fate == aside.BROKEN and self._store.holds_data(place)
         if replica.fate not in KEPT_FATES and not unreadable:
             log.debug(
@@ -353,7 +365,11 @@ class ReplicaManager:
         self._client.release(
             {*replica.members} - {peer for other in self.all() for peer in other.members}
         )
-        if replica.fate not in UNREPORTED_FATES:
+        if replica.fate == dormant.FATE:
+            record = dormant.Dormant(replica.info, replica.term, replica.leader, replica.members)
+            dormant.save(place, record)
+            self._note_dormant(record)
+        elif replica.fate not in UNREPORTED_FATES:
             self._hooks.gone(replica)
         if replica.fate == aside.FAILED:
             aside.failed(self._store.folder / replica.job.hex())
@@ -367,6 +383,60 @@ class ReplicaManager:
             del held[replica.branch.name]
         if not held:
             self._held.pop(replica.job, None)
+
+    # ---- dormant groups (see `dormant.py`) ----
+
+    def put_to_sleep(self, replica: Replica) -> None:
+        """Close the group that `replica` leads, unless it needs repair or a member can't sleep."""
+        raft, client = replica.raft, self._client
+        present = [peer for peer in replica.members if peer in client.ages()]
+        is_short = len(present) < replica.spec.options.replicas
+        if is_short and placement.newcomers(client.candidates(replica.spec), replica.members):
+            return
+        for node, progress in raft.progress.items():
+            peer = PeerId(node.peer)
+            if client.has_left(peer) or peer in replica.revoked():
+                return
+            is_current = node in raft.log.config.voters and progress.match == raft.log.last_index
+            can_sleep = features.DORMANT in (client.features_of(peer) or ())
+            if peer in present and not (is_current and can_sleep):
+                return
+        is_settled = replica.leads() and membership.is_settled(raft)
+        if is_settled and self._may_sleep(replica) and len(self._dormant) < DORMANT_MAX:
+            replica.stop(dormant.FATE)
+            for node in raft.progress:
+                replica.loop.post_data(node, dormant.NOTICE)
+
+    def _may_sleep(self, replica: Replica) -> bool:
+        """Return True if the job has not begun, and `replica` has its only history here."""
+        state = replica.job_state
+        has_begun = state.next_stage or state.outcome is not None
+        return not has_begun and state.provisional is None and self._of(replica.job) == [replica]
+
+    def _note_dormant(self, record: dormant.Dormant) -> None:
+        self._dormant[JobId(record.info.job)] = record
+        self._hooks.slept(record)
+
+    async def wake(self, job: JobId, *, to_lead: bool = True) -> None:
+        """Open the job's replica if it is dormant. With `to_lead`, it then starts an election."""
+        if (record := self._dormant.get(job)) is None:
+            return
+        with trio.CancelScope(shield=True):
+            async with self._lock(job):
+                if self._dormant.get(job) is not record:
+                    return
+                place = self._place(record.info)
+                dormant.forget(place)
+                await self._load(place)
+                del self._dormant[job]
+        if (replica := self.get(job)) is None:
+            self._hooks.unreadable(job)
+            return
+        replica.planned_term = record.term + 1
+        if to_lead:
+            # Other members may have woken the job for the same reason. The last leader goes first.
+            delay = 0.0 if record.leader == self.me else 1 + self._environment.rng.random()
+            replica.loop.campaign_at(self._clock() + delay * DOUBT_S)
 
     # ---- looking up replicas ----
 
@@ -563,6 +633,9 @@ class ReplicaManager:
         Raises CodecError or RefusedError.
         """
         match message:
+            case Mail() | Dismissed() if message.job in self._dormant:
+                if isinstance(message, Dismissed) or dormant.wakes(message.data):
+                    self._running.start_soon(self._handle_awake, peer, message)
             case Mail():
                 self._deliver(peer, message)
             case Dismissed(job=job, branch=branch, incarnation=incarnation):
@@ -581,6 +654,11 @@ class ReplicaManager:
             case _:
                 raise RefusedError(f"{type(message).__name__} is not a message for replicas")
 
+    async def _handle_awake(self, peer: PeerId, message: Mail | Dismissed) -> None:
+        await self.wake(JobId(message.job), to_lead=False)
+        with suppress(RefusedError):
+            await self.handle(peer, message)
+
     def _deliver(self, peer: PeerId, mail: Mail) -> None:
         """Pass a Raft message to its replica, or dismiss a sender that is not a member any more."""
         sender = NodeId(peer, mail.sender)
@@ -590,7 +668,10 @@ class ReplicaManager:
                 self._client.dismiss(mail.job, mail.branch, sender)
             return
         is_member = sender in replica.raft.log.config.members
-        if replica.leads() and not is_member and membership.is_settled(replica.raft):
+        if mail.data == dormant.NOTICE:
+            if sender == replica.raft.leader and self._may_sleep(replica):
+                replica.stop(dormant.FATE)
+        elif replica.leads() and not is_member and membership.is_settled(replica.raft):
             self._client.dismiss(mail.job, mail.branch, sender)
         elif self._branches.may_write(peer, replica):
             replica.loop.mail(sender, mail.data)
@@ -602,7 +683,7 @@ class ReplicaManager:
             case Enlist():
                 return await self._enlisted(peer, message)
             case Survey():
-                return self._surveyed(message)
+                return await self._surveyed(message)
             case Endorse():
                 return self._endorse(peer, message)
             case _:
@@ -613,13 +694,14 @@ class ReplicaManager:
         be this peer itself.
         """
         return (
-            self._surveyed(survey)
+            await self._surveyed(survey)
             if peer == self.me
             else await self._client.survey(peer, survey, SURVEY_TIMEOUT_S)
         )
 
-    def _surveyed(self, survey: Survey) -> Surveyed:
+    async def _surveyed(self, survey: Survey) -> Surveyed:
         job = JobId(survey.job)
+        await self.wake(job, to_lead=False)
         replica = self._of_branch(job, survey.branch)
         steady = replica in self._recoveries and self._recoveries[replica].steady
         is_final = self._knowledge.is_final(job, (survey.branch, survey.term, survey.index))
@@ -638,6 +720,7 @@ class ReplicaManager:
         lineage = prove(enlist.lineage, job, spec, self.me)
         sealing.unseal(spec, enlist.key)
         wrapped = sealing.wrap(enlist.key, job, self._identity)
+        await self.wake(job, to_lead=False)
         async with self._lock(job):
             if self._knowledge.is_final(job):
                 raise RefusedError("the job is over")

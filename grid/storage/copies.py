@@ -636,6 +636,21 @@ class CopyManager:
                 await self._changed.park()
         return False
 
+    def entrust_to_replicas(self, blobs: Iterable[bytes]) -> bool:
+        """Ask for copies on all connected replicas, and return True once no other is needed.
+
+        A spread blob stays where it is, so its holders must happen to be replicas.
+        """
+        plan, is_done = self._plan, self.has_all_inputs.is_set()
+        for blob in filter(plan.__contains__, blobs):
+            if plan.is_spread(blob):
+                is_done &= not self.expected(blob) and {*self.holders(blob)} <= {*plan.replicas}
+            elif not all(plan.keeps(peer, blob) for peer in plan.replicas if self.is_up(peer)):
+                plan.require(blob, plan.replicas)
+                self._wake.unpark_all()
+                is_done = False
+        return is_done
+
     def willing(self, peers: Iterable[PeerId], blobs: Iterable[bytes]) -> list[PeerId]:
         """Return `peers` without those that have refused one of `blobs`, as a full disk does."""
         plan, now_s = self._plan, trio.current_time()

@@ -143,6 +143,7 @@ class Leadership:
             why_stalled=self.file_servers.explain,
             why_leaderless=lambda job: self.replicas.waiting(job),
             send_announcement=self.gossip.send,
+            wake=lambda job: self.hosted.wake(job),
         )
 
     def _replicas(self, hosted: HostedJobs) -> ReplicaManager:

@@ -15,6 +15,7 @@ from grid.peer.commands.grid_commands import GridCommands
 from grid.peer.commands.job_commands import Commands
 from grid.peer.commands.notifications import Notifications
 from grid.peer.commands.settings import Settings
+from grid.peer.jobs.dormancy import Dormancy
 from grid.peer.jobs.hubs import Hubs
 from grid.peer.jobs.job_messages import JobMessages, LogMessages
 from grid.peer.leaving import Leaving
@@ -126,6 +127,7 @@ class Parts:
             lead.holdings,
             lead.steps,
             lead.job_queue,
+            Dormancy(lead.hosted),
             lead.retries,
             lead.adoption,
             lead.repair,

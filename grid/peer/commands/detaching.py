@@ -13,8 +13,8 @@ machine may be switched off once these steps have succeeded:
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from contextlib import nullcontext, suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -69,7 +69,7 @@ class Detaching:
         `report` gets the number of bytes that remain to be copied, and None once all are copied.
         """
         pair = self._pair(job)
-        with pair[0].delayed_start() if pair else nullcontext():
+        with self._kept_awake(job), pair[0].delayed_start() if pair else nullcontext():
             if warning := await until_durable(self.candidates.jobs, job, report):
                 return warning, []
             await report(None)
@@ -82,6 +82,14 @@ class Detaching:
             if pair := self._pair(job):
                 await self._hand_over(*pair)
             return "", []
+
+    @contextmanager
+    def _kept_awake(self, job: JobId) -> Iterator[None]:
+        self.hosted.kept_awake.append(job)
+        try:
+            yield
+        finally:
+            self.hosted.kept_awake.remove(job)
 
     def _pair(self, job: JobId) -> tuple[ReplicatedRun, PeerId] | None:
         """Return the job's run here and its only other voter, if that can continue alone."""

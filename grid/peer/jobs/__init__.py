@@ -10,7 +10,8 @@ The life of a job:
   peer becomes the leader.
 - `led_jobs.py` handles the communication with other peers for each job that this peer leads. It
   uses `verification.py` for `--verify`.
-- `job_queue.py` holds jobs of commands back until a slot is free for them.
+- `job_queue.py` holds jobs of commands back until a slot is free for them, and `dormancy.py`
+  closes the logs of those that are far back in the queue.
 - `hubs.py` combines the messages between a leader and its helpers, once the helpers are many.
 - `gossip.py` spreads announcements of jobs through the grid, and `leader_check.py` checks a peer's
   claim to be a job's leader.

@@ -93,6 +93,8 @@ if TYPE_CHECKING:
     from grid.peer.wiring import Wiring
     from grid.protocol.branches import Position, Standing
     from grid.protocol.gossip.job_board import Entry
+    from grid.replication.dormant import Dormant
+    from grid.replication.journal.journal import ReplicaInfo
     from grid.replication.replica import Replica
     from grid.replication.replicas import ReplicaManager
     from grid.storage.blobs.store import BlobStore
@@ -108,6 +110,8 @@ so a gigabyte takes about 4,000 requests.
 REPLACEMENTS_MAX: Final = 100
 REPLACE_PAUSE_S_MAX: Final = 30.0
 """A winning branch's outcome is asked for this often, with pauses that double up to this limit."""
+WAKE_S: Final = 1.0
+"""The time that a question waits for a woken job's leader. Elections take some milliseconds."""
 EARLY_KEEPS_MAX: Final = 64
 """The number of requests for copies that may wait until their sender is known as the leader."""
 log = logging.getLogger(__name__)
@@ -130,6 +134,8 @@ class HostedJobs:
         default_factory=trio.lowlevel.ParkingLot, init=False
     )
     """Coroutines wait here for any run to begin or end."""
+    kept_awake: list[JobId] = field(default_factory=list, init=False)
+    """The jobs that must keep their leader for now, because their user is detaching from them."""
     _early_keeps: deque[tuple[PeerId, Keep]] = field(
         default_factory=lambda: deque(maxlen=EARLY_KEEPS_MAX), init=False
     )
@@ -226,10 +232,31 @@ class HostedJobs:
 
     def enlisted(self, replica: Replica) -> None:
         """Start hosting the job of a replica that was just created or loaded from disk."""
-        held = self.jobs.host(replica.job, replica.info.signed, replica.spec, replica.info.lineage)
-        held.replica = replica
-        for blob, _ in replica.info.blobs:
-            self._pin_if_stored(replica.job, blob)
+        self._host(replica.info, replica.spec).attach(replica, None)
+
+    def slept(self, record: Dormant) -> None:
+        """Host a job whose replica is closed until it is needed."""
+        spec = codec.decode(record.info.signed.payload, JobSpec)
+        self._host(record.info, spec).attach(None, record)
+
+    def _host(self, info: ReplicaInfo, spec: JobSpec) -> HostedJob:
+        for blob, _ in info.blobs:
+            self._pin_if_stored(JobId(info.job), blob)
+        return self.jobs.host(JobId(info.job), info.signed, spec, info.lineage)
+
+    def unreadable(self, job: JobId) -> None:
+        """Stop hosting a dormant job whose journal can't be opened. Its other replicas go on."""
+        self.jobs.release(job, keep=True)
+
+    async def wake(self, job: JobId) -> None:
+        """Wake a dormant job, and wait briefly until a leader has announced itself."""
+        await self.replicas.wake(job)
+        with trio.move_on_after(WAKE_S):
+            while (replica := self.replicas.get(job)) is not None:
+                entry = self.jobs.board.get(job)
+                if entry is not None and entry.announcement.epoch >= replica.planned_term:
+                    return
+                await self.queries.announced.park()
 
     def applied(self, replica: Replica, event: JobEvent) -> None:
         """Apply a committed event of the job's log to the job's output, blobs or outcome."""
@@ -465,6 +492,8 @@ class HostedJobs:
         run = self.jobs.led.get(replica.job)
         if run is not None and run.replica is replica:
             run.copies.set_replicas(replica.voters)
+            # A new replica could not continue the job without its code and its small inputs.
+            run.copies.entrust_to_replicas(dict(replica.info.blobs))
             run.announce()
 
     def gone(self, replica: Replica) -> None:
@@ -536,7 +565,7 @@ class HostedJobs:
     def release_unknown(self) -> None:
         """Release the blobs of jobs for which this peer has no replica and no announcement."""
         for job in self.copy_holder.jobs():
-            if self.jobs.board.get(job) is None and self.replicas.get(job) is None:
+            if self.jobs.board.get(job) is None and job not in self.jobs.hosted:
                 self.copy_holder.release(job, final=False)
 
     def heard(self, job: JobId, entry: Entry) -> None:

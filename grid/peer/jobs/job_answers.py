@@ -30,7 +30,7 @@ from grid.ipc.control_client import ControlError
 from grid.ipc.watching import task_notes
 from grid.peer.archive.archive import REMOVED, Archive
 from grid.peer.job_registry import HostedJob, JobRegistry, KnownJob
-from grid.peer.takeover.replicated_run import ReplicatedRun
+from grid.peer.takeover.replicated_run import AWAITS_SLOT, ReplicatedRun
 from grid.peer.wiring import Wiring
 from grid.protocol import answers, codec, limits, listing
 from grid.protocol.answers import FinishedFiles, Poll, TaskLog
@@ -61,6 +61,8 @@ MATCHES_MAX: Final = 8
 REMOVED_HINT: Final = "to get the job's output and files, submit it again"
 ANNOUNCED: Final = "announced"
 """The error code of a peer that doesn't keep a job, but has sent the announcement of its end."""
+DORMANT_METHODS: Final = frozenset({"poll", "show", "explain", "files", "credentials"})
+"""The questions that leave a dormant job asleep. Workflow tools ask them about all their jobs."""
 QueryParams: TypeAlias = dict[str, Any]
 """The parameters of a question about a job. `grid.protocol.messages.Question` lists them."""
 Reply: TypeAlias = tuple[Any, bytes]
@@ -103,6 +105,8 @@ class JobAnswers:
     why_leaderless: Callable[[JobId], str]
     """A function that explains to the user why a hosted job has no leader, or returns ""."""
     send_announcement: Callable[[PeerId, Announcement], None]
+    wake: Callable[[JobId], Awaitable[None]]
+    """A function that gives a dormant job a leader again."""
 
     def declare(self, wiring: Wiring) -> None:
         """Answer other peers' questions."""
@@ -114,6 +118,9 @@ class JobAnswers:
         Raises ControlError. The error's code tells the asker whether another peer may have the
         answer.
         """
+        held = self.jobs.hosted.get(job)
+        if held and held.dormant and (held.dormant.is_stale or method not in DORMANT_METHODS):
+            await self.wake(job)
         run, source = self.jobs.running(job), self.jobs.get(job)
         notice = params.get("notice", "") if method == "forget" else ""
         if method in ("forget", "fetched") and (source is not None or notice):
@@ -254,6 +261,8 @@ class JobAnswers:
                 return _with_outcome(answer, hosted.output), body
             case "show":
                 return self._show(hosted.job), b""
+            case "explain" if hosted.dormant is not None:
+                return Explanation([AWAITS_SLOT]), b""
             case "explain":
                 log = hosted.replica.job_state if hosted.replica is not None else None
                 return Explanation(leaderless(self.why_leaderless(hosted.job), log)), b""

@@ -171,6 +171,7 @@ class Removals:
     async def remove(self, job: JobId, notice: Notice | None) -> None:
         """Stop and delete a job that this peer has, for its owner. Raises ControlError."""
         jobs = self._jobs
+        await self.hosted.replicas.wake(job, to_lead=False)
         if (hosted := jobs.hosted.get(job)) is not None and job not in jobs.archived:
             # The tombstone comes first, so that no leader can make this peer a replica again.
             jobs.archived.bury_running(hosted.spec, hosted.describe(), FORGOTTEN, notice)

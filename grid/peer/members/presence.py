@@ -20,7 +20,7 @@ from dht.core.identity import PeerId
 from dht.core.statements import NAME_CHARS_MAX
 from dht.ticks import next_tick
 from grid.ipc.phrases import plural
-from grid.protocol.job import CANCELLED, FINISHED, JobId, first_leader
+from grid.protocol.job import CANCELLED, FINISHED, PENDING, JobId, first_leader
 
 if TYPE_CHECKING:
     from dht.node import Node
@@ -158,6 +158,9 @@ class Presence:
             old, new = before.get(job), self._leaders[job]
             if new is None:
                 self.tell(self._ended(job, entry))
+            elif entry.announcement.state == PENDING and entry.announcement.epoch > 1:
+                # Queued jobs get a new leader whenever they wake, which is no news.
+                continue
             elif old is None:
                 self.tell(
                     f"{entry.spec.name} was submitted on {self.name(first_leader(entry.spec))}"

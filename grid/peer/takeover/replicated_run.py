@@ -82,6 +82,7 @@ asked again after ten seconds.
 """
 STEPS_SHOWN_MAX: Final = 8
 """A description names at most this many of the jobs for which a job still waits."""
+AWAITS_SLOT: Final = Reason("busy", "the job waits for a free slot, and starts nothing until then")
 FAILED_ALONE: Final = (
     "the job has failed here without most of the machines that keep it. If it is still running on "
     "those, it will go on when they are back"
@@ -492,7 +493,7 @@ class ReplicatedRun(JobRun):
         if self.is_ending:
             return []
         if not self.admitted.is_set():
-            return [Reason("busy", "the job waits for a free slot, and starts nothing until then")]
+            return [AWAITS_SLOT]
         if self.search is None:
             texts = [f"the job waits for {step.label} to end" for step in self.waits_for]
             return [Reason("dependency", text) for text in (self.held_up, *texts) if text]

@@ -136,7 +136,8 @@ class Traces:
         """Keep the traces of this peer's jobs up to date, until cancelled."""
         while True:
             await next_tick(PULL_S)
-            for job in dict.fromkeys((*self._jobs.led, *self._jobs.hosted, *self._ending)):
+            awake = [job for job, held in self._jobs.hosted.items() if held.dormant is None]
+            for job in dict.fromkeys((*self._jobs.led, *awake, *self._ending)):
                 loaded = self._load(job)
                 age_s = trio.current_time() - loaded.since_s
                 interval_s = min(SAVE_S, age_s * PULL_AGE_SHARE)
@@ -246,14 +247,14 @@ class Traces:
                 data = folders.read(self._jobs.folder / job.hex() / folders.TRACE)
                 loaded.trace = Trace(codec.decode(data, StoredTrace))
         self._loaded[job] = loaded
-        idle = [
-            each
-            for each in self._loaded
-            if not self._jobs.is_open(each) and each not in self._ending
-        ]
+        idle = [each for each in self._loaded if not self._is_active(each)]
         for each in idle[:-LOADED_MAX]:
             del self._loaded[each]
         return loaded
+
+    def _is_active(self, job: JobId) -> bool:
+        held = self._jobs.hosted.get(job)
+        return job in self._ending or (self._jobs.is_open(job) and not (held and held.dormant))
 
     async def _save(self, job: JobId, trace: StoredTrace) -> None:
         if trace.lanes and self._jobs.get(job) is not None:

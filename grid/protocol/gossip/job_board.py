@@ -10,7 +10,7 @@ leader. `branches.wins` decides whether an announcement replaces the stored one.
 A job that has ended stays in the table, so that users can ask for its outcome. A stored outcome is
 replaced only by the outcome of a branch that wins against it, except that a lone failure also gives
 way to a running branch. The outcomes of losing branches are remembered as conflicts. When the table
-is full, ended jobs are evicted first, and then the jobs that have been silent longest.
+is full, the job that has been silent longest is evicted, but running jobs last.
 """
 
 from __future__ import annotations
@@ -197,9 +197,8 @@ class JobBoard:
     def _add(self, job: JobId, entry: Entry) -> bool:
         self._entries[job] = entry
         while len(self._entries) > limits.JOBS_KNOWN_MAX:
-            oldest = min(
-                self._entries, key=lambda j: (self._entries[j].live, self._entries[j].heard_s)
-            )
+            live = dict(self.live(entry.heard_s))
+            oldest = min(self._entries, key=lambda j: (j in live, self._entries[j].heard_s))
             del self._entries[oldest]
         return job in self._entries
 
