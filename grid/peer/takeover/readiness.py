@@ -15,13 +15,16 @@ A trial runs only on request. After a failure, the answer stays "unable" until a
 succeeds. Each failure doubles the pause between trials, up to `RETRY_S_MAX`. The pause keeps a
 waiting job from installing packages nonstop. Its limit lets the job continue soon after the cause
 is fixed.
+
+A workflow tool submits hundreds of jobs of commands that need the same things, and a trial costs as
+much as such a job. One successful trial therefore vouches for all jobs like it for `VOUCHES_S`.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, cast
 
@@ -35,11 +38,11 @@ from grid.peer.job_registry import JobRegistry
 from grid.peer.wiring import Wiring
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
-from grid.protocol.job import JobId, JobSpec, first_leader
+from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, kind_of
 from grid.protocol.messages import Prepare, Prepared
 from grid.protocol.sealing import unseal
 from grid.scheduler.job_run import reason_for
-from grid.storage.disk_health import require_room
+from grid.storage.disk_health import has_room, require_room
 from grid.storage.job_blobs import JobData
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.workspace import Services, open_workspace
@@ -53,6 +56,8 @@ INTERRUPTIONS_MAX: Final = 3
 script is already running when its workers stop starting, or when it runs out of disk space. The
 machine passes a trial after each one, so repeated interruptions are probably due to the job.
 """
+VOUCHES_S: Final = 60.0
+"""The time for which a successful trial of a job of commands stands for those of similar jobs."""
 REASON_CHARS_MAX: Final = 1_000
 """The reason for a failure is cut to this length. That is enough for the few lines of an error from
 uv, the package installer.
@@ -81,6 +86,12 @@ class _StartAttempts:
     """The number of times that the job's script had to stop because of this machine."""
 
 
+def _needs_of(spec: JobSpec) -> Hashable:
+    """Return a value that is equal for jobs whose trials test the same things."""
+    software = spec.python, spec.lock, spec.wheels, spec.argv, spec.needs
+    return spec.submitter, kind_of(spec), software, spec.options, spec.gpus, spec.in_place
+
+
 def _cancel_trial(job: JobId, record: _StartAttempts) -> None:
     if record.trial is not None:
         record.trial.cancel()
@@ -98,6 +109,7 @@ class Readiness:
 
     def __post_init__(self) -> None:
         self._records = BoundedTable[JobId, _StartAttempts](limits.JOBS_KNOWN_MAX, _cancel_trial)
+        self._vouched_until_s = BoundedTable[Hashable, float](limits.JOBS_KNOWN_MAX)
         self.jobs.board.listeners.append(self._forget_if_over)
 
     def declare(self, wiring: Wiring) -> None:
@@ -130,6 +142,9 @@ class Readiness:
             return unable(refusal.reason)
         if self.is_leaving():
             return unable("the machine is leaving the grid")
+        is_vouched = trio.current_time() < self._vouched_until_s.get(_needs_of(spec), -math.inf)
+        if is_vouched and job not in self._records and has_room(self.services.store):
+            return READY
         record = self._records.setdefault(job, _StartAttempts())
         if (
             record.answer != READY
@@ -147,6 +162,7 @@ class Readiness:
     def failed(self, job: JobId, reason: str) -> None:
         """Record that the job could not be started here, and postpone the next trial."""
         log.warning("job %s can't start here: %s", short_id(job), reason)
+        self._vouched_until_s.clear()
         record = self._records.setdefault(job, _StartAttempts())
         record.answer = unable(reason)
         # A successful trial doesn't reset the pause. A fault may occur only in a real start, and
@@ -177,6 +193,8 @@ class Readiness:
             with scope:
                 await self._start_a_worker(job, spec, key)
                 record.answer = READY
+                if kind_of(spec) is JobKind.COMMANDS:
+                    self._vouched_until_s.renew(_needs_of(spec), trio.current_time() + VOUCHES_S)
         except Exception as error:
             self.failed(job, reason_for(job, error))
         finally:
