@@ -13,6 +13,7 @@ own packages.
 
 from __future__ import annotations
 
+from _thread import allocate_lock
 from typing import Any, Final, Generic, Literal, TypeVar
 
 import msgspec
@@ -63,9 +64,12 @@ class Decoder(Generic[T]):
 
     def __init__(self, type_: Any) -> None:
         self._type = type_
-        self._decoder: msgspec.msgpack.Decoder[T] = msgspec.msgpack.Decoder(
-            type_, ext_hook=_from_extension
-        )
+        # msgspec publishes a struct's description before it is complete. A thread that used it
+        # meanwhile, for the same type or for one that contains it, would crash the process.
+        with _building:
+            self._decoder: msgspec.msgpack.Decoder[T] = msgspec.msgpack.Decoder(
+                type_, ext_hook=_from_extension
+            )
 
     def decode(self, data: bytes | bytearray | memoryview) -> T:
         """Return the value that `data` encodes. Raises ValueError if `data` is invalid."""
@@ -104,3 +108,4 @@ def _from_extension(code: int, data: memoryview) -> Any:
 
 
 _any: Final[msgspec.msgpack.Decoder[Any]] = msgspec.msgpack.Decoder(ext_hook=_from_extension)
+_building: Final = allocate_lock()

@@ -14,7 +14,6 @@ extends this encoding to strings that are not valid UTF-8.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Hashable
 from functools import lru_cache
 from typing import Annotated, Any, TypeVar, cast
@@ -35,7 +34,6 @@ float exactly.
 """
 
 _encoder = msgspec.msgpack.Encoder(order="sorted")
-_building = threading.Lock()
 
 
 class CodecError(ValueError):
@@ -53,10 +51,7 @@ def encode(value: Any) -> bytes:
 
 @lru_cache(maxsize=512)
 def _decoder(decoder_class: Any, type_: Any) -> Any:
-    # msgspec publishes a struct's description before it is complete. A thread that used it
-    # meanwhile, for the same type or for one that contains it, would crash the process.
-    with _building:
-        return decoder_class(type_)
+    return decoder_class(type_)
 
 
 def decode(
