@@ -20,6 +20,7 @@ daemon that `grid join` runs on each machine, and they print the answer.
   `aside.py` keeps both versions of a file that the job's must not simply replace.
   `dead_paths.py` warns of files that contain paths into the job's workspace.
   `staging.py` keeps large files hidden while they arrive, so that a download can resume.
+  `download_now.py` fetches a running job's files, and `early_files.py` remembers those.
 """
 
 import sys

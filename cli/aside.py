@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import filecmp
 import itertools
-import math
 import os
 import shlex
 import shutil
@@ -24,7 +23,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Final
 
-from cli.destination import Destination, has_content, names_inside, written_whole
+from cli.destination import Destination, has_content, is_as_old, names_inside, written_whole
 from cli.display.console import console
 from cli.display.text import clean, listed
 from cli.staging import is_ours
@@ -35,8 +34,6 @@ from grid.protocol.job import APPENDED_UNSEEN, MAYBE_UNSEEN
 PREVIOUS: Final = "previous"
 OPTIONS_SHOWN_MAX: Final = 3
 """The number of `--file` options that a warning spells out."""
-TIME_STEP_NS_MAX: Final = 2 * 10**9
-"""The coarsest step to which a file system rounds times."""
 
 _Files = Mapping[str, File]
 """A job's files, by the absolute paths of their usual places."""
@@ -74,10 +71,7 @@ class Aside:
         if unseen_flag(file) != APPENDED_UNSEEN or not _has_data(path):
             return False
         # Equal content alone proves nothing, because each run may append the same line.
-        time_ns = os.stat(path).st_mtime_ns
-        step_ns = math.gcd(time_ns, TIME_STEP_NS_MAX)
-        is_as_old = not file.time_ns or abs(time_ns - file.time_ns) < step_ns
-        return not (is_as_old and self._is_same(file, path))
+        return not (is_as_old(os.stat(path), file.time_ns or 0) and self._is_same(file, path))
 
     def write_project_files(self, files: _Files) -> list[str]:
         """Write project files aside, say so, and return the names that were refused."""

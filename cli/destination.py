@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import os
 import re
 import shutil
@@ -52,6 +53,8 @@ STAGING_PREFIX: Final = ".grid-download-"
 because its files are trusted to be what their names say.
 """
 LINK_BYTES_MAX = 4096
+TIME_STEP_NS_MAX: Final = 2 * 10**9
+"""The coarsest step to which a file system rounds times."""
 FOLDERS_CACHED: Final = 1024
 """The number of folders whose checks are cached. Files arrive sorted by name, so only recent
 folders are needed again.
@@ -79,6 +82,12 @@ def has_content(path: str, bodies: Iterable[bytes]) -> bool:
         # All chunks are consumed even after a difference, which ends the peer's stream cleanly.
         differences = sum(file.read(len(body)) != body for body in bodies)
         return not differences and not file.read(1)
+
+
+def is_as_old(status: os.stat_result, time_ns: int) -> bool:
+    """Return whether a file has this time, apart from rounding. A `time_ns` of 0 is unknown."""
+    step_ns = math.gcd(status.st_mtime_ns, TIME_STEP_NS_MAX)
+    return not time_ns or abs(status.st_mtime_ns - time_ns) < step_ns
 
 
 def names_inside(given: list[str], prefix: str = "") -> list[str]:

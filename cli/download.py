@@ -29,9 +29,18 @@ from msgspec.structs import replace
 
 from cli.aside import Aside, unseen_flag
 from cli.dead_paths import DeadPaths
-from cli.destination import Bounds, Destination, has_content, home_folder, lies_within, names_inside
+from cli.destination import (
+    Bounds,
+    Destination,
+    has_content,
+    home_folder,
+    is_as_old,
+    lies_within,
+    names_inside,
+)
 from cli.display.console import console
 from cli.display.text import clean, files_line, listed
+from cli.early_files import EarlyFiles
 from cli.errors import DETACHED, GRID_FAILED, Failure
 from cli.project_files import ProjectFiles
 from cli.staging import Staging
@@ -77,14 +86,14 @@ class FileList:
             # deleted. We skip it, because the pages list those files.
             if entry.name == listing.STAND_IN and entry.start:
                 if entry.whole > listing.PAGE_BYTES_MAX:
-                    raise _damaged(f"one of its pages is too large ({entry.whole} bytes)")
+                    raise damaged(f"one of its pages is too large ({entry.whole} bytes)")
                 self._pages.append(
                     b"".join(packs.bodies(replace(entry, start=0, size=entry.whole)))
                 )
                 try:
                     self._count(listing.unpack_page(self._pages[-1]))
                 except ValueError as error:
-                    raise _damaged(error) from None
+                    raise damaged(error) from None
 
     def _count(self, files: Sequence[File]) -> None:
         self.names += [file.name for file in files]
@@ -94,7 +103,7 @@ class FileList:
             len(self.names) > limits.OUTPUT_FILES_MAX
             or self._name_chars > limits.OUTPUT_NAME_CHARS_MAX
         ):
-            raise _damaged("it is longer than the limit for one job")
+            raise damaged("it is longer than the limit for one job")
 
     def __iter__(self) -> Iterator[File]:
         yield from self._named
@@ -102,7 +111,8 @@ class FileList:
             yield from listing.unpack_page(page)
 
 
-def _damaged(why: object) -> Failure:
+def damaged(why: object) -> Failure:
+    """Return the error for a list of files that can't be read."""
     return Failure(
         "output", f"the job's list of files is damaged: {clean(str(why))}", status=GRID_FAILED
     )
@@ -156,16 +166,18 @@ def fetch(
     into: Path,
     prefix: str = "",
     script: Path | None = None,
+    is_early: bool = False,
 ) -> None:
     """Download all files into the folder `into`. Raises Failure if one can't be written.
 
     Leading `../` components and `prefix` are removed from the names, unless removing them would
     give two files the same name. `script` is the job's script, if its path here is known.
+    `is_early` is true if the job is still running.
     """
     files, folder = FileList(client, job, entries), os.path.abspath(into)
     names = names_inside(files.names, prefix)
     starts = [os.curdir, *([str(script.resolve().parent)] if script else [])]
-    _fetch(client, job, files, names, folder, lambda name: folder, starts)
+    _fetch(client, job, files, names, folder, lambda name: folder, starts, is_early=is_early)
 
 
 def _fetch(
@@ -176,6 +188,7 @@ def _fetch(
     into: str,
     bounds: Bounds,
     starts: Sequence[str],
+    is_early: bool = False,
 ) -> None:
     """Download `files` under `names`, which are relative to the folder `into`.
 
@@ -185,8 +198,9 @@ def _fetch(
     Failure is raised after the others have been written.
     """
     here = into == os.getcwd()
-    staging = Staging(job, Path(os.curdir if here else into))
-    download = _Download(client, job, staging)
+    staging = Staging(job, Path(os.curdir if here else into), is_early=is_early)
+    early = EarlyFiles(job, into)
+    download = _Download(client, job, staging, early)
     try:
         download.run(files, names, into, bounds, starts)
     except KeyboardInterrupt:
@@ -204,7 +218,7 @@ def _fetch(
             hint = f"make room or choose another folder. {hint}"
         raise ControlError(error.code, error.message, hint) from None
     except (ValueError, OverflowError, RecursionError) as error:
-        raise _damaged(error) from None
+        raise damaged(error) from None
     finally:
         console.live([])
     startup, refused = download.startup, download.refused
@@ -220,6 +234,13 @@ def _fetch(
         )
         raise Failure("file-unavailable", message, hint, status=GRID_FAILED)
     staging.remove()
+    if early.versions and not is_early:
+        if left := sorted(filter(early.version, early.versions.keys() - names)):
+            console.warn(
+                f"the job's output lacks {listed(list(map(clean, left)))}. "
+                "The copies from --now are still there"
+            )
+        early.remove()
     if startup and not refused:
         message = (
             f"not written: {listed(startup)}, which other programs would run or read as settings"
@@ -243,7 +264,7 @@ def _fetch(
 class _Download:
     """Writes the files of one job, and lists the names by what became of them."""
 
-    def __init__(self, client: Client, job: str, staging: Staging) -> None:
+    def __init__(self, client: Client, job: str, staging: Staging, early: EarlyFiles) -> None:
         self.written: list[str] = []
         self.refused: list[str] = []
         self.startup: list[str] = []
@@ -252,6 +273,7 @@ class _Download:
         self._client = client
         self._job = job
         self._staging = staging
+        self._early = early
         self._packs = Packs(client, job, staging)
         self._dead_paths = DeadPaths()
         self._uses = Counter[str]()
@@ -299,7 +321,7 @@ class _Download:
             elif not fresh and destination.is_run_automatically(path):
                 if not has_content(path, self._packs.bodies(file)):
                     self.startup.append(clean(name))
-            elif aside.would_lose_rows(path, file):
+            elif not self._early.version(name) and aside.would_lose_rows(path, file):
                 appended[path] = file
             elif self._place(destination, path, file):
                 self.written.append(name)
@@ -314,7 +336,8 @@ class _Download:
         if appended:
             self.refused += aside.write_appended(appended)
         self._dead_paths.warn()
-        if (self._uses or self._present) and not (self.lost or self.refused or self.startup):
+        is_partial = self.lost or self.refused or self.startup or self._staging.is_early
+        if (self._uses or self._present) and not is_partial:
             # A peer of an earlier release lacks this method, and has sent the blobs itself.
             with contextlib.suppress(ControlError):
                 self._client.call("downloaded", job=self._job)
@@ -324,7 +347,11 @@ class _Download:
     ) -> Iterator[tuple[str, File]]:
         """Yield the path and entry of each `MAYBE_UNSEEN` file that will replace a file."""
         for name, file in files:
-            if unseen_flag(file) != MAYBE_UNSEEN or name in self._present:
+            if (
+                unseen_flag(file) != MAYBE_UNSEEN
+                or name in self._present
+                or self._early.version(name)
+            ):
                 continue
             path = destination.path_of(name, _mode(file))
             is_lost = file.size and file.blob in unavailable
@@ -379,9 +406,8 @@ def _are_in_place(files: Mapping[str, File], into: str, blob: str) -> bool:
     try:
         for name, file in files.items():
             status = os.lstat(path := os.path.join(into, name))
-            # Some file systems round times, to two seconds at worst.
-            is_as_old = not file.time_ns or abs(status.st_mtime_ns - file.time_ns) < 2e9
-            if not (stat.S_ISREG(status.st_mode) and status.st_size == file.size and is_as_old):
+            is_alike = status.st_size == file.size and is_as_old(status, file.time_ns or 0)
+            if not (stat.S_ISREG(status.st_mode) and is_alike):
                 return False
             for data in _read(path, 0, file.size):
                 hasher.update(data)

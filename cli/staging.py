@@ -34,16 +34,19 @@ BLOBS_PER_REQUEST: Final = 5_000
 class Staging:
     """The staging folder for downloading `job` into the folder `into`, which need not exist."""
 
-    def __init__(self, job: str, into: Path) -> None:
+    def __init__(self, job: str, into: Path, is_early: bool = False) -> None:
+        self.is_early = is_early
+        """True for `grid result --now`, which may run beside the job's final download."""
         self._job = job
         self._into = into
-        self.resume = f"grid result {short(job)} -o {clean(shlex.quote(str(into)))}"
+        option, suffix = (" --now", "-now") if is_early else ("", "")
+        self.resume = f"grid result {short(job)} -o {clean(shlex.quote(str(into)))}{option}"
         """The command that continues the download."""
         # `into` is not created yet, because a new folder may receive files that an existing one may
         # not. The staging folder of an earlier attempt can therefore lie in any folder above it.
         into = Path(os.path.realpath(into))
         above = [each for each in (into, *into.parents) if os.path.isdir(each)]
-        places = [each / f"{STAGING_PREFIX}{job[:16]}" for each in above]
+        places = [each / f"{STAGING_PREFIX}{job[:16]}{suffix}" for each in above]
         device = above[0].stat().st_dev
         self.folder = next((each for each in places if is_ours(each, device)), places[0])
 

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from cli.display.console import console
-from cli.display.text import Line, Lines, files_line, short
+from cli.display.text import Line, Lines, clean, files_line, short
 from cli.display.verify import checks_of, name_in
-from cli.errors import DETACHED, TIMED_OUT, Exit, Failure, status_of_outcome
+from cli.errors import DETACHED, TIMED_OUT, WRONG_USE, Exit, Failure, status_of_outcome
 from cli.options import (
     JSON,
     LAST_JOB,
@@ -158,11 +158,20 @@ def result(
     output: Path | None = option(
         "--output", "-o", metavar="DIR", help="Download the job's files into DIR."
     ),
+    now: bool = option(
+        "--now", help="With -o, don't wait: download a running job's files as they are now."
+    ),
     overwrite: bool = OVERWRITE,
     json: bool = JSON,
 ) -> None:
     """Print a job's output, and download its files if -o is given."""
+    if now and output is None:
+        raise Failure(
+            "usage", "--now needs a folder for the files", "add: -o DIR", status=WRONG_USE
+        )
     with open_job(job) as (home, client, full):
+        if now and output and _download_if_running(client, full, output):
+            return
         staging = None
         if output:
             from cli.staging import Staging
@@ -208,6 +217,22 @@ def result(
         if status and not json:
             offer(home, client, full)
     raise Exit(status)
+
+
+def _download_if_running(client: Client, job: str, into: Path) -> bool:
+    """Download a job's files as they are now. Return False instead if the job has ended."""
+    from cli.download_now import fetch_now
+
+    shown = client.ask(Description, "show", job=job)
+    if shown.state not in ("pending", "running"):
+        return False
+    if shown.in_place:
+        text = f"job {short(job)} works in place, so its files are in {clean(shown.in_place)}"
+        raise Failure("usage", text, "open them there", status=WRONG_USE)
+    named = [NamedFile(file.name, file.size) for file in fetch_now(client, job, into)]
+    if console.json:
+        console.record(OfJob(job), Ending(shown.state, None, None, None), Output(named, ""))
+    return True
 
 
 # ---- reporting how a job ended ----

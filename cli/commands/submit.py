@@ -296,7 +296,7 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
                 folders.remember(home, submitted)
                 job.remember(home, submitted)
             elif name == "copying":
-                remaining = transfer.remaining(typed(Copying, data).missing)
+                remaining = transfer.text(typed(Copying, data).missing)
                 console.busy(f"Copying {job.called} to other machines: {remaining}")
             elif name == "preparing":
                 console.busy(

@@ -203,6 +203,11 @@ class Transfer:
         left = format_duration(max(1, round(missing / rate)))
         return f"{size} at {format_size(round(rate))}/s, about {left}"
 
+    def text(self, missing: int) -> str:
+        """Record a report, and return a bar and what remains. The total is the largest report."""
+        self._total = max(self._total, missing)
+        return f"{bar(self._total - missing, self._total, BAR_CHARS)}  {self.remaining(missing)}"
+
     def show(self, missing: int) -> None:
         """Record a report of a download, and show it as `Progress` shows a stage."""
         line = [

@@ -29,6 +29,7 @@ Internal parts:
 - `commands/` is the script and the task of a job that runs shell commands.
 - `patches.py` is the registry of the library functions that the grid wraps.
 - `call_types.py` names the types of a call's function, arguments, results and deadline.
+- `awaiting.py` makes futures awaitable.
 - `bounded_buffer.py` stops a pickle that grows too large.
 - `extension.py` declares the internal names that `grid.data` may use besides the public API.
 - `client.py` keeps an old import path working.

@@ -430,7 +430,7 @@ class OpenFunctions:
                         continue
                     if entry is not None:
                         entries.pop(key).stage.close()
-                    if self._is_fresh(function, (session.task, options.limit), entry):
+                    if self._is_fresh(function, (session.task, options.pool), entry):
                         break
                     given, shown = (*args, *kwargs.values()), name or function_name(function)
                     entry = _Entry(SubmitStage(session, function, given, shown, options), function)
@@ -447,7 +447,7 @@ class OpenFunctions:
     def _is_fresh(self, function: Function, caller: object, old: _Entry | None) -> bool:
         """Count a function that needs a new stage. Return True if it should go to `_apply`.
 
-        Each `caller` has its own count, because tasks and limited executors can't share stages.
+        Each `caller` has its own count, because tasks and executors can't share stages.
         """
         # As an argument, a function with an initializer would reset the globals that this has set.
         if type(function) is Fixed or type(function).__name__ == "_Prepared":

@@ -27,6 +27,7 @@ from __future__ import annotations
 import concurrent.futures
 import contextvars
 import itertools
+import os
 import threading
 import time
 import weakref
@@ -68,9 +69,10 @@ AHEAD_MAX = 12
 this many. These calls can't be cancelled, so the number is small in case they turn out to be slow.
 """
 _calls = itertools.count()
+_executors = itertools.count()
 _limited: dict[int, object] = {}
 """The numbers by which the leader knows the executors with `max_workers`. `shutdown` frees its
-executor's number, so that a later executor's calls can continue the same stages.
+executor's number, so that the leader's table stays small.
 """
 _InitializerKey: TypeAlias = tuple[int, ...]
 """Identifies an executor's initializer, and is the same in every run of the script."""
@@ -172,14 +174,15 @@ class Executor(concurrent.futures.Executor):
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         self._limit = max_workers
-        self._calls = options or call_options or DEFAULT
-        self._limit_number = -1
+        self._limit_number, limit = -1, None
         if max_workers is not None:
             mine = object()
             free = (each for each in itertools.count() if _limited.setdefault(each, mine) is mine)
             self._limit_number = next(free)
             limit = self._limit_number, int(min(max_workers, 1 << 30))
-            self._calls = Options(msgspec.structs.replace(self._calls._options, limit=limit))
+        given = (options or call_options or DEFAULT)._options
+        key = os.getpid(), next(_executors)
+        self._calls = Options(msgspec.structs.replace(given, limit=limit, pool=key))
         self._initializer = initializer
         self._initargs = initargs
         # Workers use this key to remember that they have run the initializer.
@@ -392,7 +395,7 @@ class Executor(concurrent.futures.Executor):
                 self._running -= 1
                 is_quick = time.monotonic() - future.begun_s < QUICK_S
                 self._streak = self._streak + 1 if is_quick else 0
-                self._room.notify()
+                self._room.notify_all()
             if not self._futures:
                 self._idle.notify_all()
 
@@ -417,6 +420,12 @@ class Executor(concurrent.futures.Executor):
             feed = partial(contextvars.copy_context().run, partial(self._feed, session))
             if session.start_thread("grid-executor", feed) is None:
                 feed()
+
+    def _wait_for_room(self) -> None:
+        """Wait until all calls so far are pickled, and the next one could be sent at once."""
+        if (limit := self._limit) is not None and (session := self._session) is not None:
+            flush_all(session)
+            session.wait(self._room, lambda: not self._feeding and self._running < limit)
 
     def _feed(self, session: Session) -> None:
         """Send the calls of the backlog as the limit allows, until the backlog is empty."""
@@ -447,6 +456,7 @@ class Executor(concurrent.futures.Executor):
                 with self._lock:
                     if not self._backlog:
                         self._feeding = False
+                        self._room.notify_all()
                         break
                     if self._backlog[0].function is not function:
                         function, is_uniform, self._streak = self._backlog[0].function, False, 0
@@ -472,7 +482,7 @@ class Executor(concurrent.futures.Executor):
         if not call.future.begin():
             with self._lock:
                 self._running -= 1
-                self._room.notify()
+                self._room.notify_all()
             return
         self._send_now(session, call)
 

@@ -24,7 +24,7 @@ import sys
 import threading
 import types
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, NoReturn, Self
@@ -50,6 +50,8 @@ AHEAD_MAX: Final = 10_000
 """The number of unfinished calls at which `imap` stops reading its input, without `processes`."""
 AHEAD_PER_PROCESS: Final = 128
 """The same number for each of a pool's `processes`. These items wait in the script's memory."""
+_COLLECTIONS: Final = frozenset({list, tuple, range, set, dict, str})
+"""The types whose iteration runs none of the user's code."""
 
 _executors: weakref.WeakSet[Executor] = weakref.WeakSet()
 """The executors of all pools. Each stays alive for as long as it has unfinished calls."""
@@ -310,7 +312,7 @@ class Pool:
             return self._executor._start(function, (*bound, *chunk), keywords, None, on_settled)
 
         ahead = AHEAD_PER_PROCESS * self._limit if self._limit else AHEAD_MAX
-        iterator = IMapIterator(start, iterable, size, is_ordered, ahead)
+        iterator = IMapIterator(start, self._paced(iterable, size), size, is_ordered, ahead)
         self._iterators.add(iterator)
         # The first call sends the function, so the script must not have gone on by then. Only a
         # collection is certain not to block.
@@ -319,6 +321,28 @@ class Pool:
         feed = contextvars.copy_context().run
         threading.Thread(target=feed, args=(iterator.feed,), name="grid-pool", daemon=True).start()
         return iterator
+
+    def _paced(self, iterable: Iterable[Any], size: int) -> Iterable[Any]:
+        """Return `iterable` in a form that yields no chunk before the previous one is pickled.
+
+        A generator may change an object that it has yielded, such as its current batch. The
+        executor's backlog holds calls unpickled, so only calls with scalars may wait there.
+        """
+
+        def paced(items: Iterator[Any]) -> Iterator[Any]:
+            may_change = False
+            for count, item in enumerate(items, 1):
+                may_change |= not _is_immutable(item)
+                yield item
+                if may_change and count % size == 0:
+                    self._executor._wait_for_room()
+                    may_change = False
+
+        return iterable if type(iterable) in _COLLECTIONS else paced(iter(iterable))
+
+
+def _is_immutable(item: Any) -> bool:
+    return type(item) in SCALARS or (type(item) is tuple and all(map(_is_immutable, item)))
 
 
 _call_each: Any = lambda function, rows, bound, keywords: (  # noqa: E731

@@ -124,6 +124,12 @@ class FromChild(Message, frozen=True):
     """The base class of the messages that a child sends to its peer."""
 
 
+OwnFile = tuple[str, int, bool]
+"""The name and version of a file that the script has written, and whether a function's tasks count
+as using it in any case (see `file_use.py`).
+"""
+
+
 class Options(Message, frozen=True):
     """The options of one stage. A value of None selects the job's default."""
 
@@ -138,12 +144,14 @@ class Options(Message, frozen=True):
     gpus: float | None = None
     limit: tuple[int, int] | None = None
     """An executor with `max_workers` sets this to its own number and that limit."""
+    pool: tuple[int, ...] = ()
+    """The key of the executor that makes the calls. Only the caller's own process uses it."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         # A task's function may refer to the result of `grid.options`, and be unpickled by a release
         # that has no field `gpus`. The field is therefore left out unless it is used. Only an
-        # executor's private options have a `limit`.
-        fields = msgspec.structs.astuple(self)[:-1]
+        # executor's private options have a `limit` or a `pool`.
+        fields = msgspec.structs.astuple(self)[:-2]
         return Options, fields if self.gpus is not None else fields[:-1]
 
 
@@ -617,7 +625,11 @@ class Stage(FromChild, tag=22, frozen=True):
     caller has opened before. These are the same in every attempt at the task.
     """
     key: bytes = b""
-    """The digests by which a later job recognises the stage (see `grid.api.reuse.keys`)."""
+    """The digests by which a later job recognises the stage (see `grid.api.reuse.keys`). A
+    `file_use.KeyTail` may follow them.
+    """
+    files: tuple[OwnFile, ...] = ()
+    """In a replay, the files that the script has written so far."""
 
 
 class Reusable(FromChild, tag=110, frozen=True):
@@ -963,6 +975,12 @@ class Same(FromChild, tag=36, frozen=True):
 
     id: int
     ranges: tuple[tuple[int, int], ...] = ()
+    difference: str = ""
+    """The words for the first argument that differs, such as "the argument 'out' of train"."""
+
+
+class Outdated(FromChild, tag=131, frozen=True):
+    """Says that a worker exits, because earlier tasks have left state that a pool must not see."""
 
 
 class Unmapped(FromChild, tag=37, frozen=True):

@@ -115,6 +115,11 @@ HISTORY: Final = "history"
 and peers without it can still run the job's tasks.
 """
 
+SEALS: Final = "seals"
+"""A stage of the job holds results that were computed beside different files. Only the job's
+replicas need this feature (see `grid.scheduler.replay.changed_files`).
+"""
+
 RECORDS: Final = "command-records"
 """The job's commands record in its folder that they have finished. A machine that ignored those
 records could leave such a command's files half written. See `grid.api.commands.records`.
@@ -127,7 +132,7 @@ LATE_INPUTS: Final = "late-inputs"
 
 SUPPORTED: Final = (
     *(PREPARE, NEEDS, FORGET, FORMAT_1, PATHS, DESCRIBE, REST, USAGE, SUPPLY, TRACE, PACKS, HUBS),
-    *(TASK_CHECKPOINTS, LONE_FAILURES, KEEPING, SILENT_SHARES, DORMANT),
+    *(TASK_CHECKPOINTS, LONE_FAILURES, KEEPING, SILENT_SHARES, DORMANT, SEALS),
     *(COMMANDS, TABLES, MODELS, GPUS, ACTORS, FUTURES, OUTPUTS, HISTORY, RECORDS, LATE_INPUTS),
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),

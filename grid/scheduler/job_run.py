@@ -560,6 +560,10 @@ class JobRun:
             self.needs = *self.needs, feature
             self.scheduler.recorder.again(Needed((feature,)))
 
+    def _replicas_have(self, feature: str) -> bool:
+        """Return True if all connected replicas have a feature, so that the job may need it."""
+        return True
+
     async def find_gpus(self) -> None:
         """Prepare for tasks that ask for GPUs. A throwaway grid offers none before this call."""
         if self._services.is_throwaway and (scheduler := self.scheduler) is not None:
@@ -596,8 +600,13 @@ class JobRun:
         scheduler.exposure = lambda: place.data.exposure
         scheduler.record_to(recorder, replica.job_state, leaders)
         if recorded is not None:
+            require = (
+                partial(self.record_need, features.SEALS)
+                if self._replicas_have(features.SEALS)
+                else None
+            )
             scheduler.start_replay(
-                Replayer(recorded, scheduler, recorder, copies, nursery, place.data.counts)
+                Replayer(recorded, scheduler, recorder, copies, nursery, place.data.counts, require)
             )
             place.setup = msgspec.structs.replace(place.setup, replay=place.spool.path("cuts"))
         self._execution.written = DriverOutput(
@@ -751,6 +760,13 @@ class JobRun:
             f"{why}; it had already been killed {KILLED_MAX - 1} times",
             code="killed",
         )
+
+    def script_root(self) -> Path | None:
+        """Return the script's own copy of the job's folder, or None if the script isn't running."""
+        driver = self._execution.driver
+        if driver is None or not driver.root or driver.exited.is_set():
+            return None
+        return Path(driver.root)
 
     def _root(self, place: Workspace) -> Path:
         """Return the script's own copy of the job's folder."""

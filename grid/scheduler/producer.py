@@ -156,9 +156,9 @@ class Producer(StageOwner):
                 self._reuser.expect(stage, payloads.read(body))
             case wire.Need():
                 self._scheduler.hooks.need(message, self._post)
-            case wire.Same(number, ranges) if not self._nested:
+            case wire.Same(number, ranges, difference) if not self._nested:
                 if self._replayer is not None:
-                    self._replayer.same(number, ranges)
+                    self._replayer.same(number, ranges, difference)
             case wire.Consumed(stage, size):
                 index = self._stage(stage).index
                 delivery = self._deliveries.get(index)
@@ -236,7 +236,8 @@ class Producer(StageOwner):
             function = function._replace(same=blake3(function.same + repr(place).encode()).digest())
         index, submitted = None, message.kind == wire.CALLS
         if self._replayer is not None:
-            index = self._replayer.open(function.same, message.ordered, parent, first)
+            own = None if self._nested else message
+            index = self._replayer.open(function.same, message.ordered, parent, first, own)
         stage = self._scheduler.open_stage(
             self, function, name, message.ordered, options, parent, index, submitted
         )
@@ -273,6 +274,9 @@ class Producer(StageOwner):
         # If task 0 is reserved, the stage is not empty, but its first segment is not known.
         stage = self._stage(message.stage, (0, b"") if message.first else first)
         declare: Declare | None = self._replayer.declare if self._replayer is not None else None
+        if self._replayer is not None:
+            table = zip(message.counts, message.lengths, strict=True)
+            self._replayer.files.search(stage.index, message.first, table, body)
         if self._reuser is not None:
             declare = self._reuser.declare(message.stage, declare)
         if message.reads:

@@ -105,7 +105,7 @@ LONE_BYTES_MAX: Final = 128 << 10
 values. That is enough for the first task of each `map`, which is sent by itself.
 """
 _MAP_HEADS: Final = tuple(MAGIC + bytes([kind]) for kind in (ONE, MANY))
-KEY_BYTES_MAX: Final = 128
+KEY_BYTES_MAX: Final = 4096
 """The size limit of a stage's key, which leaves room for later releases."""
 COPY_BYTES_PER_S: Final = 100e6
 """The assumed speed of copying a result, which is that of a gigabit network. A pure task's result
@@ -394,12 +394,13 @@ class EventRecorder(Recorder):
         # aren't needed.
         alone = max(pieces)[0] == 1
         # `--reuse` needs them if the task may move into a larger segment of a map, or if they hold
-        # the script's code, whose line numbers may change.
+        # the script's code, whose line numbers may change. Those of a stage's first call let a
+        # replay name the argument that differs.
         if (
             alone
             and data is not None
             and len(data) <= min(2 * INLINE_RANGE_BYTES, LONE_BYTES_MAX - self._lone_bytes)
-            and (data.startswith(_MAP_HEADS) or b"__main__" in data)
+            and (first == 0 or data.startswith(_MAP_HEADS) or b"__main__" in data)
         ):
             self._lone_bytes += len(data)
             alone = False

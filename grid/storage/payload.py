@@ -170,6 +170,13 @@ def read(body: Payload) -> bytes:
     return data
 
 
+def read_part(body: Payload, offset: int, length: int) -> bytes:
+    """Return `length` bytes of a payload, which must have them. Raises OSError."""
+    if isinstance(body, bytes):
+        return body[offset : offset + length]
+    return read(FileSlice(body.file, body.offset + offset, length))
+
+
 def release(body: Payload) -> None:
     """Release a payload's reference to its file, if it has one."""
     if isinstance(body, FileSlice):

@@ -233,6 +233,8 @@ class WorkerSupervisor:
             case wire.Tainted():
                 self.was_tainted = True
                 worker.retire()
+            case wire.Outdated():
+                worker.retire()
             case wire.ResumeTask():
                 self._runner.checkpoints.resume(worker, message)
             case wire.SaveTask():

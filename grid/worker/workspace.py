@@ -39,7 +39,7 @@ from grid.platform import executables, open_filter
 from grid.platform.placeholders import Table, can_exist_in
 from grid.protocol import features
 from grid.protocol.errors import PeerError, RefusedError, in_one_line
-from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, kind_of
+from grid.protocol.job import JobId, JobKind, JobSpec, OutputFile, first_leader, kind_of
 from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.policy import Refusal
 from grid.protocol.reports import trace
@@ -154,6 +154,8 @@ class Services:
     """A function that returns a machine's name for a message to the user."""
     lanes: dict[JobId, LaneRecorder] = field(default_factory=dict)
     """This machine's part of the traces of its recent jobs, with the most recent job last."""
+    open: dict[JobId, Workspace] = field(default_factory=dict)
+    """The workspace of each job that runs here."""
     _numbers: Iterator[int] = field(default_factory=itertools.count)
     _stats: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
 
@@ -245,6 +247,8 @@ class Workspace:
     """The job's stubs, if this machine can fetch files when they are opened."""
     ticket: Ticket | None = None
     """This machine's ticket, if the job works in place."""
+    snapshot: dict[tuple[Path, tuple[str, int, int, int]], OutputFile] = field(default_factory=dict)
+    """The files of the latest snapshot, by folder and state (`grid.scheduler.output.snapshots`)."""
 
 
 @dataclass(frozen=True)
@@ -320,8 +324,14 @@ async def open_workspace(
             nursery.start_soon(builder.ticket.keep, processes.expire_after)
         runner = builder.start_runner(processes, scheduler, nursery)
         parts = builder.folder, builder.spool, data, processes, runner, setup
-        yield Workspace(job, *parts, builder.stubs, builder.ticket)
+        place = Workspace(job, *parts, builder.stubs, builder.ticket)
+        if epoch:
+            services.open[job] = place
+        yield place
     finally:
+        # A later workspace of the job may have opened already.
+        if job in services.open and services.open[job].folder == builder.folder:
+            del services.open[job]
         await builder.aclose()
 
 

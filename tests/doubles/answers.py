@@ -28,6 +28,8 @@ def answers_of(
         why_stalled=_no_reasons,
         send_announcement=lambda peer, announcement: None,
         why_leaderless=lambda job: "",
+        wake=_absent,
+        snapshot=_absent,
     )
 
 

@@ -150,7 +150,7 @@ class Guard:
         for part in flattened(item):
             if view := self._arguments.get(sort_of(part)):
                 yield _Check(view.watch(lambda part=part: part), thing=part)  # type: ignore[misc]
-        for thing in library_updates.objects_in(item):
+        for thing in library_updates.objects_in(item, libraries=bool(self._plan.arguments)):
             yield from self._visible(thing, self._plan.arguments.get(type_name(type(thing)), []))
 
     def _hidden(self, value: Any) -> Iterator[_Check]:
@@ -171,7 +171,7 @@ class Guard:
         Of the changes that may be lost, only the function's first is named.
         """
         with budget.charged():
-            returned = set(map(id, parts_of(result)))
+            returned = set(map(id, parts_of(result, libraries=bool(self._plan.arguments))))
             findings = [
                 check.finding
                 for check in checks

@@ -57,9 +57,9 @@ class GuardPlan(NamedTuple):
     """The ways in which the script uses each attribute or method, of whichever object."""
 
 
-def objects_in(value: Any, attributes: bool = True) -> list[Any]:
+def objects_in(value: Any, attributes: bool = True, libraries: bool = False) -> list[Any]:
     """Return the library objects among the `parts_of` a value."""
-    return [part for part in parts_of(value, attributes) if is_from_library(type(part))]  # type: ignore[arg-type]
+    return [part for part in parts_of(value, attributes, libraries) if is_from_library(type(part))]  # type: ignore[arg-type]
 
 
 def plan(
@@ -94,7 +94,8 @@ def plan(
         ways = of_objects(values[name], ways)
         if ways := ways.union(*(by_object.get(id(thing), ()) for thing in things)):
             variables[name] = sorted(ways)
-    for thing in passed:
+    # An argument may hold another object that the script reads, as a trial holds its study.
+    for thing in (*passed, *objects_in(passed[:1], libraries=True)):
         if ways := by_object.get(id(thing), set()):
             name = type_name(type(thing))
             arguments[name] = sorted(ways.union(arguments.get(name, ())))

@@ -15,6 +15,7 @@ import itertools
 import types
 from collections.abc import Callable
 from functools import partial
+from pathlib import PurePath
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from cloudpickle import cloudpickle
@@ -70,6 +71,18 @@ def uses_of(function: Any) -> Uses:
         search.others | search.variables,
         search.scalars,
     )
+
+
+def texts_in(uses: Uses) -> list[str]:
+    """Return the strings and paths in the functions' code, and directly in their variables."""
+    found = [
+        constant for code in uses.codes for part in nested(code) for constant in part.co_consts
+    ]
+    found += [get() for get in uses.values.values()]
+    found += [item for each in found if type(each) in (tuple, frozenset) for item in each]
+    return [
+        str(each) for each in found if isinstance(each, str | PurePath) and "\0" not in str(each)
+    ]
 
 
 class _Search:

@@ -33,6 +33,7 @@ from copyreg import dispatch_table
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.analysis.kinds import is_cache_name, is_random_generator
+from grid.api.folders import observer
 from grid.api.pickling import reducers
 from grid.api.pickling.fingerprint import Policy, by_address, dump
 from grid.api.settings import threads
@@ -152,11 +153,11 @@ class Original:
 def _ask_child(question: Callable[[], bool]) -> bool:
     """Return the result of `question` in a forked process, or False if that gives no answer."""
     try:
-        with warnings.catch_warnings(action="ignore"):
+        with warnings.catch_warnings(action="ignore"), observer.own_child():
             child = os.fork()
             if child == 0:
                 _answer(question)
-        return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == _CHANGED
+            return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == _CHANGED
     except OSError:
         return False
 

@@ -14,6 +14,8 @@ Each process has its own copy of the job's folder. These modules synchronize the
 - `large_files.py` gives a process large files without copying them, and `digests.py` finds
   hidden edits of those files.
 - `opens.py` records how a task opened its files, and which ones it failed to find.
+- `touches.py` records which names a worker has ever looked at, and `log_files.py` follows a log
+  whose name differs after a takeover.
 - `sqlite_wal.py` handles SQLite databases that have a write-ahead log.
 - `saved.py` saves and restores the files as part of a checkpoint, which is a saved state from which
   the script can resume.

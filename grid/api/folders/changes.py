@@ -197,6 +197,17 @@ def explicit_mtime_ns(path: str, since_ns: int) -> int:
     return 0 if since_ns <= found.st_mtime_ns <= found.st_ctime_ns else found.st_mtime_ns
 
 
+def backdate(path: str) -> None:
+    """Make a file that was just written a nanosecond older than its inode.
+
+    A snapshot can then tell it from the files that a task writes within the same tick of the clock.
+    """
+    with contextlib.suppress(OSError):
+        found = os.lstat(path)
+        if stat.S_ISREG(found.st_mode) and found.st_mtime_ns == found.st_ctime_ns:
+            os.utime(path, ns=(found.st_atime_ns, found.st_mtime_ns - 1))
+
+
 def now_ns() -> int:
     """Return the timestamp that a file would get now. It lags slightly behind the precise clock."""
     return time.clock_gettime_ns(getattr(time, "CLOCK_REALTIME_COARSE", time.CLOCK_REALTIME))

@@ -60,6 +60,8 @@ class Reading(enum.IntEnum):
     """The text is a report of `temporary.Entries`."""
     READ_ANY = 5
     """A program ran on a machine without inotify. There is no text."""
+    LOGGED = 6
+    """A logging handler has written a file. The text has the handler's number and the name."""
 
 
 class Read(NamedTuple):

@@ -41,7 +41,7 @@ import fcntl
 import functools
 import os
 import stat
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 from grid.api.channel import requests
@@ -49,10 +49,12 @@ from grid.api.errors import tell
 from grid.api.folders import (
     changes,
     large_files,
+    log_files,
     observer,
     opens,
     outside_writes,
     sqlite_wal,
+    touches,
     unsent_hooks,
     watcher,
 )
@@ -191,6 +193,7 @@ class Folder:
         """
         self.copy.poll()
         events, self.copy.since_task = self.copy.since_task, {}
+        touches.current.add_events(events, self._layered)
         changed = self.copy.changed(events, self._base)
         stored, self._stored = self._stored, {}
         opens.complete()
@@ -259,6 +262,8 @@ class Folder:
     def _review(self, events: Events) -> list[Read]:
         """Warn of what the tasks have missed, and return the reads that their caller must check."""
         review_lookups()
+        if opens.has_run_programs:
+            touches.current.give_up()
         start = len(self.copy.root) + 1
         read = self._read_first(events, events) | {path[start:] for path in opens.read_first}
         # inotify reports no read of an empty file, but it shows that a reader has closed the file.
@@ -408,6 +413,7 @@ class Folder:
         """Apply one change of a layer."""
         if change.kind != _SHARED:
             changes.make(self.copy.root, change)
+            changes.backdate(self.copy.path(change.name))
             return
         path = changes.path_of(self.copy.root, change.name)
         changes.remove(path)
@@ -448,6 +454,7 @@ class Folder:
         if layers == self._layers:
             return
         self.copy.poll()
+        touches.current.add_events(self.copy.since_task, self._layered)
         # A module may have written files while it was imported, after the last task. The module
         # won't be imported again to recreate those files, so keep them for later tasks.
         for name in self.copy.changed(self.copy.since_task, self._base):
@@ -459,12 +466,16 @@ class Folder:
             and layers[common][:2] == self._layers[common][:2]
         ):
             common += 1
+        replaced = {
+            name: self._layered[name][-1] for each in self._layer_names[common:] for name in each
+        }
         self._undo_layers(common)
         loaded = [Ref[list[Change]](*layer[:2]).get() for layer in layers[common:]]
         for layer, found, outdated in zip(layers[common:], loaded, _outdated(loaded), strict=True):
             self._apply_layer(found, outdated)
             self._layers = *self._layers, layer
         self._layers = layers
+        touches.current.note_changed(self._changed_since(replaced, common))
         large_files.drop_unused(self.copy.root)
         for fd, path in held.items():
             self._reopen(fd, os.path.relpath(path, self.copy.root))
@@ -474,6 +485,16 @@ class Folder:
             self._adopt(name)
         self._left_open = {name for name in self._left_open if name in self._base}
         self._settle()
+
+    def _changed_since(self, replaced: dict[str, Change], staying: int) -> Iterator[str]:
+        """Yield the names that `enter` has changed. `replaced` has the changes that it has undone.
+
+        Merged layers repeat earlier changes, which don't count.
+        """
+        added = (name for layer in self._layer_names[staying:] for name in layer)
+        for name in dict.fromkeys((*replaced, *added)):
+            if name not in self._layered or self._layered[name][-1] != replaced.get(name):
+                yield name
 
     def _reopen(self, fd: int, name: str) -> None:
         """Make a descriptor that a task has left open write at the end of its file again.
@@ -640,6 +661,7 @@ def begin(root: str, base_snapshot: str, worker: bool, room_bytes: int) -> None:
     observer.follow(current.copy.watch)
     if worker:
         observer.follow_listings()
+        touches.current.begin(current.copy)
     else:
         opens.begin_script(current.copy.since_ns)
         observer.subscribe(Action.TRUNCATE, after=_after_truncate)
@@ -696,6 +718,8 @@ def arrive(effects: TaskEffects, key: changes.Key) -> None:
     or if two tasks' changes conflict.
     """
     arrivals = _user_folder if current is None else current.copy.arrivals
+    if current is not None:
+        log_files.redirect(effects, current.copy.root)
     if arrivals is not None:
         lookups.receive(effects.reads, key, arrivals)
     outside_writes.current.arrive(effects, key[0])

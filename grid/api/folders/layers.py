@@ -150,6 +150,20 @@ class LayerBuilder:
         self._own, self._written = own, functools.reduce(operator.xor, own.values(), 0)
         self._layers = tuple((blob, size, self._written) for blob, size, _ in self._layers)
 
+    def excusable(self, layers: Layers, count_max: int) -> _Fingerprints | None:
+        """Return `own` as of `layers`, or None if the files can't be judged one by one.
+
+        That is so if there are more than `count_max`, or if a link gives some of them a second
+        name, or if another thread has changed them since.
+        """
+        with self._lock:
+            if len(self._own) > count_max or self._written != written(layers):
+                return None
+            has_links = any(
+                state.is_link for state in filter(None, map(self._states.get, self._own))
+            )
+            return None if has_links else self.own
+
     def version_of(self, name: str) -> int:
         """Return a fingerprint of a name's last change that was captured, or 0 if it had none."""
         return self._all.get(name, 0)

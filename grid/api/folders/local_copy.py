@@ -118,6 +118,7 @@ class LocalCopy:
         """Discard all pending events, so that later changes are measured from the current state."""
         self.watch.take()
         self.watch.closed.clear()
+        self.watch.entered.clear()
         self.watch.listings.found.clear()
         opens.forget()
         self.since_task, self.since_call = {}, {}

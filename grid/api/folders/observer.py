@@ -190,6 +190,16 @@ def has_run_programs() -> bool:
     return has_children or reaped != _reaped
 
 
+@contextlib.contextmanager
+def own_child() -> Iterator[None]:
+    """Keep a child that the grid forks and reaps in the block from counting as a program."""
+    global _reaped
+    had_programs = has_run_programs()
+    yield
+    if not had_programs:
+        _reaped, _ = processes.children_state()
+
+
 def reports(log: str, remove: bool) -> Iterator[Entry]:
     """Yield the entries of this process's log, and one for each folder that a program listed."""
     yield from open_log.read(log, remove)

@@ -31,6 +31,7 @@ from grid.api.folders import observer, opens, outside_writes, sandbox_messages, 
 from grid.api.folders.effects import Read, Reading
 from grid.api.folders.merging import siblings, temporary
 from grid.api.folders.observer import Action, Event
+from grid.api.pickling.module_origin import is_installed
 from grid.ipc import patterns, wire
 from grid.platform import open_log
 
@@ -118,6 +119,12 @@ def _is_asked_by_job(call: patches.Call, setup: wire.Setup) -> bool:
 def _is_asked_by_library(call: patches.Call) -> bool:
     """Return True if a library makes `call`, and might act on what it finds."""
     return _asker(call)[0].partition(".")[0] not in _INCIDENTAL
+
+
+def is_asked_by_package(event: Event) -> bool:
+    """Return True if installed code has made a call, other than on behalf of the job's own."""
+    module, file = _asker(event.call)
+    return module not in ("__main__", _TASKS) and is_installed(file)
 
 
 def _guard_oversized_folders(setup: wire.Setup) -> None:

@@ -67,6 +67,8 @@ class Watch:
         """
         self.closed: set[str] = set()
         """The names that were open only for reading. The owner of the watcher clears this set."""
+        self.entered: set[str] = set()
+        """The names that were opened after `follow_opens`. The owner clears this set too."""
         self.listings = Listings(root)
         self._markers: set[int | None] = set()
         self._extra_kinds = 0
@@ -91,10 +93,17 @@ class Watch:
 
     def follow_listings(self) -> None:
         """Start to fill `listings`, even if reads are not among the events that `take` returns."""
-        if not self._extra_kinds:
-            self._extra_kinds, self.listings = READ, Listings(self._root)
+        if not self._extra_kinds & READ:
+            self._extra_kinds |= READ
+            self.listings = Listings(self._root)
             for name in WALK_MARKERS:
                 self._follow_marker(f"{os.path.dirname(self._root)}/{name}")
+            self.follow([*self._folders.values()])
+
+    def follow_opens(self) -> None:
+        """Start to fill `entered`."""
+        if not self._extra_kinds & OPEN:
+            self._extra_kinds |= OPEN
             self.follow([*self._folders.values()])
 
     def _follow_marker(self, path: str) -> None:
@@ -168,10 +177,16 @@ class Watch:
                 path = os.path.join(self._folders[number], name).rstrip("/")
                 if mask & READ:
                     self.listings.note_read(path, is_folder=bool(mask & IS_FOLDER))
-                if mask & CLOSE_UNWRITTEN:
+                # The peer may be copying a file that the task has written. Such a read is never the
+                # file's first event, and it must not count as a later read by the task either.
+                is_walked = bool(self.listings.walks)
+                if mask & OPEN or (is_walked and mask & CLOSE_UNWRITTEN):
+                    self.entered.add(path)
+                elif mask & CLOSE_UNWRITTEN:
                     self.closed.add(path)
                 elif name and mask & self._kinds and mask != READ | IS_FOLDER:
-                    found[path] = found.get(path, READ_FIRST if mask & READ else 0) | mask
+                    earlier = found.get(path, READ_FIRST if mask & READ else 0)
+                    found[path] = earlier | (mask & ~READ if is_walked else mask)
         self.listings.conclude()
         self.elsewhere |= self._unwatched
         if missed:

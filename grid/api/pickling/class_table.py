@@ -31,6 +31,11 @@ class ClassTable:
     snapshot of the class. The snapshot must have a `changed(class_)` method.
     """
 
+    joins_arrays = False
+    """True if arrays within one value keep sharing their memory, as they would in a plain call. A
+    process pool separates the arguments of its calls, and programs for pools rely on that.
+    """
+
     def __init__(
         self, script: main_module.Script | None = None, capture: Callable[[type], Any] | None = None
     ) -> None:

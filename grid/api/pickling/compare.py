@@ -26,9 +26,10 @@ from collections.abc import Callable
 from typing import Any
 
 from grid.api.pickling import serialize
+from grid.api.pickling.arrays import reduce_tensor
 from grid.api.pickling.classes import loading
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
-from grid.ipc import wire
+from grid.ipc import segment_format, wire
 from grid.ipc.channel import ChannelClosed
 
 BYTES_MAX = 8 << 20
@@ -44,11 +45,14 @@ counts as two equal objects.
 _PurePickler: Any = pickle._Pickler
 
 
-def same_items(message: wire.Compare, body: wire.Buffer) -> tuple[tuple[int, int], ...]:
+def same_items(
+    message: wire.Compare, body: wire.Buffer, differing: list[Any] | None = None
+) -> tuple[tuple[int, int], ...]:
     """Return an index range for each task whose arguments are the same in both runs.
 
     `body` holds two segments (batches of pickled arguments), first the recorded one and then the
-    new one. Each range covers a single task.
+    new one. Each range covers a single task. The position or keyword of the first argument that
+    differs is appended to `differing`.
     """
     if len(body) > BYTES_MAX:
         return ()
@@ -61,8 +65,23 @@ def same_items(message: wire.Compare, body: wire.Buffer) -> tuple[tuple[int, int
         return ()
     if old.kind != new.kind or not len(old.items) == len(new.items) == message.count:
         return ()
-    pairs = enumerate(zip(old.items, new.items, strict=True), message.first)
-    return tuple((at, at + 1) for at, items in pairs if _alike(*items, old_states, new_states))
+    same = []
+    for at, items in enumerate(zip(old.items, new.items, strict=True), message.first):
+        if _alike(*items, old_states, new_states):
+            same.append((at, at + 1))
+        elif differing == []:
+            before, now = (_arguments(item, new.kind) for item in items)
+            for key in {**now, **before}:
+                if not _alike(before.get(key), now.get(key), old_states, new_states):
+                    differing.append(key)
+    return tuple(same)
+
+
+def _arguments(item: Any, kind: int) -> dict[int | str, Any]:
+    """Return the arguments in one item of a segment, by their position or keyword."""
+    if kind == segment_format.CALL:
+        return {**dict(enumerate(item[0])), **(item[1] or {})}
+    return dict(enumerate(item if kind == segment_format.MANY else [item]))
 
 
 def same_values(old: wire.Buffer, new: wire.Buffer, load: Callable[[Any], Any]) -> bool:
@@ -77,6 +96,8 @@ class Comparer:
     """Answers `Compare` messages in a background thread, because unpickling can be slow."""
 
     def __init__(self, send: Callable[[wire.Message], None]) -> None:
+        self.stage_of: Callable[[int], Any] = lambda number: None
+        """A function that returns the script's open stage with a number, or None."""
         self._send = send
         self._asked: queue.SimpleQueue[tuple[wire.Compare, wire.Buffer] | None] = (
             queue.SimpleQueue()
@@ -103,7 +124,16 @@ class Comparer:
         with contextlib.suppress(ChannelClosed):
             while asked := self._asked.get():
                 message, body = asked
-                self._send(wire.Same(message.id, same_items(message, body)))
+                differing: list[int | str] = []
+                stage, ranges = self.stage_of(message.stage), same_items(message, body, differing)
+                text = _in_words(differing[0], stage) if differing and stage else ""
+                self._send(wire.Same(message.id, ranges, text))
+
+
+def _in_words(key: int | str, stage: Any) -> str:
+    """Name the argument of a stage's function that has this position or keyword."""
+    name = key if isinstance(key, str) else dict(enumerate(stage.parameters)).get(key)
+    return f"the argument {name!r} of {stage.name}" if name else f"an argument of {stage.name}"
 
 
 States = dict[type, list[Any]]
@@ -166,4 +196,6 @@ class _Canonical(_PurePickler):  # type: ignore[misc]
             return kind, (sorted(obj, key=lambda item: _Canonical(self._states).written(item)),)
         if isinstance(obj, type):
             return id, (id(obj),), self._states.get(obj)
-        return (bytes, (cloud_dumps(obj),)) if kind is types.FunctionType else NotImplemented
+        if kind is types.FunctionType:
+            return bytes, (cloud_dumps(obj),)
+        return reduce_tensor(obj) or NotImplemented

@@ -157,7 +157,7 @@ class _Snapshot:
         """
         size = 2 * VALUE_BYTES_MAX * len(self._mutable)
         try:
-            return size and _dump(self._mutable, size, main_module.DATA, self._memo)
+            return size and dump(self._mutable, size, main_module.DATA, self._memo)
         except Exception:
             return object()
 
@@ -263,7 +263,7 @@ def _import_name(name: str, value: Any) -> ImportName | None:
         module = sys.modules.get(module_name) if isinstance(module_name, str) else None
         if module is not None and module_name != "__main__":
             for attribute in (own_name, name):
-                if isinstance(attribute, str) and getattr(module, attribute, None) is value:
+                if isinstance(attribute, str) and getattr(module, attribute, module) is value:
                     return module_name, attribute  # type: ignore[return-value]
     return None
 
@@ -340,7 +340,7 @@ def _describe(values: Mapping[str, Any]) -> Namespace:
 # ---- pickling ----
 
 
-def _dump(value: Any, size: int, part: str, memo: dict[int, Any] | None = None) -> bytes:
+def dump(value: Any, size: int, part: str, memo: dict[int, Any] | None = None) -> bytes:
     """Pickle a value in at most `size` bytes.
 
     `part` is `main_module.DATA` or `main_module.DEFINITIONS`. Raise OverflowError if the value is
@@ -366,7 +366,7 @@ def _dump_values(data: Mapping[str, Any], missing: Missing) -> dict[str, bytes]:
     found = {}
     for name, value in data.items():
         try:
-            found[name] = _dump(value, VALUE_BYTES_MAX, main_module.DATA)
+            found[name] = dump(value, VALUE_BYTES_MAX, main_module.DATA)
         except Exception as error:
             # A user's pickling methods may raise anything.
             missing[name] = str(error)
@@ -386,14 +386,14 @@ def _dump_definitions(definitions: Namespace) -> tuple[bytes, Missing, bytes]:
     for _ in range(2):
         try:
             return (
-                _dump(definitions, DEFINITIONS_BYTES_MAX, main_module.DEFINITIONS),
+                dump(definitions, DEFINITIONS_BYTES_MAX, main_module.DEFINITIONS),
                 missing,
                 digest,
             )
         except Exception:
             for name, value in definitions.items():
                 try:
-                    _dump(value, DEFINITIONS_BYTES_MAX // 8, main_module.DEFINITIONS)
+                    dump(value, DEFINITIONS_BYTES_MAX // 8, main_module.DEFINITIONS)
                 except Exception as error:
                     missing[name] = str(error)
             definitions = {

@@ -34,6 +34,7 @@ from cloudpickle import cloudpickle
 from grid.api.call_types import Reduced
 from grid.api.errors import warn
 from grid.api.pickling import (
+    arrays,
     classes,
     exceptions,
     foreign,
@@ -181,6 +182,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
     def __init__(self, file: Any, buffer_callback: Any = None, table: Any = None) -> None:
         super().__init__(file, 5, buffer_callback)
         self._table = table
+        self.arrays = arrays.Arrays()
         self.used: dict[bytes, None] = {}
         """The keys of the table's classes that the pickle refers to."""
         self.exceptions = False
@@ -217,7 +219,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 obj in _HOOKS or cloudpickle._should_pickle_by_reference(obj)
             ):
                 return NotImplemented
-            return libraries.reduce_tensor(obj) or self._reduce_named(obj)
+            return self.arrays.reduce(obj) or self._reduce_named(obj)
         if obj in foreign.NAMELESS_TYPES:
             return type, (foreign.NAMELESS_TYPES[obj],)
         # A class whose origin refers back to it can't be made before that origin is complete.
@@ -381,5 +383,11 @@ def cloud_dumps(value: Any) -> bytes:
     folder (see `paths.relocatable`).
     """
     out = io.BytesIO()
-    CloudPickler(out).dump(value)
+    pickler = CloudPickler(out)
+    pickler.dump(value)
+    if pickler.arrays.join():
+        out, joined = io.BytesIO(), pickler.arrays
+        pickler = CloudPickler(out)
+        pickler.arrays = joined
+        pickler.dump(value)
     return paths.relocatable(out.getvalue())

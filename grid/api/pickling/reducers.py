@@ -29,7 +29,7 @@ import types
 import typing
 import weakref
 from collections.abc import Callable, Mapping
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from cloudpickle import cloudpickle
 
@@ -51,6 +51,13 @@ def _is_importable(thing: Any, name: str) -> bool:
 # ---- functools ----
 
 
+CACHE: Final = type(functools.lru_cache(len))
+forwarders: weakref.WeakKeyDictionary[Any, Any] | None = None
+"""In a worker, the partial through which each unpickled cache calls its function. A partial can be
+given another function later (see `grid.worker.child.kept_caches`), and adds no frame to the stack.
+"""
+
+
 def _reduce_cache(wrapper: Any) -> Reduced:
     if _is_importable(wrapper, wrapper.__qualname__):
         return str(wrapper.__reduce__())
@@ -63,7 +70,12 @@ def _reduce_cache(wrapper: Any) -> Reduced:
 
 
 def _make_cache(function: Function, maxsize: int | None, typed: bool) -> Any:
-    return functools.lru_cache(maxsize, typed)(function)
+    if forwarders is None:
+        return functools.lru_cache(maxsize, typed)(function)
+    forwarder = functools.partial(function)
+    cache = functools.update_wrapper(functools.lru_cache(maxsize, typed)(forwarder), function)
+    forwarders[cache] = forwarder
+    return cache
 
 
 def _reduce_cached_property(value: Any) -> Reduced:
@@ -456,7 +468,7 @@ class _Table(dict[type, _Reducer]):
 TABLE: dict[type, _Reducer] = _Table()
 TABLE |= {
     types.MethodType: _reduce_method,
-    type(functools.lru_cache(_is_importable)): _reduce_cache,
+    CACHE: _reduce_cache,
     functools.cached_property: _reduce_cached_property,
     functools.partialmethod: _reduce_partial_method,
     type(threading.Lock()): lambda _: (threading.Lock, ()),

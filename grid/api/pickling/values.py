@@ -24,10 +24,10 @@ from collections.abc import Callable
 from typing import Any
 
 from grid.api.call_types import Args, BlobNames, Kwargs
+from grid.api.pickling.arrays import Arrays
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.exceptions import limit
-from grid.api.pickling.libraries import reduce_tensor
 from grid.api.pickling.paths import needs_rewriting, reduce_path, relocatable
 from grid.api.pickling.pickler import CloudPickler
 from grid.api.pickling.reducers import reduce_constant
@@ -166,20 +166,24 @@ class _PlainPickler(pickle.Pickler):
 
     saw_instances = False
     """True if the value held anything other than built-in data."""
+    arrays: Arrays
 
     def reducer_override(self, obj: Any) -> Any:
         self.saw_instances = True
         if isinstance(obj, BaseException) or type(obj) is object:
             raise pickle.PicklingError(f"a {type(obj).__name__} needs CloudPickler")
-        return reduce_path(obj) or reduce_tensor(obj) or reduce_constant(obj) or NotImplemented
+        return reduce_path(obj) or self.arrays.reduce(obj) or reduce_constant(obj) or NotImplemented
 
 
-def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | Pickled:
+def pickle_value(
+    value: Any, table: ClassTable, large: bool = False, joined: Arrays | None = None
+) -> bytes | Pickled:
     """Pickle one value. If it uses classes that the script defines, add them to `table`.
 
     The result is plain bytes in the common case of a small value without buffers, blobs or such
     classes. Otherwise it is a `Pickled`. Pass `large=True` for a value that may hold long strings
-    or bytes, to avoid copying them. That costs a small value a few microseconds.
+    or bytes, to avoid copying them. That costs a small value a few microseconds. `joined` is for a
+    second pass, after the first has found arrays that overlap.
 
     Errors from pickling propagate. They may be a TypeError, a PicklingError, or anything that the
     object's own methods raise.
@@ -197,7 +201,7 @@ def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | 
     if refs:
         refs.clear()
     if table.prefers_cloudpickle:
-        item = _pickle_by_value(value, table, keep_in_band, buffers)
+        item = _pickle_by_value(value, table, keep_in_band, buffers, joined)
         if item.classes:
             return item
         # cloudpickle was tried first only because the previous value needed it. This value uses
@@ -219,7 +223,10 @@ def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | 
             parts: list[Buffer] = []
             sink = types.SimpleNamespace(write=parts.append)
             pickler = _PlainPickler(sink, 5, buffer_callback=keep_in_band)
+            pickler.arrays = joined or Arrays()
             pickler.dump(value)
+            if table.joins_arrays and not joined and pickler.arrays.join():
+                return pickle_value(value, table, large, pickler.arrays)
             # The byte `_ANY_GLOBAL` also occurs in plain data, such as the number 147, so record
             # whether the pickler really saw an instance.
             table.saw_instances = pickler.saw_instances
@@ -233,7 +240,7 @@ def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | 
         pass
     buffers.clear()
     refs.clear()
-    item = _pickle_by_value(value, table, keep_in_band, buffers)
+    item = _pickle_by_value(value, table, keep_in_band, buffers, joined)
     table.prefers_cloudpickle = bool(item.classes)
     return item
 
@@ -257,10 +264,12 @@ def _pickle_by_value(
     table: ClassTable,
     keep_in_band: Callable[[pickle.PickleBuffer], bool],
     buffers: list[memoryview],
+    joined: Arrays | None,
 ) -> Pickled:
     """Pickle a value with `CloudPickler`, which can include the code of functions and classes."""
     out = io.BytesIO()
     pickler = CloudPickler(out, keep_in_band, table)
+    pickler.arrays = joined or pickler.arrays
     try:
         pickler.dump(value)
     except Exception:
@@ -273,9 +282,13 @@ def _pickle_by_value(
         try:
             buffers.clear()
             _state.refs.clear()
-            return _pickle_by_value(value, table, keep_in_band, buffers)
+            return _pickle_by_value(value, table, keep_in_band, buffers, joined)
         finally:
             limit.part_bytes = None
+    if table.joins_arrays and not joined and pickler.arrays.join():
+        buffers.clear()
+        _state.refs.clear()
+        return _pickle_by_value(value, table, keep_in_band, buffers, pickler.arrays)
     return Pickled([relocatable(out.getvalue())], buffers, tuple(_state.refs), tuple(pickler.used))
 
 

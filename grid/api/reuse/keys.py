@@ -21,6 +21,7 @@ from grid.api.folders import folder
 from grid.api.pickling.functions import States, unwrap
 from grid.api.pickling.main_module import Rest
 from grid.api.reuse.outline import DIGEST_BYTES, Outline, digest
+from grid.api.session.initializers import FRESH
 from grid.api.session.setups import Step
 from grid.ipc.wire import Buffer
 
@@ -138,7 +139,8 @@ def _describe(data: bytes, states: States) -> Described:
     plain = (
         [(step.module, step.variables, step.may_fail) for step in steps],
         {
-            name: state
+            # It matters that a call belongs to a pool, but not how many pools came before.
+            name: name == FRESH or state
             for name, state in states.items()
             if name not in (*_OUTLINED, DOUBTFUL, PATHS)
         },

@@ -8,6 +8,7 @@ which runs the job's tasks. Start with `session.py`.
 - `launch.py` starts a private one-machine grid for a plain `python job.py`.
 - `in_process.py` is a session that runs tasks in the script's own process, for debugging.
 - `function_table.py` sends each function to the peer once.
+- `identity.py` describes a function for a replay in which the script's files or variables differ.
 - `process_state.py` carries the caller's state, such as its environment variables, to workers.
 - `setups.py` records the functions passed to `grid.setup`, and calls them in workers.
 - `attempts.py` holds the checkpoints of the running task.

@@ -18,7 +18,7 @@ import itertools
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from grid.api.analysis import lost_updates
 from grid.api.analysis.uses import uses_of
@@ -27,11 +27,14 @@ from grid.api.channel import requests
 from grid.api.errors import GridError, warn
 from grid.api.pickling import serialize
 from grid.api.pickling.definitions import DEFINITIONS
-from grid.api.pickling.functions import States, dump_function
+from grid.api.pickling.functions import States, dump_function, unwrap, wrap
 from grid.api.pickling.main_module import Script
 from grid.api.session import initializers, process_state
-from grid.ipc import wire
+from grid.ipc import file_use, wire
 from grid.ipc.phrases import format_size
+
+if TYPE_CHECKING:
+    from grid.api.session.identity import Identities
 
 CAPTURED_BYTES_WARN = 10 << 20
 """We warn if a pickled function exceeds this size, because every worker receives all of it."""
@@ -72,6 +75,11 @@ class Defined(NamedTuple):
     """The same blobs as `refs`, with their sizes."""
     described: Any = None
     """The function's `grid.api.reuse.keys.Described`, if the peer logs keys for later jobs."""
+    is_direct: bool = False
+    """True if the user's own code has made the call, and not a pool or a library."""
+    key: bytes = b""
+    files: tuple[wire.OwnFile, ...] = ()
+    """The values for the fields of `wire.Stage` with these two names."""
 
 
 class Functions:
@@ -87,12 +95,14 @@ class Functions:
         self._count = itertools.count()
         self.describe: Callable[[bytes, States], Any] | None = None
         """The function that computes keys. It is set only in a script whose job has a log."""
+        self.identities: Identities | None = None
 
     def define(
         self,
         function: Function,
         given: Iterables = (),
         inline_bytes_max: int = wire.INLINE_BYTES_MAX,
+        pool: tuple[int, ...] = (),
     ) -> Defined:
         """Pickle `function`, and send it unless the same bytes were sent before.
 
@@ -101,21 +111,29 @@ class Functions:
         the change. If the caller may later read the iterables or their items, workers watch the
         arguments in order to report such a change.
 
-        A pickle of more than `inline_bytes_max` is stored as a blob.
+        A pickle of more than `inline_bytes_max` is stored as a blob. `pool` is `wire.Options.pool`.
 
         Raises TypeError if the function can't be pickled, and GridError if the peer is gone.
         """
         uses, is_fixed = uses_of(function), type(function) is Fixed
+        is_direct = _is_direct_call()
         states = {
             **process_state.capture(),
-            **lost_updates.watched(function, given, _is_direct_call(), is_fixed, uses),
+            **lost_updates.watched(function, given, is_direct, is_fixed, uses),
         }
+        if pool:
+            states[initializers.FRESH] = pool
         if type(function) is Fixed and function.pool:
             states[initializers.POOL] = function.pool
-        data = dump_function(function, states)
-        pickled = data
+        data = pickled = dump_function(function, states)
         refs: BlobNames = ()
         name = function_name(function)
+        own_files, tail = None, b""
+        if self.identities is not None:
+            own_files, tail = self.identities.describe(name, pickled, states, uses)
+        if own_files is not None:
+            data = wrap(bytes(unwrap(pickled)[1]), {**states, file_use.STATE: own_files})
+        size = len(data)
         for feature in process_state.features(states):
             self._requests.need(feature)
         if len(data) > CAPTURED_BYTES_WARN:
@@ -137,9 +155,11 @@ class Functions:
             self._sent[data] = lease
             if len(self._sent) > FUNCTIONS_MAX:
                 del self._sent[next(iter(self._sent))]
-        blobs = ((bytes.fromhex(refs[0]), len(pickled)),) if refs else ()
+        blobs = ((bytes.fromhex(refs[0]), size),) if refs else ()
         described = self.describe(pickled, states) if self.describe else None
-        return Defined(lease, refs, states[DEFINITIONS.name], blobs, described)
+        key = b"".join((*described.key, tail)) if described else b""
+        script, files = states[DEFINITIONS.name], own_files[1] if own_files else ()
+        return Defined(lease, refs, script, blobs, described, is_direct, key, files)
 
 
 class Fixed(functools.partial[Any]):

@@ -24,11 +24,12 @@ import secrets
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
+from grid.api import awaiting
 from grid.api.call_types import Args, Deadline, Function, Iterables, Kwargs, Reduced
 from grid.api.channel.requests import Requests
 from grid.api.errors import GridError, UnpicklableResult, report_unread
@@ -92,6 +93,9 @@ class DoneFuture(Future[Any]):
 
     segment = b""
     """The value as the call returned it, whatever the script does to its own copy."""
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return awaiting.awaited(self)
 
     def __reduce__(self) -> Reduced:
         return placeholders.reduce_future(self)

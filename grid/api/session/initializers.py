@@ -19,6 +19,10 @@ POOL: Final = "pool"
 pool's functions share one `__main__` in a worker, as they would in a forked process. Earlier
 releases ignore it, and run the initializer again for each function.
 """
+FRESH: Final = "fresh"
+"""The key of another entry, which identifies any pool or executor. Each one's functions are thus
+loaded anew, with the script's values of their globals.
+"""
 has_begun = False
 """True once any initializer has been called in this process."""
 on_end: Callable[[], object] = int

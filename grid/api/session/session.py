@@ -308,12 +308,13 @@ class Session:
         options: wire.Options,
         kind: int = 0,
         key: bytes = b"",
+        files: tuple[wire.OwnFile, ...] = (),
     ) -> int:
         """Return the number of a new stage, which is announced together with its first page.
 
         `fn` is the number that `Functions.define` gave to the stage's function. `kind` is a
-        constant of `segment_format` that says how the arguments are packed. `key` is
-        `wire.Stage.key`. Raises GridError if the session has failed.
+        constant of `segment_format` that says how the arguments are packed. `key` and `files` are
+        the fields of `wire.Stage`. Raises GridError if the session has failed.
         """
         with self.stages.lock:
             stage.number = number = self.stages.count
@@ -323,7 +324,7 @@ class Session:
             self.caller.stages += 1
         parent = self.begin_call()[:2]
         self.channel.defer(
-            wire.Stage(number, fn, name, ordered, options, *parent, kind, place, key)
+            wire.Stage(number, fn, name, ordered, options, *parent, kind, place, key, files)
         )
         return number
 

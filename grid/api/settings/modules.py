@@ -24,7 +24,7 @@ import copyreg
 import pickle
 import sys
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from importlib.machinery import SourceFileLoader
 from operator import is_
 from typing import Any, Final
@@ -91,7 +91,7 @@ class _Imported:
         self.large: list[tuple[Any, bytes]] = []
         """The large mutable values, each with its own pickle."""
         for name, value in self.values.items():
-            if name[:2] != "__" and not _is_constant(value) and (pickled := _dump_bounded(value)):
+            if name[:2] != "__" and not is_constant(value) and (pickled := _dump_bounded(value)):
                 if len(pickled) <= QUICK_BYTES_MAX:
                     self.data.append(value)
                 else:
@@ -134,7 +134,8 @@ class _Imported:
         return found
 
 
-def _is_constant(value: Any) -> bool:
+def is_constant(value: Any) -> bool:
+    """Return True for a value that is immutable, or that is pickled by name."""
     kind = type(value)
     return (
         kind in _CONSTANT
@@ -268,7 +269,7 @@ class Modules:
         for target in assigned():
             name, _, key = f"{target.imported}.{target.rest}".rpartition(".")
             values = self._imported[name].values if name in self._early else {}
-            if key in values and _is_constant(values[key]):
+            if key in values and is_constant(values[key]):
                 found[name, key] = values[key]
         return found
 
@@ -323,6 +324,16 @@ class Modules:
         SOURCES.run(SOURCES.sent or reloaded)
         self._entered = entered
         self._apply(entered)
+
+    def review(self) -> Iterator[tuple[bool, list[Any]]]:
+        """Yield for each module and class whether tasks have changed it, and those of its values
+        that can't be compared. The caller's own changes don't count, since `enter` undoes them.
+        """
+        for owner, imported in list(self._imported.items()):
+            compared = set(map(id, (*imported.data, *(value for value, _ in imported.large))))
+            changed = any((owner, name) not in self._entered for name in imported.differences())
+            named = (value for name, value in imported.values.items() if name[:2] != "__")
+            yield changed, [value for value in named if id(value) not in compared]
 
     def _apply(self, changes: Changes) -> None:
         for (name, key), value in changes.items():

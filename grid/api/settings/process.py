@@ -233,6 +233,10 @@ class Process:
         packed = {name: value for name, value in packed.items() if value != {}}
         return self._dump(packed) if packed else None
 
+    def pack_with(self, name: str, value: Any) -> bytes | None:
+        """Return what `capture` would if the setting `name` had this value."""
+        return self.pack(self._effects.without(self._refresh().values | {name: value}))
+
     def snapshot(self) -> Snapshot:
         """Return the current settings. Unlike `capture`, this works before `begin`."""
         return self._effects.without(self.read_all())

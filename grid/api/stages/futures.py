@@ -16,10 +16,11 @@ from __future__ import annotations
 import concurrent.futures
 import itertools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from concurrent.futures._base import CANCELLED_AND_NOTIFIED, FINISHED, LOGGER, PENDING, RUNNING
 from typing import Any, TypeAlias
 
+from grid.api import awaiting
 from grid.api.call_types import Reduced
 from grid.api.channel.condition import Condition
 from grid.api.errors import TaskError
@@ -84,6 +85,9 @@ class OrderedFuture(concurrent.futures.Future[Any]):
     def __repr__(self) -> str:
         self.load()
         return super().__repr__()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return awaiting.awaited(self)
 
     def __reduce__(self) -> Reduced:
         return placeholders.reduce_future(self)

@@ -23,7 +23,9 @@ code may also block, so the thread that reads the peer's messages never takes th
 from __future__ import annotations
 
 import contextlib
+import functools
 import time
+import types
 from _thread import RLock
 from collections import deque
 from collections.abc import Callable
@@ -87,8 +89,9 @@ class Stage(open_stages.Stage):
         """
         if options.gpus:
             session.need("gpus")
-        defined = session.functions.define(function, given)
-        self._lease, self._function_refs, script, _, described = defined
+        defined = session.functions.define(function, given, pool=options.pool)
+        self._lease, self._function_refs = defined.lease, defined.refs
+        described = defined.described
         self.session = session
         self.name = name
         self.sent = 0
@@ -101,7 +104,8 @@ class Stage(open_stages.Stage):
         """True while the peer has asked for a pause in sending."""
         self.over = False
         """True once the stage has finished, failed or been cancelled."""
-        self.classes = ClassTable(script, capture)
+        self.classes = ClassTable(defined.script, capture)
+        self.classes.joins_arrays = defined.is_direct
         self._lock = RLock()
         self.changed = Condition()
         self._writer = serialize.SegmentWriter(kind, self.classes)
@@ -129,9 +133,11 @@ class Stage(open_stages.Stage):
         """
         self._pairing = session.judge and session.judge.pair(name, described)
         """The earlier job's counterpart of this stage, if the job has `--reuse`."""
-        key = b"".join(described.key) if described else b""
+        files = defined.files if setup.replay else ()
+        self.parameters = _parameters_of(function) if setup.replay else ()
+        """In a replay, the names by which a message refers to the tasks' arguments."""
         self.number = session.open_stage(
-            self, self._lease.number, name, ordered, options, kind, key
+            self, self._lease.number, name, ordered, options, kind, defined.key, files
         )
 
     # ---- sending (under the lock) ----
@@ -235,3 +241,13 @@ class Stage(open_stages.Stage):
             size, self._credit = self._credit, 0
         with contextlib.suppress(GridError):
             self.session.send(wire.Consumed(self.number, size))
+
+
+def _parameters_of(function: Any) -> tuple[str, ...]:
+    """Return the names of the positional parameters that a call of `function` fills, if known."""
+    taken = 0
+    while isinstance(function, functools.partial):
+        function, taken = function.func, taken + len(function.args)
+    taken += isinstance(function, types.MethodType)
+    code = getattr(function, "__code__", None)
+    return code.co_varnames[taken : code.co_argcount] if isinstance(code, types.CodeType) else ()

@@ -5,7 +5,7 @@ from typing import Annotated
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from grid.ipc.answers.jobs import Stage
-from grid.ipc.answers.values import Count, Hash, Later
+from grid.ipc.answers.values import Count, Hash, Hex, Later
 
 # These are the exit statuses for a job that did not end with a status of its script.
 TIMED_OUT, GRID_FAILED, DETACHED = 124, 125, 130
@@ -146,6 +146,15 @@ class File(Struct, kw_only=True):
     def __post_init__(self) -> None:
         # Release 19180a6 stores each file in a blob of its own, and may not say where.
         self.whole = self.whole or self.size
+
+
+class Snapshot(Struct):
+    """An event of "snapshots". Its body is a page with a running job's files on one machine."""
+
+    left_out: Count = 0
+    """The number of files that could not be copied."""
+    helpers: list[Hex] = []
+    """In the leader's snapshot, the other machines that hold tasks."""
 
 
 class Result(Ending):

@@ -20,6 +20,7 @@ from grid.peer.jobs.job_queue import JobQueue
 from grid.peer.jobs.leader_check import Witnesses
 from grid.peer.jobs.led_jobs import LedJobs
 from grid.peer.jobs.queries import JobQueries
+from grid.peer.jobs.snapshots import Snapshots
 from grid.peer.jobs.submission import Submissions
 from grid.peer.jobs.verification import Verification
 from grid.peer.kept.adoption import Adoption
@@ -39,6 +40,7 @@ from grid.protocol.job import JobSpec, open_spec
 from grid.replication.replicas import Admission, Environment, ReplicaManager
 from grid.storage.copies import KEPT_SHARE, CopyHolder
 from grid.storage.disk_health import has_room
+from grid.worker.workspace import Services
 
 
 class Leadership:
@@ -92,7 +94,7 @@ class Leadership:
             self._elected,
         )
         self.file_servers = FileServers(work.services, mesh, work.services.name_of)
-        self.queries = JobQueries(self._answers(), mesh, membership.grid)
+        self.queries = JobQueries(self._answers(work.services), mesh, membership.grid)
         self.cancellations: Cancellations = Cancellations(
             local.home.path / "jobs.cancelled", self.queries, overseer
         )
@@ -131,7 +133,7 @@ class Leadership:
         await self.manners.scripts.elected(run)
         self.job_queue.add(run)
 
-    def _answers(self) -> JobAnswers:
+    def _answers(self, services: Services) -> JobAnswers:
         net = self._net
         return JobAnswers(
             self._local.jobs,
@@ -144,6 +146,7 @@ class Leadership:
             why_leaderless=lambda job: self.replicas.waiting(job),
             send_announcement=self.gossip.send,
             wake=lambda job: self.hosted.wake(job),
+            snapshot=Snapshots(self._local.jobs, services).answer,
         )
 
     def _replicas(self, hosted: HostedJobs) -> ReplicaManager:

@@ -41,6 +41,7 @@ from grid.peer.commands.detaching import Detaching
 from grid.peer.commands.downloads import Download, Holders
 from grid.peer.commands.follower import Follower
 from grid.peer.control import Call, job_in
+from grid.peer.jobs import snapshots
 from grid.peer.kept.reach import add_reach
 from grid.peer.params import bad_request
 from grid.protocol.errors import PeerError
@@ -95,7 +96,7 @@ class Commands:
         """Handle the commands that start, follow and manage jobs."""
         wiring.methods(self.index, self.submit, self.attach)
         wiring.methods(self.follow, self.logs, self.wait)
-        wiring.methods(self.result, self.result_file, self.output_files)
+        wiring.methods(self.result, self.result_file, self.output_files, self.snapshots)
         wiring.methods(self.download_early, self.download, self.downloaded)
         wiring.methods(self.jobs, self.show, self.resolve, self.explain, self.cancel, self.forget)
 
@@ -242,6 +243,10 @@ class Commands:
         nor lets it count as fetched, which would make it an early candidate for removal.
         """
         return await self._files(job_in(call.params))
+
+    async def snapshots(self, call: Call) -> None:
+        """Send lists of the files that a running job has written so far."""
+        await snapshots.send_all(call, self.queries, job_in(call.params))
 
     async def _files(self, job: JobId) -> list[File]:
         """Return the list of the job's output files, which may arrive in several parts."""

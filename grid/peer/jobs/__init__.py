@@ -22,6 +22,7 @@ Questions about jobs:
 
 - `job_answers.py` answers questions about the jobs that this peer has.
 - `file_servers.py` finds the shares that hold a job up.
+- `snapshots.py` collects the files of a running job from its machines.
 - `queries.py` finds the peer that can answer a question about any job.
 - `job_list.py` merges the peers' lists for `grid jobs`.
 - `cancellations.py` repeats a user's `grid cancel` to every history of the job.

@@ -107,6 +107,8 @@ class JobAnswers:
     send_announcement: Callable[[PeerId, Announcement], None]
     wake: Callable[[JobId], Awaitable[None]]
     """A function that gives a dormant job a leader again."""
+    snapshot: Callable[[JobId], Awaitable[Reply]]
+    """The handler of the method "snapshot" (see `grid.peer.jobs.snapshots`)."""
 
     def declare(self, wiring: Wiring) -> None:
         """Answer other peers' questions."""
@@ -118,6 +120,8 @@ class JobAnswers:
         Raises ControlError. The error's code tells the asker whether another peer may have the
         answer.
         """
+        if method == "snapshot":
+            return await self.snapshot(job)
         held = self.jobs.hosted.get(job)
         if held and held.dormant and (held.dormant.is_stale or method not in DORMANT_METHODS):
             await self.wake(job)

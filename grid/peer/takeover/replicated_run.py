@@ -235,6 +235,10 @@ class ReplicatedRun(JobRun):
         if events := self.notice("floor", lines):
             await self.commit(events)
 
+    def _replicas_have(self, feature: str) -> bool:
+        hellos = map(self.candidates.mesh.hello, self.replica.members)
+        return all(feature in hello.features for hello in hellos if hello is not None)
+
     async def _await_folder(self) -> None:
         """Leave the folder of a job with `--in-place` to its leader, if this history is cut off."""
         found = self._services.marker(self.job, self.spec)

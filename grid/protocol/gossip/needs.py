@@ -11,8 +11,8 @@ need is never withdrawn.
 The table is looked up by a job's description rather than its id. This suits
 `grid.peer.policy.access`, which is given the description when it decides whether a peer may run a
 job. That module excludes a peer that lacks a needed feature. Such a peer doesn't store the job's
-log, lead the job or run its tasks. The exception is `features.HISTORY`: a peer that lacks it may
-still run tasks.
+log, lead the job or run its tasks. The exceptions are `features.HISTORY` and `features.SEALS`: a
+peer that lacks them may still run tasks.
 """
 
 from __future__ import annotations
@@ -45,7 +45,9 @@ class NeedTable:
 
     def of_helpers(self, spec: JobSpec) -> tuple[str, ...]:
         """Return the features that a peer needs to run the job's tasks, without keeping its log."""
-        return tuple(name for name in self.of(spec) if name != features.HISTORY)
+        return tuple(
+            name for name in self.of(spec) if name not in (features.HISTORY, features.SEALS)
+        )
 
     def add(self, spec: JobSpec, names: Iterable[str]) -> None:
         """Record that a job needs these features. Raises RefusedError if they become too many."""

@@ -25,6 +25,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import trio
+from msgspec.structs import replace
 
 from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId, short_id
@@ -218,6 +219,9 @@ class Completions:
                 awaited = scheduler.ledger.stage(result.stage).settled.gaps(result.lo, result.hi)
                 task = awaited[0][0] if awaited else result.lo
                 scheduler.check_segment(result.stage, task, result.segment)
+            replayer, stage = scheduler.replayer, result.stage
+            if replayer and replayer.files.excuses(stage, result.lo, result.function, body):
+                result = replace(result, function=scheduler.ledger.stage(stage).function)
             scheduler.gate.helper_result(peer, batch.public_key, result, body, stored)
         except RefusedError as error:
             log.debug("a result from %s was refused: %s", short_id(peer), error)

@@ -127,7 +127,7 @@ async def _keep(
         found = await trio.to_thread.run_sync(within_limits, found)
     try:
         elsewhere = await trio.to_thread.run_sync(_stubs, place, top, found)
-        for batch in _batches(found, elsewhere):
+        for batch in batches(found, elsewhere):
             progress()
             if content := elsewhere.get(batch[0][0]):
                 blob, start = BlobRef(content.blob, content.blob_size), content.offset
@@ -283,7 +283,7 @@ def _alone(file: Found) -> bool:
     return stat.S_ISREG(file[1]) and file[2] > PACKED_BYTES_MAX
 
 
-def _batches(found: list[Found], elsewhere: Container[str]) -> Iterator[list[Found]]:
+def batches(found: list[Found], elsewhere: Container[str]) -> Iterator[list[Found]]:
     """Yield the files in groups, one for each blob. A folder always comes before its contents.
 
     Each file that is in a blob already (`elsewhere`) forms a group of its own.

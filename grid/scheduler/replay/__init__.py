@@ -33,6 +33,8 @@ Other peers keep running the tasks that they already hold, and the remaining tas
 - `reading.py` prepares the record, and `record.py` finds a stage in it. The record of a long job
   lies mostly on disk (`grid.scheduler.history`). `sealed_record.py` indexes that part, and
   `unsealer.py` puts tasks from it back into the log.
+- `changed_files.py` keeps the results that don't depend on a file which differs in this run.
+- `causes.py` tells the user why other results could not be used.
 - `entries.py` reads what the record says about a range of tasks.
 - `items.py` computes a key for each submitted call in a segment.
 - `calls.py` finds a recorded call by its key.

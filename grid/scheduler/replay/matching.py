@@ -35,6 +35,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
@@ -108,6 +109,10 @@ class RecordMatcher:
             for index, stage in record.live.items()
         }
         self._arguments = Arguments()
+        self._alike: dict[tuple[bytes, bool], deque[bytes]] = {}
+        """The recorded functions with each loose identity that may still have a free stage."""
+        self.diverged: set[int] = set()
+        """The stages in which a call's arguments are known to differ from the record."""
         self._pools = BoundedTable[tuple[bytes, Parent], Pool](POOLS_MAX)
         self._used: dict[int, RangeSet] = {}
         """The recorded tasks whose results have been handed out, by stage."""
@@ -194,6 +199,27 @@ class RecordMatcher:
             self.opened(index, function, ordered, parent)
         return index
 
+    def open_alike(self, loose: bytes, ordered: bool, first: First) -> int | None:
+        """Do what `open` does for one of the script's stages, by its loose identity.
+
+        Calls of actors are recorded by their callers' places, so such a job must match exactly.
+        """
+        if self._has_actors:
+            return None
+        if (functions := self._alike.get((loose, ordered))) is None:
+            recorded = self.record.alike.get(loose, {})
+            # Without files, a function's identity is the loose one.
+            functions = deque([loose, *sorted(recorded, key=recorded.__getitem__)])
+            if recorded:
+                self._alike[loose, ordered] = functions
+        while functions:
+            if (index := self.open(functions[0], ordered, None, first)) is not None:
+                return index
+            if first is None:
+                break
+            functions.popleft()
+        return None
+
     def opened(self, stage: int, function: bytes, ordered: bool, parent: Parent) -> None:
         """Note the index that was given to a stage which is not in the record."""
         self._kinds[stage] = (function, ordered, parent)
@@ -212,6 +238,7 @@ class RecordMatcher:
         self._accounted += self._explained(stage, usable)
         self.record.spend(stage)
         self._called.discard(stage)
+        self.diverged.discard(stage)
         self._cancelled.discard(stage)
         self._kinds.pop(stage, None)
         self._used.pop(stage, None)
@@ -302,6 +329,8 @@ class RecordMatcher:
         for piece in unmatched:
             if data is not None and (piece.first, piece.count) == (first, count):
                 return Verdict(False, reuse, piece.arguments)
+        if is_call and not reuse and not all(map(self._is_used, known)):
+            self.diverged.add(stage)
         # The results recorded at this position will never be used, so delivery must not wait for
         # their turns. Submitted calls keep their turns, because the script may still make those
         # calls later.
@@ -381,7 +410,7 @@ class RecordMatcher:
         stages don't count, because timing decides how far a script gets before it cancels.
         Submitted calls don't count either, because a leader that died during its own rerun may
         have recorded one call at two positions. One of those two results then stays unused, even if
-        the script has not diverged.
+        the script has not diverged. They do count in the stages of `diverged`.
         """
         stages = {*self._used, *self._called, *self._cancelled}
         explained = sum(self._explained(stage, self.record.usable(stage)) for stage in stages)
@@ -389,7 +418,9 @@ class RecordMatcher:
 
     def _explained(self, stage: int, usable: int) -> int:
         """Return how many of a stage's `usable` results don't count as unused."""
-        is_exempt = stage in self._called or stage in self._cancelled
+        is_exempt = (
+            stage in self._called and stage not in self.diverged
+        ) or stage in self._cancelled
         return usable if is_exempt else min(usable, self._used_in(stage))
 
     # ---- arguments ----

@@ -7,17 +7,21 @@ jobs that have moved finished work to disk. This module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
+from grid.ipc.file_use import KeyTail
 from grid.ipc.ranges import Range, StageRange
 from grid.ipc.segment_hints import StageCuts
 from grid.protocol.job import Stored
+from grid.replication.state.events import StageOpened
 from grid.replication.state.job_state import Dropped, JobState
 from grid.replication.state.records import Done, Piece, StageRecord
 from grid.scheduler.history.fragments import Fragment
 from grid.scheduler.replay.entries import covered, first_segment, pieces
 from grid.storage.stored_blobs import Task
 
+ALIKE_MAX: Final = 100_000
+"""The number of functions that can be found by their loose identity."""
 Parent: TypeAlias = Task | None
 """The stage and number of the task that opened a stage, or None if the script opened it."""
 Kind: TypeAlias = tuple[bytes, bool, Parent]
@@ -52,12 +56,29 @@ class JobRecord:
         """The parts of blobs that hold the arguments of submitted calls."""
         self.sealed_counts = Dropped()
         """The part of `JobState.dropped` that a replay will count again."""
+        self.alike: dict[bytes, dict[bytes, int]] = {}
+        """The functions with each loose identity, each with the number of its first stage."""
+        self.first_parts: dict[str, dict[str, int]] = {}
+        """The `KeyTail.parts` of each function, by its name."""
+        self._alike_count = 0
         self._siblings: dict[Kind, list[int]] = {}
         for index, stage in self.live.items():
+            self._read_key(stage.opened)
             kind = stage.function, stage.ordered, stage.parent
             self._siblings.setdefault(kind, []).append(index)
             self.arguments += stored_arguments(pieces(stage) if not stage.ordered else ())
         self._free = {kind: [*stages] for kind, stages in self._siblings.items()}
+
+    def _read_key(self, opened: StageOpened) -> None:
+        tail = KeyTail.of(opened.key)
+        if tail.parts:
+            self.first_parts.setdefault(opened.name, tail.parts)
+        if tail.loose and self._alike_count < ALIKE_MAX:
+            functions = self.alike.setdefault(tail.loose, {})
+            self._alike_count += opened.function not in functions
+            functions[opened.function] = min(
+                opened.stage, functions.get(opened.function, opened.stage)
+            )
 
     def take(self, kind: Kind, first: First) -> int | None:
         """Return a stage of this kind that has not been returned before, or None.

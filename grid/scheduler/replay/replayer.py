@@ -21,7 +21,7 @@ lets only the tasks without a recorded result run.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, groupby
 from typing import TYPE_CHECKING, Final, cast
@@ -30,7 +30,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc import segment_hints, wire
-from grid.ipc.phrases import plural
+from grid.ipc.file_use import KeyTail
 from grid.ipc.ranges import Range, RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
@@ -43,6 +43,8 @@ from grid.replication.state.events import (
     Where,
 )
 from grid.scheduler.ledger import Table
+from grid.scheduler.replay.causes import Causes
+from grid.scheduler.replay.changed_files import ChangedFiles
 from grid.scheduler.replay.matching import Reuse
 from grid.scheduler.replay.record import First
 from grid.scheduler.replay.unsealer import Unsealer
@@ -100,11 +102,12 @@ class Replayer:
         copies: CopyManager | None,
         nursery: trio.Nursery,
         counts: StoredBlobs | None = None,
+        require_seals: Callable[[], object] | None = None,
     ) -> None:
         """Begin the replay and its grace period.
 
         `copies` fetches blobs from other peers. `counts` tracks which tasks have stored which
-        blobs.
+        blobs. `require_seals` is `ChangedFiles.require`.
         """
         self._counts = counts or StoredBlobs()
         self._needs_discarded = recorded.needs_discarded
@@ -126,6 +129,8 @@ class Replayer:
         self._grace_limit_s = trio.current_time() + GRACE_MAX_S
         self.record = recorded.matcher.record
         self._unsealer = Unsealer(recorded.matcher, recorder.again)
+        self.files = ChangedFiles(recorded.first_mixed, recorder, require_seals)
+        self._causes = Causes(self.record.first_parts)
         self._quiet_sweeps = 0
         self._seen = (-1, -1)
         self.stopped = False
@@ -163,14 +168,26 @@ class Replayer:
         ordered: bool,
         parent: Task | None,
         first: First,
+        message: wire.Stage | None = None,
     ) -> int | None:
         """Return the index of the recorded stage that a new stage continues, or None.
 
         `first` describes the stage's first segment as (number of tasks, hash). It is None if the
-        stage has no segment.
+        stage has no segment. `message` is given if the script itself opens the stage.
         """
         short = (first[0], first[1][:DIGEST_BYTES]) if first is not None else None
-        return self._replay.open(function, ordered, parent, short)
+        index = self._replay.open(function, ordered, parent, short)
+        if message is None:
+            return index
+        tail, is_mixed = KeyTail.of(message.key), index is None
+        loose = tail.loose or function
+        if is_mixed and self.files.require is not None:
+            index = self._replay.open_alike(loose, ordered, short)
+        if index is None:
+            self._causes.unmatched(message.name, tail.parts)
+        else:
+            self.files.opened(index, loose, message.files, is_mixed)
+        return index
 
     def opened(self, stage: StageState) -> None:
         """Note a stage that does not continue a recorded one."""
@@ -178,13 +195,18 @@ class Replayer:
 
     def forget(self, stage: StageState) -> None:
         """Note that the scheduler removes a stage, whose tasks are all settled and delivered."""
+        if stage.index in self._replay.diverged:
+            self._causes.differs(f"an argument of {stage.name}")
         self._replay.forget(stage.index, stage.cancelled)
         self._unsealer.forget(stage.index)
+        self.files.forget(stage.index)
 
     def preview(self, function: bytes, count: int) -> list[wire.Previewed]:
         """Return up to `count` of the next recorded maps of `function`. See `wire.Preview`."""
         found, size = [], 0
         for each in self._replay.upcoming(function, count):
+            if each.opened.stage >= self.files.first_mixed:
+                break
             arguments = cast(bytes, each.segments[0].arguments)
             results = [
                 (done.lo, done.hi, done.lo - done.first, cast(bytes, done.result))
@@ -302,8 +324,9 @@ class Replayer:
             blobs: TaskBlobs = ((0, result.files),) if result.files else ()
         else:
             where, blobs = result.result, result.blobs
-        if isinstance(where, bytes) and not (blobs and self._copies):
-            self._settle(stage, reuse, where)
+        is_at_hand = isinstance(where, bytes) and not (blobs and self._copies)
+        if is_at_hand and not self.files.objection(stage.index, reuse.lo, cast(bytes, where)):
+            self._settle(stage, reuse, cast(bytes, where))
         elif self._copies is not None:
             self._recall_count += 1
             self._recalling[self._recall_count] = TaskRange(stage.index, reuse.lo, reuse.hi)
@@ -334,7 +357,7 @@ class Replayer:
         """Fetch a recorded result and settle its tasks.
 
         The result may refer to blobs that its tasks stored. If the result or any of those blobs is
-        lost, the tasks run again.
+        lost, the tasks run again. So they do if they may have used a file that differs in this run.
         """
         body: Payload | None = None
         stored = [(at, blob) for at, blobs in task_blobs for blob in blobs]
@@ -349,9 +372,14 @@ class Replayer:
             async with self._recalls:
                 if all([await copies.has(blob) for blob in needed]):
                     body = await copies.fetch(where) if isinstance(where, Stored) else where
+            if body is not None and (file := self.files.objection(stage.index, reuse.lo, body)):
+                self._causes.outdated(reuse.hi - reuse.lo, file)
+                payloads.release(body)
+                body = None
         # The disk may be full, for example. The tasks then run again, as for a lost result.
         except Exception as error:
             log.warning("a recorded result could not be fetched: %s", error)
+            body = None
         work = self._recalling.pop(number)
         if body is not None:
             self._settle(stage, reuse, body)
@@ -383,15 +411,18 @@ class Replayer:
             await trio.sleep(COMPARE_S)
         self.same(number, ())
 
-    def same(self, number: int, ranges: Sequence[Range]) -> None:
+    def same(self, number: int, ranges: Sequence[Range], difference: str = "") -> None:
         """Handle the answer to comparison `number`.
 
         The tasks in `ranges` have the same arguments as in the record. The segment's other tasks
-        run again.
+        run again. `difference` is `wire.Same.difference`.
         """
         one = self._comparing.pop(number, None)
         if one is None:
             return
+        if difference:
+            self._causes.differs(difference)
+            self._replay.diverged.add(one.stage.index)
         for reuse in self._replay.compared(one.stage.index, one.work.lo, one.work.size, ranges):
             self._recorder.again(reuse.event)
             self._take(one.stage, reuse)
@@ -402,15 +433,8 @@ class Replayer:
         """Notify the user if the script has ended without repeating some of its recorded calls."""
         for stage in self._scheduler.ledger.stages:
             self.forget(stage)
-        unused = self._replay.unused()
-        if unused:
-            what = f"{plural(unused, 'result')} from the earlier run could not be used"
-            self._recorder.tell(
-                "calls",
-                "the script made different calls when it was restarted after "
-                "the loss of its leader: "
-                f"{what}",
-            )
+        if line := self._causes.line(self._replay.unused()):
+            self._recorder.tell("calls", line)
 
     def stop(self) -> None:
         """End the replay, because the script is saving a checkpoint, which replaces the record."""

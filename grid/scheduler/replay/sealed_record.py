@@ -155,6 +155,7 @@ class SealedRecord(JobRecord):
                 self._query("INSERT OR IGNORE INTO turns VALUES (?, ?)", lo, hi)
 
     def _add_stage(self, opened: StageOpened, first: First, total: int | None, usable: int) -> None:
+        self._read_key(opened)
         kind = _key((opened.function, opened.ordered, opened.parent))
         self._query(_ADD_STAGE, opened.stage, kind, _first_key(first), total, usable)
 

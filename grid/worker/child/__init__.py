@@ -10,6 +10,7 @@ Starting a process:
 - `bootstrap.py` is the zygote's entry point, and sets up imports.
 - `zygote.py` forks and kills processes, following the messages in `orders.py`.
 - `start.py` sets up each new process, which then runs `driver.py` or `worker.py`.
+- `pool_hint.py` points scripts with a `multiprocessing.Pool` to `grid.Pool`.
 - `import_path.py` puts the folders of the user's own code on `sys.path`.
 - `stacks.py` lets the daemon ask where the process's threads are.
 
@@ -18,6 +19,7 @@ Running tasks in a worker:
 - `tasks.py` is the loop over tasks, and `loading.py` unpickles their functions and arguments.
 - `results.py` reports results and failures, and `prints.py` captures output.
 - `task_warnings.py` collects a task's warnings for a caller that intercepts them.
+- `kept_caches.py` keeps the results of cached functions from one task function to the next.
 - `stopwatch.py` times single tasks for the trace, and `argument_text.py` describes their arguments.
 - `checkpoints.py` saves and restores a task's checkpoints, with its files and output.
 - `seeding.py` seeds random number generators.

@@ -21,7 +21,7 @@ import types
 from typing import IO, Any, NamedTuple
 
 from grid.api.errors import warn
-from grid.api.folders import changes, folder, opens, outside_writes, watcher
+from grid.api.folders import changes, folder, opens, outside_writes, touches, watcher
 from grid.api.folders.changes import (
     APPENDED,
     FOLDER,
@@ -63,6 +63,7 @@ class WorkerAttempt(Attempt):
             self._is_kept = reply.text == wire.SAVES
             _warn(reply.warning)
             if reply.path:
+                touches.current.give_up()
                 loops = pickle.loads(serialize.map_file(reply.path, private=False))[1]
                 self.saved = {number: LoopCheckpoint(*loop) for number, loop in loops}
                 session.requests.unlink(reply.path)

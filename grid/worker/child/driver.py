@@ -28,13 +28,14 @@ from grid.api.folders.private import Private
 from grid.api.pickling.classes import set_namespace
 from grid.api.reuse import keys
 from grid.api.session import current, interruptions, shutdown
+from grid.api.session.identity import Identities
 from grid.api.session.seeds import stage_seed
 from grid.api.session.session import Session
 from grid.api.stages import ordered_wait
 from grid.ipc import wire
 from grid.ipc.channel import Channel
 from grid.platform import open_filter
-from grid.worker.child import import_path, stacks
+from grid.worker.child import import_path, pool_hint, stacks
 from grid.worker.child.prints import errors_of
 from grid.worker.child.seeding import Seeder
 from grid.worker.child.start import start_child
@@ -45,7 +46,7 @@ def main(sock: socket.socket) -> int:
     channel, setup = start_child(sock)
     _renew_streams()
     ordered_wait.install()
-    _attach(channel, setup)
+    pool_hint.watch(_attach(channel, setup))
     seeder = Seeder(setup.seed)
     seed = stage_seed(setup.seed, -1)
     seeder.seed(seed)
@@ -107,12 +108,14 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
     if setup.logs_keys:
         has_files = Private(setup, setup.sandbox).has_files if setup.sandbox else bool
         session.functions.describe = keys.Describer(bool(setup.reuse), has_files).describe
+        session.functions.identities = None if setup.verify else Identities()
     if setup.reuse:
         from grid.api.reuse.judge import Judge
 
         session.judge = Judge.of(setup, session.requests)
         set_namespace(session.judge.book.earlier.namespace)
     if comparer is not None:
+        comparer.stage_of = session.stages.by_number.get
         session.on_close.append(comparer.stop)
     return session
 

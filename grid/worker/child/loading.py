@@ -11,6 +11,7 @@ import mmap
 import os
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import repeat
 from operator import is_
 from typing import Any, Final
@@ -19,12 +20,14 @@ from weakref import WeakValueDictionary
 from grid.api import refs
 from grid.api.analysis import lost_updates
 from grid.api.analysis.guard import Guard
+from grid.api.folders import touches
 from grid.api.pickling import main_module, serialize
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, load_function, load_states, unwrap
 from grid.api.session import function_table, initializers, process_state
-from grid.api.settings import threads
-from grid.ipc import wire
+from grid.api.settings import pristine, threads
+from grid.ipc import file_use, wire
+from grid.worker.child import kept_caches
 
 SEGMENTS_KEPT: Final = 2
 """The number of partly used segments to cache. The next bundle often needs the remaining arguments
@@ -33,13 +36,22 @@ of such a segment.
 _USED: Final = object()
 
 
+class OutdatedWorkerError(Exception):
+    """A new pool needs the job's own modules in a state that this process can't restore."""
+
+
 class LoadedFunction:
     """An unpickled function. It must run under `states`, the settings of the script's process."""
 
-    __slots__ = ("function", "guard", "states")
+    __slots__ = ("caches", "function", "guard", "has_own_seed", "states")
 
-    def __init__(self, function: Callable[..., Any], states: States) -> None:
+    def __init__(
+        self, function: Callable[..., Any], states: States, caches: kept_caches.Bindings
+    ) -> None:
         self.function = function
+        self.caches = caches
+        self.has_own_seed = False
+        """True if the function's initializer has seeded PyTorch."""
         self.states = states
         self.guard = Guard(function, states) if lost_updates.NAME in states else None
 
@@ -65,6 +77,9 @@ class Loader:
         self._entered: States | None = {}
         """The settings that are applied to this process, or None if applying them has failed."""
         self._threads = 0
+        self._pool: object = None
+        """The latest pool whose tasks have run here, or () if only other tasks have."""
+        self._caches = kept_caches.KeptCaches()
         self._segments: deque[tuple[wire.Run, Any, serialize.Segment]] = deque(maxlen=SEGMENTS_KEPT)
         self._mapped: mmap.mmap | None = None
         os.register_at_fork(after_in_parent=self._fork)
@@ -75,23 +90,34 @@ class Loader:
     def function(self, run: wire.Run) -> LoadedFunction:
         """Apply the settings of the bundle's function to this process, and return the function.
 
-        Any exception from unpickling propagates to the caller.
+        Raises OutdatedWorkerError. Any exception from unpickling propagates to the caller.
         """
         data = self.pickled.get(run.fn)
         if data is None:
             known = self._functions[run.fn]
+            if known.states is not self._entered:
+                self._check_pool(known.states)
+                kept_caches.bind(known.caches)
             self._enter(known.states, run.threads)
             return known
         around, pickled = unwrap(function_table.fetched(data))
         states = load_states(around)
+        self._check_pool(states)
         if (pool := states.get(initializers.POOL)) and (script := states.get(DEFINITIONS.name)):
             script.module = self._mains.setdefault(pool, main_module.TaskMain(script))
         self._enter(states, run.threads)
         with main_module.after_initializer():
-            function = load_function(pickled)
-        loaded = self._functions[run.fn] = LoadedFunction(function, states)
+            function, caches = self._caches.load(partial(load_function, pickled), states)
+        loaded = self._functions[run.fn] = LoadedFunction(function, states, caches)
         del self.pickled[run.fn]
         return loaded
+
+    def _check_pool(self, states: States) -> None:
+        """Raise OutdatedWorkerError if a pool would find what other tasks have left in modules."""
+        pool = states.get(initializers.FRESH, ())
+        if pool and self._pool not in (None, pool) and not pristine.is_pristine():
+            raise OutdatedWorkerError
+        self._pool = pool or self._pool or ()
 
     def forget(self, fn: int) -> None:
         """Discard function number `fn`, which no further bundle will use."""
@@ -104,6 +130,7 @@ class Loader:
             # The next lines may fail halfway. Setting `_entered` to None first ensures that the
             # next function then applies all its settings again.
             self._entered = None
+            touches.current.enter(states.get(file_use.STATE))
             process_state.enter(states)
             if count:
                 threads.limit(count)
@@ -120,6 +147,7 @@ class Loader:
         segment = self._known(run, body, lo, hi)
         if segment is None:
             data = self._map(run) if run.path else body
+            touches.current.add_arguments(data)
             if initializers.has_begun:
                 with main_module.after_initializer():
                     segment = serialize.load_segment(data)

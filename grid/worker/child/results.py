@@ -28,7 +28,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from grid.api.errors import GridError
-from grid.api.folders import changes, effects, outside_writes, unsent_messages
+from grid.api.folders import changes, effects, log_files, outside_writes, touches, unsent_messages
 from grid.api.folders.effects import Read, Reading, TaskEffects
 from grid.api.folders.folder import Folder
 from grid.api.folders.merging import lookups, temporary
@@ -39,7 +39,7 @@ from grid.api.pickling.values import OUT_OF_BAND_BYTES
 from grid.api.ref_cache import cache
 from grid.api.session import interruptions
 from grid.api.session.session import Session
-from grid.ipc import wire
+from grid.ipc import file_use, wire
 from grid.ipc.segment_format import IN_BLOB
 from grid.platform.processes import OwnUsage
 from grid.worker.child.prints import Prints
@@ -238,7 +238,7 @@ class Reporter:
                 found.extend(self._take_outside(index))
             finally:
                 self._folder.store_file = lambda path, size: None
-            reads, found.reads = found.reads, []
+            reads, found.reads = found.reads, [*log_files.reports(found, touches.current.logs)]
             self.attach(index, found)
             # The caller must know of every task that has both read and changed a file.
             changed = {change.name for change in found.files}
@@ -356,7 +356,12 @@ class Reporter:
             self._effects_bytes = 0
             for index, found in self._attached(self._lo).items():
                 self._writer.attach(index - lo, effects.to_wire(found))
+        seal = self._seal()
+        if seal == b"":
+            self._writer.flags |= file_use.UNTOUCHED
         parts, size = self._writer.finish()
+        if seal:
+            parts, size = [*parts, seal], size + len(seal)
         path = ""
         if size > INLINE_BYTES_MAX:
             try:
@@ -372,6 +377,10 @@ class Reporter:
         self._session.channel.send(
             wire.Done(self._run.bundle, lo, lo + count, elapsed_us, final, path, *used), *parts
         )
+
+    def _seal(self) -> bytes | None:
+        """Return the result of `Touches.seal`. Results that are compared must not have one."""
+        return None if self._session.setup.verify else touches.current.seal()
 
     def flush_stale(self) -> None:
         """Send overdue results. The clock thread calls this method.
@@ -432,6 +441,8 @@ class Reporter:
             if found.size > FAILED_BYTES_MAX:
                 self._drop_files(index, found)
             body = serialize.dump_exception(error, effects.to_wire(found))
+            if 0 < len(body) < FAILED_BYTES_MAX:
+                body += self._seal() or b""
             now_ns = time.monotonic_ns()
             elapsed_us = (now_ns - self._since_ns) // 1000
             self._since_ns = now_ns

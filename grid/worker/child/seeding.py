@@ -1,4 +1,4 @@
-"""Seeds the global generators of `random` and `numpy.random`, so that tasks are reproducible.
+"""Seeds the global generators of `random`, numpy and PyTorch, so that tasks are reproducible.
 
 A worker seeds the generators before each task, with a seed that depends only on the job and the
 task's position in the job. The driver (the process that runs the script) seeds them once.
@@ -6,19 +6,23 @@ task's position in the job. The driver (the process that runs the script) seeds 
 Seeding takes a few microseconds, which is longer than a trivial task. A generator is therefore
 seeded only if its module has been imported. If a task imports the module, the generator is seeded
 during that import.
+
+A set-up, an initializer or an imported module may call `torch.manual_seed`. That seed is the user's
+choice, so the worker then leaves PyTorch's generator alone.
 """
 
 from __future__ import annotations
 
+import contextlib
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any
 
 from grid.api.session.seeds import stage_seed, task_seed
 from grid.api.settings.modules import MODULES
 
-MASKS = {"random": -1, "numpy.random": 0xFFFFFFFF}
+MASKS = {"random": -1, "numpy.random": 0xFFFFFFFF, "torch": -1}
 """The bits of a seed that each generator accepts. numpy's legacy generator takes only 32."""
 
 
@@ -36,6 +40,10 @@ class Seeder:
         self._stage = -1
         self._base = stage_seed(job_seed, -1)
         self._seed_of: Callable[[], int] | None = None
+        self.spares_torch = False
+        """True if the running function's initializer has seeded PyTorch."""
+        self._torch_seed: int | None = None
+        """The last seed that PyTorch got from here, or None once the user's own holds for good."""
         self._loaded: dict[str, Callable[[int], Any]] = {}
         for name in MASKS:
             if name in sys.modules:
@@ -57,8 +65,33 @@ class Seeder:
         for name, function in self._loaded.items():
             function(seed & MASKS[name])
 
+    def has_users_seed(self) -> bool:
+        """Return True if other code has seeded PyTorch since this class last did."""
+        seed = self._torch_seed
+        return seed is not None and sys.modules["torch"].initial_seed() != seed
+
+    @contextlib.contextmanager
+    def loading(self) -> Iterator[None]:
+        """Stop seeding PyTorch if the block does so. The block runs set-ups and imports modules."""
+        if self.has_users_seed():
+            # That seed is an earlier task's, and the block may choose the same one.
+            self._torch_seed = sys.modules["torch"].default_generator.seed()
+        yield
+        if self.has_users_seed():
+            self._torch_seed = None
+            del self._loaded["torch"]
+
+    def _seed_torch(self, seed: int) -> None:
+        if not self.spares_torch:
+            torch, self._torch_seed = sys.modules["torch"], seed
+            # `manual_seed` also covers GPUs, but takes a hundred times as long.
+            has_devices = torch.backends.cuda.is_built() or torch.backends.mps.is_built()
+            (torch if has_devices else torch.default_generator).manual_seed(seed)
+
     def _imported(self, module: ModuleType) -> None:
         name, seed = module.__name__, getattr(module, "seed", None)
+        if name == "torch":
+            seed = self._seed_torch if hasattr(module, "default_generator") else None
         # A user's own module named `random` may have no `seed` function.
         if name not in MASKS or not callable(seed):
             return

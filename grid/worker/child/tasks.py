@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, Final, NoReturn
 
 from grid.api.errors import tell
-from grid.api.folders import folder, opens, outside_writes
+from grid.api.folders import folder, opens, outside_writes, touches
 from grid.api.folders.effects import TaskEffects
 from grid.api.pickling import main_module
 from grid.api.ref_cache import cache
@@ -36,7 +36,7 @@ from grid.ipc.channel import Channel, ChannelClosed
 from grid.worker.child import tidy
 from grid.worker.child.argument_text import ArgumentText
 from grid.worker.child.checkpoints import WorkerAttempt
-from grid.worker.child.loading import Loader
+from grid.worker.child.loading import LoadedFunction, Loader, OutdatedWorkerError
 from grid.worker.child.open_files import OpenFiles
 from grid.worker.child.prints import Prints
 from grid.worker.child.results import TINY_MAX, Reporter
@@ -147,7 +147,10 @@ class TaskLoop:
         self.session.seed_stage = run.seed or run.stage
         cache.checks_late = run.checks_late
         try:
-            loaded = self.loader.function(run)
+            loaded = self._load(run)
+        except OutdatedWorkerError:
+            self.session.channel.send(wire.Outdated())
+            self._end()
         except BaseException as error:
             if SETUPS.failed:
                 reporter.take_prints(run.lo)
@@ -173,9 +176,8 @@ class TaskLoop:
         if self._files is not None and self._files.touched():
             self._files.take()
             outside_writes.current.skip()
-        initializers.on_end = int
+        initializers.on_end = partial(self._initialized, loaded)
         if loaded.guard is not None:
-            initializers.on_end = loaded.watch_again
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
             if self._files is None:
                 call = partial(self._with_warnings, call)
@@ -201,6 +203,20 @@ class TaskLoop:
             self._restore_process()
         if self._must_exit:
             self._end()
+
+    def _load(self, run: wire.Run) -> LoadedFunction:
+        """Return the bundle's function. Raises what `Loader.function` does."""
+        if run.fn in self.loader.pickled:
+            self._seeder.spares_torch = False
+            with self._seeder.loading():
+                return self.loader.function(run)
+        loaded = self.loader.function(run)
+        self._seeder.spares_torch = loaded.has_own_seed
+        return loaded
+
+    def _initialized(self, loaded: LoadedFunction) -> None:
+        loaded.watch_again()
+        self._seeder.spares_torch = loaded.has_own_seed = self._seeder.has_users_seed()
 
     def _run_all(self, run: wire.Run, call: Callable[[Any], Any], items: Sequence[Any]) -> None:
         """Run the bundle's tasks in groups, and do the periodic work between the groups."""
@@ -394,6 +410,7 @@ class _TaskSession(Session):
         self._nested = value
         if value:
             self._cleanup_reasons.append("calls")
+            touches.current.give_up()
 
     @property
     def task(self) -> tuple[int, int, int]:

@@ -237,7 +237,11 @@ async def test_everything_is_collected_for_a_leadership_of_this_peer(job: Handov
 
 def pretend_replay(job: Handover) -> None:
     """Make the second leader keep early results and compare arguments, as in a job with a log."""
-    job.second.scheduler.replayer = SimpleNamespace(expect_claim=lambda: None, knows=lambda _: True)
+    job.second.scheduler.replayer = SimpleNamespace(
+        expect_claim=lambda: None,
+        knows=lambda _: True,
+        files=SimpleNamespace(excuses=lambda *_: False),
+    )
     job.second.scheduler.recorder.keeps = True
 
 

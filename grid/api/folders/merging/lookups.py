@@ -61,6 +61,8 @@ def receive(reads: Iterable[Read], key: Key, arrivals: Arrivals) -> None:
                 temporary.check(text)
             elif kind == Reading.READ_ANY:
                 arrivals.siblings.read(siblings.ANY_FILE, key)
+            elif kind == Reading.LOGGED:
+                continue
             elif is_inside and name and not name.startswith("/") and "\0" not in name:
                 use = arrivals.siblings.listed if is_pattern else arrivals.siblings.read
                 use(name, key)

@@ -1,0 +1,83 @@
+"""Downloads the files of a running job, for `grid result --now`."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cli.destination import names_inside
+from cli.display.console import console
+from cli.display.progress import Progress
+from cli.display.text import clean, listed, short
+from cli.download import damaged, fetch
+from cli.early_files import EarlyFiles
+from cli.errors import GRID_FAILED, Failure
+from grid.ipc.answers.following import File, Snapshot
+from grid.ipc.control_client import Client, typed
+from grid.ipc.phrases import plural
+from grid.protocol import listing
+
+
+def fetch_now(client: Client, job: str, into: Path) -> list[File]:
+    """Download the files that have changed since the last call, and return them.
+
+    A file that is not from an earlier call is never replaced. Raises Failure or ControlError.
+    """
+    early = EarlyFiles(job, os.path.abspath(into))
+    files = _current_files(client, job)
+    changed, foreign = [], []
+    for file in files:
+        version = early.version(file.name)
+        if version is None and os.path.lexists(into / file.name):
+            foreign.append(clean(file.name))
+        elif version != (file.size, file.time_ns):
+            changed.append(file)
+    if changed:
+        try:
+            early.expect(changed)
+        except OSError as error:
+            message = f"can't write to {clean(str(into))}: {error.strerror}"
+            raise Failure("output", message, "choose another folder", status=GRID_FAILED) from None
+        fetch(client, job, changed, into, is_early=True)
+    elif not foreign:
+        console.note("No file has changed." if files else "The job has written no file yet.")
+    if foreign:
+        console.warn(
+            f"not written: {listed(foreign)}, because --now replaces none of your own files. "
+            f"To get the job's: grid result {short(job)} -o NEW_FOLDER --now"
+        )
+    console.say("The job is still running, so its files may be incomplete and may still change.")
+    return changed
+
+
+def _current_files(client: Client, job: str) -> list[File]:
+    """Return the job's files on all machines, under the names that they get in the folder."""
+    found: list[File] = []
+    left_out, progress = 0, Progress(lasting=False)
+    for event, data, page in client.stream("snapshots", job=job):
+        if event != "snapshot":
+            progress.take(event, data)
+            continue
+        left_out += typed(Snapshot, data).left_out
+        try:
+            found += listing.unpack_page(page)
+        except ValueError as error:
+            raise damaged(error) from None
+    progress.close()
+    if left_out:
+        console.warn(
+            f"{plural(left_out, 'file')} can't be fetched now, because of a write in progress, "
+            "missing permissions, or the limit of 10,000 files for each machine"
+        )
+    # Several processes may have a file of one name. The newest counts, unless it is shorter. A task
+    # that appends to a common log has only its own lines.
+    files: dict[str, File] = {}
+    for file in sorted(found, key=lambda file: file.time_ns or 0):
+        if file.name not in files or file.size >= files[file.name].size:
+            files[file.name] = file
+    # Each pack is downloaded once, if its files follow each other.
+    ordered = sorted(files.values(), key=lambda file: (file.blob, file.start))
+    names = names_inside([file.name for file in ordered])
+    return [replace(file, name=name) for file, name in zip(ordered, names, strict=True)]

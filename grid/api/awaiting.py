@@ -1,0 +1,52 @@
+"""Lets a coroutine of asyncio or trio wait for a future of the grid."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Generator
+from concurrent.futures import Future
+from typing import Any
+
+
+def awaited(future: Future[Any]) -> Generator[Any, None, Any]:
+    """Implement `await future`. Cancelling the coroutine cancels the call, as in asyncio."""
+    trio = sys.modules.get("trio")
+    try:
+        token = trio and trio.lowlevel.current_trio_token()
+    except RuntimeError:
+        token = None
+    return (_in_trio(trio, token, future) if token else _in_asyncio(future)).__await__()
+
+
+async def _in_asyncio(future: Future[Any]) -> Any:
+    if (asyncio := sys.modules.get("asyncio")) is None:
+        raise RuntimeError("a future of the grid can be awaited only in asyncio or trio")
+    # `wrap_future` would read the result in the loop's callback, and can't carry every exception.
+    loop, done = asyncio.get_running_loop(), asyncio.Event()
+    result = await _until_done(future, done, lambda: loop.call_soon_threadsafe(done.set))
+    if result.cancelled():
+        raise asyncio.CancelledError
+    return result.result()
+
+
+async def _in_trio(trio: Any, token: Any, future: Future[Any]) -> Any:
+    done = trio.Event()
+    return (await _until_done(future, done, lambda: token.run_sync_soon(done.set))).result()
+
+
+async def _until_done(future: Future[Any], done: Any, set_soon: Any) -> Future[Any]:
+    """Wait for the event `done`, which `set_soon` sets from any thread, and return `future`."""
+
+    def notify(_: object) -> None:
+        # The event loop may have ended meanwhile.
+        with contextlib.suppress(RuntimeError):
+            set_soon()
+
+    future.add_done_callback(notify)
+    try:
+        await done.wait()
+    except BaseException:
+        future.cancel()
+        raise
+    return future

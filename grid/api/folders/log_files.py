@@ -1,0 +1,74 @@
+"""Keeps the lines that tasks have logged in the script's log file, whatever its name in this run.
+
+A script's logging handlers go to its workers (see `grid.api.settings.loggers`), so a task's result
+may append to the script's log. The name of that file often holds the time. After a takeover it then
+differs, although the results still hold. A result therefore says which of the script's handlers has
+written to a file, and a restarted script gives those lines to the same handler's new file.
+"""
+
+from __future__ import annotations
+
+import copy
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from grid.api.folders.changes import APPENDED
+from grid.api.folders.effects import Read, Reading, TaskEffects
+
+_latest: tuple[str, ...] = ()
+"""The result of the latest `find` that has found any file."""
+
+
+def find(root: str) -> tuple[str, ...]:
+    """Return the names of the files below `root` to which this process's handlers write."""
+    global _latest
+    if "logging" not in sys.modules:
+        return ()
+    from grid.api.settings.loggers import read_logging
+
+    handlers = (each for _, (*_, own) in sorted(read_logging()[2].items()) for each in own)
+    paths = (each.baseFilename for each in handlers if _writes_below(each, root))
+    names = tuple(path[len(root) + 1 :] for path in paths)
+    _latest = names or _latest
+    return names
+
+
+def _writes_below(handler: Any, root: str) -> bool:
+    is_file = isinstance(handler, sys.modules["logging"].FileHandler)
+    return is_file and handler.baseFilename.startswith(f"{root}/")
+
+
+def unnamed(root: str) -> Any:
+    """Return the logging configuration, but without the names that `find` returns."""
+    from grid.api.settings.loggers import read_logging
+
+    def without_name(handler: Any) -> Any:
+        if _writes_below(handler, root):
+            handler = copy.copy(handler)
+            vars(handler).update(baseFilename="", stream=None, mode="a")
+        return handler
+
+    *general, loggers = read_logging()
+    return *general, {
+        name: (*rest, tuple(map(without_name, own))) for name, (*rest, own) in loggers.items()
+    }
+
+
+def reports(effects: TaskEffects, logs: Sequence[str]) -> Iterator[Read]:
+    """Yield a report on each of the caller's `logs` that a task has changed."""
+    for number, name in enumerate(logs):
+        if any(change.name == name for change in effects.files):
+            yield Read(Reading.LOGGED, f"{number}:{name}")
+
+
+def redirect(effects: TaskEffects, root: str) -> None:
+    """Make a recorded result append to this run's log files in place of those of its own run."""
+    for kind, text in effects.reads:
+        number, _, name = text.partition(":")
+        is_known = kind == Reading.LOGGED and int(number) < len(_latest)
+        if is_known and not os.access(os.path.join(root, name), os.F_OK):
+            for at, change in enumerate(effects.files):
+                if (change.name, change.kind) == (name, APPENDED):
+                    effects.files[at] = change._replace(name=_latest[int(number)])

@@ -1,0 +1,164 @@
+"""Records which names in the job's folder a worker has looked at since it started.
+
+A result depends only on those of the script's files (see `grid.ipc.file_use`). The record covers
+the worker's whole life, because a task may keep what it has read for later tasks.
+
+Python's own opens, tests and listings are seen through `observer.py`, and those of C code through
+inotify, except for a test or a failed open. The whole folder is marked once the record may have a
+larger gap: after a program has run, a task has made calls or has resumed from another worker's
+checkpoint, or inotify has missed events.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final
+
+from grid.api.folders import observer, unsent_hooks, watcher
+from grid.api.folders.observer import Action, Event
+from grid.ipc import file_use, patterns
+from grid.ipc.wire import Buffer, OwnFile
+
+if TYPE_CHECKING:
+    from grid.api.folders.local_copy import Events, LocalCopy
+
+_LOOKS: Final = Action.OPEN, Action.OPEN_DESCRIPTOR, Action.TEST, Action.REMOVE
+_BOOKKEEPERS: Final = "grid.api.folders.", "grid.platform.", "grid.api.pickling.paths"
+"""The modules whose looks tell a task nothing. Others of ours call a task's function, or open files
+on its behalf.
+"""
+_PASSING: Final = "os", "shutil", "genericpath", "posixpath"
+
+
+def _is_bookkeeping(event: Event) -> bool:
+    modules = (str(frame.f_globals.get("__name__")) for frame in event.call.callers())
+    return next((each for each in modules if each not in _PASSING), "").startswith(_BOOKKEEPERS)
+
+
+class Touches:
+    """The marks of one worker."""
+
+    def __init__(self) -> None:
+        self.marks: set[int] = set()
+        self.changes = 0
+        """The number of times that a caller has changed a file which tasks may have read."""
+        self.logs: tuple[str, ...] = ()
+        """The names of the files to which the current caller's logging handlers write."""
+        self._copy: LocalCopy | None = None
+        self._loose = b""
+        self._files: tuple[OwnFile, ...] = ()
+        self._sealed: tuple[int, bytes] = -1, b""
+        """The latest seal, with the number of marks that it has."""
+
+    def begin(self, copy: LocalCopy) -> None:
+        """Start to record the use of a worker's copy of the folder."""
+        self._copy = copy
+        for action in _LOOKS:
+            observer.subscribe(action, before=self._before_look)
+        observer.subscribe(Action.LIST, before=self._before_listing)
+        observer.subscribe(Action.MATCH, before=self._before_matching)
+
+    def enter(self, state: Any) -> None:
+        """Take the entry `file_use.STATE` of the function that runs next, which may be None."""
+        self._loose, self._files, self.logs = state or (b"", (), ())
+        self._sealed = -1, b""
+        if self._files and self._copy is not None:
+            # A file that C code maps into memory causes no other event.
+            self._copy.watch.follow_opens()
+
+    def add(self, name: str) -> None:
+        """Mark a name, or with a final "/" all that a folder holds."""
+        if len(self.marks) >= file_use.MARKS_MAX or name == "/":
+            self.marks, self._sealed = {file_use.EVERYTHING}, (-1, b"")
+        elif file_use.EVERYTHING not in self.marks:
+            self.marks.add(file_use.mark(name))
+
+    def give_up(self) -> None:
+        """Mark the whole folder, because a task may have seen files unobserved."""
+        self.add("/")
+
+    def add_arguments(self, segment: Buffer) -> None:
+        """Mark the script's files that a segment of arguments names."""
+        if self._files and file_use.EVERYTHING not in self.marks:
+            text = file_use.pickles_of(segment)
+            for name in ["/"] if text is None else file_use.named_in(self._files, text):
+                self.add(name)
+
+    def add_events(self, events: Events, layered: Iterable[str]) -> None:
+        """Mark what inotify has reported. `layered` has the names that callers have changed."""
+        if self._copy is None:
+            return
+        watch = self._copy.watch
+        if watcher.FOLDERS in events:
+            self.give_up()
+        for name in (*events, *watch.closed, *watch.entered):
+            if name in layered and not os.access(f"{self._copy.path(name)}/", os.F_OK):
+                self.add(name)
+        watch.entered.clear()
+        for name in watch.listings.found:
+            # Every import lists these folders.
+            if not self._is_imported_from(self._copy.path(name).rstrip("/")):
+                self.add(f"{name}/")
+
+    def note_changed(self, names: Iterable[str]) -> None:
+        """Record that a caller's layers have changed these names."""
+        if self._copy is None:
+            return
+        # Submitted files get no marks.
+        inputs = self._copy.first
+        self.changes += any(
+            name in inputs or file_use.is_marked(name, self.marks) for name in names
+        )
+
+    def seal(self) -> bytes | None:
+        """Return the seal for the results so far, b"" if a flag is enough, or None for neither."""
+        if self._copy is None:
+            return None
+        if observer.has_run_programs() or not self._copy.watch.active:
+            self.give_up()
+        if not self._loose and self.marks <= {file_use.EVERYTHING}:
+            return None if self.marks else b""
+        if self._sealed[0] != len(marks := set(self.marks)):
+            self._sealed = len(marks), file_use.Seal.of(self._loose, marks, self._files).encode()
+        return self._sealed[1]
+
+    def _name(self, event: Event, path: str) -> str | None:
+        """Return the name of a path that the job's code or a library has used in the folder."""
+        assert self._copy is not None
+        root = self._copy.root
+        if not f"{path}/".startswith(f"{root}/") or _is_bookkeeping(event):
+            return None
+        return path[len(root) + 1 :]
+
+    def _before_look(self, event: Event) -> None:
+        assert self._copy is not None
+        if not event.path and not isinstance(event.given, int) and "dir_fd" in event.call.kwargs:
+            # The path is relative to a folder that was opened before, perhaps by the grid itself.
+            if event.call.kwargs["dir_fd"] is not None and not _is_bookkeeping(event):
+                self.give_up()
+        # A file that is written from its start can't tell a task anything.
+        elif not event.flags & os.O_TRUNC:
+            name = self._name(event, event.path)
+            if name and name not in self._copy.first:
+                self.add(name)
+
+    def _before_listing(self, event: Event) -> None:
+        name = self._name(event, event.path)
+        # Many libraries list the import path in search of plugins.
+        is_search = self._is_imported_from(event.path) and unsent_hooks.is_asked_by_package(event)
+        if name is not None and not is_search:
+            self.add(f"{name}/")
+
+    def _before_matching(self, event: Event) -> None:
+        start, rest = patterns.split(event.path)
+        if (name := self._name(event, start)) is not None:
+            self.add(f"{name}/" if rest else name)
+
+    def _is_imported_from(self, path: str) -> bool:
+        return path in sys.path or os.access(f"{path}/__init__.py", os.F_OK)
+
+
+current = Touches()
+"""The marks of this process. They stay empty unless it is a worker with a copy of the folder."""

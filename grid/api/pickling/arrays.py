@@ -1,0 +1,260 @@
+"""Pickles numpy's arrays and PyTorch's tensors so that those which share memory still do.
+
+Their own pickles get this wrong in opposite ways. numpy copies each view by itself, so a task's
+write to an array would not show in its views. PyTorch writes each view with all of its storage, and
+with the storage's address, so that equal tensors have different pickles in each run.
+
+A pickler meets one object at a time, and can't know that a later one overlaps it. `Arrays`
+therefore only notes them in a first pass. If some overlap, which is rare, the value is pickled
+again. Each group of overlapping arrays is then written as one stretch of bytes, and each of its
+members as a view of those.
+
+The pickles name only the standard library, numpy and PyTorch, so every release can load them.
+"""
+
+from __future__ import annotations
+
+import functools
+import operator
+import pickle
+import sys
+import types
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+
+from grid.api.call_types import Reduced
+from grid.api.errors import warn
+from grid.api.pickling import fingerprint
+
+COMPARED_MAX: Final = 64
+"""An array is tested for overlap with at most this many others whose bounds cross its own."""
+OVERLAP_WORK_MAX: Final = 10_000
+"""The effort of one such test, in numpy's units. If it is not enough, an overlap is assumed."""
+_DETACHED: Final = (
+    "backward() has reached a tensor that another process computed, and stops there, so the "
+    "parameters behind that tensor get no gradients: call backward() where the tensor is computed, "
+    "return the gradients, and assign them to .grad"
+)
+_APART: Final = (
+    "a {} and a view of it share memory in the script, but are separate copies in tasks: "
+    "pass only the whole array, and make the view in the task"
+)
+# A lambda is sent with its code.
+_warn_of_backward: Any = lambda _: warn(_DETACHED, about=_DETACHED)  # noqa: E731
+_warn_of_backward.__torch_unserializable__ = True
+
+
+class _Call:
+    """An object that unpickles as the result of a call."""
+
+    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
+        self.reduced = function, arguments
+
+    def __reduce__(self) -> Reduced:
+        return self.reduced
+
+
+class _Layout(NamedTuple):
+    """The place of an array's items in memory. Strides are in bytes."""
+
+    device: str
+    address: int
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    item_bytes: int
+
+    @property
+    def bounds(self) -> tuple[int, int]:
+        """The lowest address of the items, and the address after the highest."""
+        reach = [(count - 1) * step for count, step in zip(self.shape, self.strides, strict=True)]
+        start = self.address + sum(each for each in reach if each < 0)
+        return start, self.address + sum(each for each in reach if each > 0) + self.item_bytes
+
+
+class _Member(NamedTuple):
+    start: int
+    end: int
+    layout: _Layout
+    array: Any
+
+
+class Arrays:
+    """The arrays and tensors of one pickle."""
+
+    def __init__(self) -> None:
+        self._seen: list[Any] = []
+        self._frames: list[Any] = []
+        """The objects of pandas, whose arrays must stay apart: it copies them before a write."""
+        self._stretches: dict[_Layout, tuple[_Call, int]] = {}
+        """The bytes of each overlapping array's group, and the address at which those start."""
+
+    def reduce(self, value: Any) -> Reduced | None:
+        """Reduce a tensor or an overlapping array. Return None for all other values."""
+        kind = type(value)
+        if _is_tensor(value):
+            self._seen.append(value)
+            return reduce_tensor(value, self._stretches and self._stretches.get(_layout_of(value)))
+        if (numpy := sys.modules.get("numpy")) and isinstance(value, numpy.ndarray):
+            self._seen.append(value)
+            if self._stretches and _can_share(value):
+                return _reduce_view(value, self._stretches.get(_layout_of(value)))
+        elif kind.__name__.endswith("BlockManager") and kind.__module__.startswith("pandas."):
+            self._frames.append(value)
+        return None
+
+    def join(self) -> bool:
+        """End the first pass. Return True if arrays overlap, so that a second one is needed."""
+        if len(self._seen) < 2 or all(getattr(each, "base", 0) is None for each in self._seen):
+            return False
+        groups = [group for group in _crossing(self._seen) if _overlaps(group)]
+        if groups and self._frames:
+            apart = {_layout_of(each) for each in _arrays_in(self._frames)}
+            rest = [each.array for group in groups for each in group if each.layout not in apart]
+            groups = [group for group in _crossing(rest) if _overlaps(group)]
+        for group in groups:
+            self._join(group)
+        return bool(self._stretches)
+
+    def _join(self, group: list[_Member]) -> None:
+        if not any(_is_tensor(each.array) or each.array.flags.writeable for each in group):
+            return
+        for each in group:
+            if not _can_share(each.array):
+                text = _APART.format(type(each.array).__name__)
+                warn(text, about=text)
+                return
+        start = group[0].start
+        stretch = _bytes_at(start, max(each.end for each in group), group)
+        self._stretches.update((each.layout, (stretch, start)) for each in group)
+
+
+def _is_tensor(value: Any) -> bool:
+    """Return True for a plain, dense tensor. The data of a `Parameter` is one."""
+    kind = type(value)
+    if kind.__name__ != "Tensor" or kind.__module__ != "torch":
+        return False
+    try:
+        is_dense = value.data_ptr() and str(value.layout) == "torch.strided"
+    # A sparse tensor has no address, and neither has one within `vmap`.
+    except RuntimeError:
+        return False
+    is_special = value.is_quantized or value.is_nested or value.is_conj() or value.is_neg()
+    return bool(is_dense and value.numel() and not is_special and not vars(value))
+
+
+def _can_share(array: Any) -> bool:
+    if _is_tensor(array):
+        return bool(array.is_cpu)
+    return (
+        type(array).__module__ == "numpy"
+        and type(array).__name__ == "ndarray"
+        and (not array.dtype.hasobject)
+    )
+
+
+def _layout_of(array: Any) -> _Layout:
+    if _is_tensor(array):
+        size = array.element_size()
+        strides = tuple(step * size for step in array.stride())
+        return _Layout(str(array.device), array.data_ptr(), tuple(array.shape), strides, size)
+    address = array.__array_interface__["data"][0]
+    return _Layout("cpu", address, array.shape, array.strides, array.itemsize)
+
+
+def _crossing(arrays: list[Any]) -> Iterator[list[_Member]]:
+    """Yield each group of several arrays whose bounds cross, in the order of their addresses."""
+    layouts = ((_layout_of(each), each) for each in arrays if each.nbytes)
+    members = [_Member(*layout.bounds, layout, array) for layout, array in layouts]
+    group: list[_Member] = []
+    end = 0
+    for member in sorted(members, key=lambda each: (each.layout.device, each.start)):
+        if group and (member.start >= end or member.layout.device != group[0].layout.device):
+            if len(group) > 1:
+                yield group
+            group, end = [], 0
+        group.append(member)
+        end = max(end, member.end)
+    if len(group) > 1:
+        yield group
+
+
+def _overlaps(group: list[_Member]) -> bool:
+    """Return True if two arrays have an item in common. The columns of a table have none."""
+    if (numpy := sys.modules.get("numpy")) is None:
+        return True
+    earlier: list[Any] = []
+    for _, address, shape, strides, size in (each.layout for each in group):
+        # The memory is never read, so it may be on a GPU.
+        interface = {"data": (address, True), "shape": shape, "strides": strides, "version": 3}
+        holder = types.SimpleNamespace(__array_interface__={**interface, "typestr": f"|V{size}"})
+        array = numpy.asarray(holder)
+        try:
+            if any(numpy.shares_memory(array, each, max_work=OVERLAP_WORK_MAX) for each in earlier):
+                return True
+        except RuntimeError:
+            return True
+        earlier = [*earlier[1 - COMPARED_MAX :], array]
+    return False
+
+
+def _arrays_in(value: Any) -> list[Any]:
+    found: list[Any] = []
+
+    def note(part: Any) -> Any:
+        if is_array := isinstance(part, sys.modules["numpy"].ndarray):
+            found.append(part)
+        is_named = isinstance(part, type | types.FunctionType) and part.__module__ == "__main__"
+        return fingerprint.by_address(part) if is_array or is_named else NotImplemented
+
+    fingerprint.dump(value, fingerprint.Policy(note), len)
+    return found
+
+
+def _bytes_at(start: int, end: int, owner: Any) -> _Call:
+    """Return an object that unpickles as a copy of the memory at these addresses of `owner`."""
+    # The import is delayed, because a script should not have to load ctypes.
+    import ctypes
+
+    memory: Any = (ctypes.c_ubyte * (end - start)).from_address(start)
+    # A large buffer is written after the pickler has ended.
+    memory.owner = owner
+    return _Call(bytearray, pickle.PickleBuffer(memory))
+
+
+def _reduce_view(array: Any, shared: tuple[_Call, int] | None) -> Reduced | None:
+    if shared is None:
+        return None
+    stretch, start = shared
+    offset = _layout_of(array).address - start
+    made = type(array), (array.shape, array.dtype, stretch, offset, array.strides)
+    return made if array.flags.writeable else (*made, False, None, None, type(array).setflags)
+
+
+def reduce_tensor(value: Any, shared: Any = None) -> Reduced | None:
+    """Reduce a PyTorch tensor to its own items. Return None for other values.
+
+    `shared` has the bytes of which it is a view, and their address, if it overlaps another array.
+
+    A graph of operations can't be pickled. The copy of a computed tensor is thus a leaf, on which
+    `backward` succeeds and does nothing. It gets a hook that warns when a gradient reaches it.
+    """
+    if not _is_tensor(value):
+        return None
+    torch, data = sys.modules["torch"], value.detach().cpu()
+    start, end = _layout_of(data).bounds
+    if not shared and end - start > data.nbytes:
+        data = data.contiguous()
+        start, end = _layout_of(data).bounds
+    stretch, first = shared or (_bytes_at(start, end, data), start)
+    count = (end - start) // data.element_size()
+    load = functools.partial(torch.frombuffer, dtype=data.dtype, count=count, offset=start - first)
+    made = _Call(torch.as_strided, _Call(load, stretch), tuple(data.shape), data.stride())
+    # A clone has storage of its own, which can be resized. It would fill an expanded tensor out.
+    made = _Call(torch.detach if shared or end - start < data.nbytes else torch.clone, made)
+    if not value.is_cpu:
+        made = _Call(operator.methodcaller("to", value.device), made)
+    if value.requires_grad:
+        made = _Call(operator.methodcaller("requires_grad_"), made)
+    if value.grad_fn is None:
+        return made.reduced
+    return *made.reduced, _warn_of_backward, None, None, type(value).register_hook

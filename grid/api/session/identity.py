@@ -1,0 +1,115 @@
+"""Describes a function for a later replay, beyond the identity by which it is matched.
+
+- The script's own files and a loose identity let a replay excuse files that no task has used (see
+  `grid.ipc.file_use`).
+- A checksum of each variable lets it tell the user which one differs, if calls must run again.
+
+Only the script of a job with a log needs these.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import types
+import zlib
+from typing import Any, Final
+
+import msgspec
+
+from grid.api.analysis.bytecode import mentioned
+from grid.api.analysis.uses import ARGUMENT, OBJECT, Uses, plain, texts_in
+from grid.api.folders import folder, log_files
+from grid.api.folders.layers import written
+from grid.api.pickling import definitions, main_module
+from grid.api.pickling.functions import States, unwrap
+from grid.api.session import process_state
+from grid.api.settings.process import PROCESS
+from grid.ipc import file_use
+from grid.ipc.wire import OwnFile
+
+FILES_MAX: Final = 256
+"""If the script has written more files, none is excused. Their list goes with each function."""
+FUNCTIONS_MAX: Final = 256
+VARIABLES_MAX: Final = 32
+VALUE_BYTES_MAX: Final = 32 << 20
+"""The limits on the functions whose variables get checksums, on those variables, and on one."""
+_UNOBSERVED: Final = frozenset({"access", "lstat", "lexists", "islink", "is_symlink", "readlink"})
+"""The functions that test for a file in a way that a worker can't see."""
+_VERSION_MASK: Final = (1 << 63) - 1
+_STATES: Final = {
+    "process": "a setting of the process, such as its working folder or an environment variable",
+    "modules": "a variable in one of the script's own modules",
+}
+
+
+class Identities:
+    """Describes the functions of one script."""
+
+    def __init__(self) -> None:
+        self._described: set[str] = set()
+        self._settings: tuple[bytes | None, bytes | None, tuple[str, ...]] = None, None, ()
+        """The latest settings, the same without the names of log files, and those names."""
+
+    def describe(self, name: str, data: bytes, states: States, uses: Uses) -> tuple[Any, bytes]:
+        """Return the entry `file_use.STATE` or None, and the encoded `KeyTail` or b"".
+
+        `data` is the pickle of the function `name`, wrapped with `states`.
+        """
+        state, loose, parts = None, b"", {}
+        settings, logs = self._without_logs(states.get(PROCESS.name))
+        has_files = bool(written(states.get(folder.ASPECT.name, ())))
+        is_new = name not in self._described and len(self._described) < FUNCTIONS_MAX
+        if not (has_files or logs or is_new):
+            return None, b""
+        lasting = {**states, PROCESS.name: settings, folder.ASPECT.name: ()}
+        if has_files or logs:
+            loose = process_state.identify(data, lasting)
+            state = loose, _own_files(data, states, uses), logs
+        if is_new:
+            self._described.add(name)
+            parts = _checksums(lasting, uses, min(2 * len(data), VALUE_BYTES_MAX))
+        return state, msgspec.msgpack.encode(file_use.KeyTail(loose, parts))
+
+    def _without_logs(self, settings: bytes | None) -> tuple[bytes | None, tuple[str, ...]]:
+        if settings != self._settings[0]:
+            self._settings = settings, settings, ()
+            if folder.current is not None and (logs := log_files.find(folder.current.copy.root)):
+                loose = PROCESS.pack_with("logging", log_files.unnamed(folder.current.copy.root))
+                self._settings = settings, loose, logs
+        return self._settings[1:]
+
+
+def _own_files(data: bytes, states: States, uses: Uses) -> tuple[OwnFile, ...]:
+    """Return the files that the script has written. One nameless entry may stand for them all."""
+    assert folder.current is not None
+    layers = states.get(folder.ASPECT.name, ())
+    own = folder.current.layer_builder.excusable(layers, FILES_MAX)
+    if own is None or not _UNOBSERVED.isdisjoint(mentioned(uses.codes)):
+        return (("", written(layers) & _VERSION_MASK, True),)
+    files = [(name, version & _VERSION_MASK, False) for name, version in own.items()]
+    # The pickle lacks the code of the script's own modules.
+    text = b"\0".join((unwrap(data)[1], *map(os.fsencode, map(_encodable, texts_in(uses)))))
+    named, inputs = file_use.named_in(files, text), folder.current.copy.first
+    return tuple((name, version, name in named or name in inputs) for name, version, _ in files)
+
+
+def _encodable(text: str) -> str:
+    return text.encode(errors="replace").decode()
+
+
+def _checksums(states: States, uses: Uses, size: int) -> dict[str, int]:
+    """Return a checksum of each variable of at most `size` bytes, by the words that name it."""
+    found = {text: zlib.crc32(states[key]) for key, text in _STATES.items() if states.get(key)}
+    for key, get in uses.values.items():
+        if len(found) < VARIABLES_MAX and not isinstance(value := get(), _CODE):
+            is_bound = plain(key) in (ARGUMENT, OBJECT)
+            text = "a default or a bound argument" if is_bound else f"the variable {plain(key)!r}"
+            # The value may be too large, and a user's pickling methods may raise anything.
+            with contextlib.suppress(Exception):
+                pickled = definitions.dump(value, size, main_module.DATA)
+                found[text] = zlib.crc32(pickled, found.get(text, 0))
+    return found
+
+
+_CODE: Final = types.FunctionType, types.BuiltinFunctionType, types.ModuleType, type

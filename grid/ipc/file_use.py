@@ -1,0 +1,162 @@
+"""Defines the evidence by which a result outlives a takeover although the script's files differ.
+
+The problem. A function's identity covers all files that the script has written, because a task may
+read any of them. Many scripts write a file that differs in each run, such as a log with the time in
+its name. A restarted script would then match none of its recorded calls.
+
+The approach has three parties:
+
+1. The script sends the list of its own files with each function, and logs a second, *loose*
+   identity that leaves them out (`grid.api.session.identity`).
+2. A worker *marks* each name that it has opened, tested or listed since it started, or that an
+   argument has named (`grid.api.folders.touches`). It ends each segment of results with a *seal*,
+   which holds the marks and a digest of the script's files among them.
+3. A new leader pairs stages by their loose identity if it must. It takes a recorded result only if
+   the restarted script's files give the same digest for the same marks
+   (`grid.scheduler.replay.changed_files`).
+
+A worker that can't know all that its tasks have seen marks the whole folder. A result without a
+seal is never excused. Readers of segments ignore the bytes after the last buffer, so earlier
+releases don't notice a seal. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import functools
+import operator
+import struct
+import zlib
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final, NamedTuple, TypeAlias
+
+import msgspec
+
+from grid.ipc.segment_format import ALIGNMENT, BUFFER, CHUNK, HEAD
+from grid.ipc.wire import Buffer, OwnFile
+
+STATE: Final = "own files"
+"""The key of the entry in a function's states that has its loose identity, its `OwnFile` list and
+the names of the script's log files.
+"""
+MARKS_MAX: Final = 2_048
+"""A worker that has looked at more names marks the whole folder instead."""
+SAMPLES_MAX: Final = 16
+"""A seal lists the versions of this many files, so that the user can be told which one differs."""
+SEARCHED_BYTES_MAX: Final = 1 << 20
+"""Arguments are searched for names only if their pickles, without large buffers, are this small."""
+UNTOUCHED: Final = 128
+UNTOUCHED_MASK: Final = 4 | UNTOUCHED
+"""A flag of a segment that stands for a seal without marks or files, as in most jobs. `--verify`
+uses the same bit only together with the other one in the mask.
+"""
+LOOSE_BYTES: Final = 8
+"""A seal holds this much of the loose identity."""
+KEY_BYTES: Final = 64
+"""The size of the digests for `--reuse` at the start of a stage's key. A `KeyTail` may follow."""
+_TAIL: Final = struct.Struct(f"<{LOOSE_BYTES}sQHH8s")
+_MAGIC: Final = b"\0g1seal\0"
+SEAL_BYTES_MAX: Final = _TAIL.size + 4 * (MARKS_MAX + SAMPLES_MAX) + ALIGNMENT
+
+Marks: TypeAlias = Collection[int]
+
+
+class KeyTail(msgspec.Struct, array_like=True, frozen=True):
+    """The end of a stage's key in the log, which only replays read."""
+
+    loose: bytes = b""
+    """The loose identity, or b"" if it equals the function's identity."""
+    parts: dict[str, int] = {}
+    """In a function's first stage, a checksum of each thing that it depends on, by its name."""
+
+    @classmethod
+    def of(cls, key: bytes) -> KeyTail:
+        """Return the tail of a key, which is empty if the key has no valid one."""
+        try:
+            return msgspec.msgpack.decode(key[KEY_BYTES:], type=cls) if key[KEY_BYTES:] else cls()
+        except (msgspec.MsgspecError, ValueError):
+            return cls()
+
+
+def mark(name: str) -> int:
+    """Return the mark of a name. A folder's name with a final "/" stands for all that it holds."""
+    return zlib.crc32(name.encode(errors="surrogateescape"))
+
+
+EVERYTHING: Final = mark("/")
+
+
+def is_marked(name: str, marks: Marks) -> bool:
+    """Return True if `marks` cover a name, by itself or through one of its folders."""
+    if mark(name) in marks:
+        return True
+    while name:
+        name = name.rpartition("/")[0]
+        if mark(f"{name}/") in marks:
+            return True
+    return False
+
+
+def named_in(files: Iterable[OwnFile], text: bytes) -> list[str]:
+    """Return the names of those files whose last part occurs in `text`."""
+    return [name for name, _, is_named in files if not is_named and _last_part(name) in text]
+
+
+def _last_part(name: str) -> bytes:
+    parts = name.encode(errors="surrogateescape").split(b"/")
+    # Any pickle holds a name as short as "0", so that one counts only together with its folder.
+    return b"/".join(parts[-2:]) if len(parts[-1]) <= 2 else parts[-1]
+
+
+def pickles_of(segment: Buffer) -> bytes | None:
+    """Return the pickles at the start of a segment, or None if they are too large to search."""
+    try:
+        _, _, _, chunks, buffers, size = HEAD.unpack_from(segment)
+        start = HEAD.size + CHUNK.size * chunks
+        size += sum(row[0] for row in CHUNK.iter_unpack(segment[HEAD.size : start]))
+    except struct.error:
+        return None
+    start += BUFFER.size * buffers
+    return bytes(segment[start : start + size]) if start + size <= SEARCHED_BYTES_MAX else None
+
+
+class Seal(NamedTuple):
+    """The files on which the results in one segment may depend."""
+
+    loose: bytes
+    marks: frozenset[int]
+    digest: int
+    samples: Sequence[int]
+
+    @classmethod
+    def of(cls, loose: bytes, marks: Marks, files: Iterable[OwnFile]) -> Seal:
+        """Return the seal for tasks that have run beside these files, and have left these marks."""
+        versions = [version for _, version in used(files, marks)]
+        samples = [version & 0xFFFFFFFF for version in versions[:SAMPLES_MAX]]
+        digest = functools.reduce(operator.xor, versions, 0)
+        return cls(loose[:LOOSE_BYTES], frozenset(marks), digest, samples)
+
+    def encode(self) -> bytes:
+        """Return the bytes that follow a segment. They keep its length aligned."""
+        numbers = *sorted(self.marks), *self.samples
+        data = struct.pack(f"<{len(numbers)}I", *numbers)
+        data += _TAIL.pack(self.loose, self.digest, len(self.marks), len(self.samples), _MAGIC)
+        return bytes(-len(data) % ALIGNMENT) + data
+
+    @classmethod
+    def read(cls, head: bytes, end: bytes) -> Seal | None:
+        """Return the seal of the segment with these first and last bytes, or None."""
+        try:
+            if not end.endswith(_MAGIC):
+                is_untouched = HEAD.unpack_from(head)[2] & UNTOUCHED_MASK == UNTOUCHED
+                return cls(b"", frozenset(), 0, ()) if is_untouched else None
+            loose, digest, marks, samples, _ = _TAIL.unpack(end[-_TAIL.size :])
+            start = -_TAIL.size - 4 * (marks + samples)
+            numbers = struct.unpack(f"<{marks + samples}I", end[start : -_TAIL.size])
+        except struct.error:
+            return None
+        return cls(loose, frozenset(numbers[:marks]), digest, numbers[marks:])
+
+
+def used(files: Iterable[OwnFile], marks: Marks) -> list[tuple[str, int]]:
+    """Return the name and version of each file that tasks with these marks may have seen."""
+    return [(name, version) for name, version, named in files if named or is_marked(name, marks)]

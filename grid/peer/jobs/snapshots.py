@@ -1,0 +1,81 @@
+"""Collects snapshots of a running job's files from its machines, for `grid result --now`.
+
+The command's peer asks the leader and each helper. An answer only lists the files. Their contents
+are blobs, which the command downloads like those of an ended job.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dht.core.identity import peer_from_hex
+from grid.ipc.answers.following import Snapshot
+from grid.ipc.control_client import ControlError
+from grid.peer.asking import for_each
+from grid.protocol import listing
+from grid.protocol.errors import in_one_line
+from grid.protocol.job import JobId
+from grid.scheduler.output import snapshots
+from grid.storage import trees
+from grid.storage.blobs.blob import StoreFull
+
+if TYPE_CHECKING:
+    from grid.peer.control import Call
+    from grid.peer.job_registry import JobRegistry
+    from grid.peer.jobs.queries import JobQueries
+    from grid.worker.workspace import Services
+
+COPY_S_MAX: Final = 600.0
+"""The time that a machine has to copy its files."""
+
+
+@dataclass
+class Snapshots:
+    """Takes snapshots of the jobs that run on this machine, one at a time."""
+
+    jobs: JobRegistry
+    services: Services
+    _lock: trio.Lock = field(default_factory=trio.Lock, init=False)
+
+    async def answer(self, job: JobId) -> tuple[Snapshot, bytes]:
+        """Return a snapshot and the page that lists its files. Raises ControlError."""
+        async with self._lock:
+            place, run = self.services.open.get(job), self.jobs.running(job)
+            if place is None:
+                return Snapshot(), listing.pack_page([])
+            root = run.script_root() if run is not None else None
+            try:
+                files, left_out = await snapshots.take(place, root, self.services.store)
+            except (OSError, ValueError, StoreFull, trees.TooDeepError) as error:
+                raise ControlError("output", in_one_line(error)) from None
+        helpers = run.scheduler.claims.peers() if run and run.scheduler else ()
+        return Snapshot(left_out, [peer.hex() for peer in helpers]), listing.pack_page(files)
+
+
+async def send_all(call: Call, queries: JobQueries, job: JobId) -> None:
+    """Send a command one event for each machine that runs the job, or a note of its failure."""
+    shown = await queries.show(job)
+    me, names = queries.local.jobs.me, queries.local.jobs.names
+
+    async def ask(machine: str) -> list[str]:
+        peer, params = peer_from_hex(machine), {"wait_s": COPY_S_MAX}
+        try:
+            if peer == me:
+                snapshot, page = await queries.local.snapshot(job)
+            else:
+                snapshot, page = await queries.request_unproved(peer, job, "snapshot", params)
+        except ControlError as error:
+            is_old = error.code in ("unknown-method", "unknown-job", "not-leader")
+            why = "it runs a release before 0.11.0" if is_old else error.message
+            await call.note(f"the job's files on {names([peer])} are left out: {why}")
+            return []
+        await call.event("snapshot", snapshot, page)
+        return list(snapshot.helpers)
+
+    if shown.leader:
+        await for_each(ask, await ask(shown.leader))
+    else:
+        await call.note("the job has no leader at the moment, so no files can be fetched")

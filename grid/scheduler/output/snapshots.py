@@ -1,0 +1,177 @@
+"""Copies the files of a running job into blobs, for `grid result --now`.
+
+A *snapshot* covers one machine. It has the new and changed files in the script's folder, if the
+script runs there, and the files that each running task has written so far.
+
+The job must not notice. Files are therefore copied and never moved, one that can't be read is left
+out, and the blobs are not pinned, so they give way when the job needs the disk. A worker watches
+its folder to learn what its task has read. That is why we open only the files there that the task
+has already written, and announce the walk (see `grid.api.folders.watcher`).
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import stat
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, Final
+
+import trio
+from msgspec.structs import replace
+
+from grid.platform.notifications import COUNTING
+from grid.protocol.job import BlobRef, OutputFile
+from grid.scheduler.output.output_files import NAMED_FILES_MAX, batches
+from grid.scheduler.output.output_search import Found, Tally, left_in, submitted, umask_of
+from grid.storage import trees
+from grid.storage.blobs.blob import BlobId, StoreFull
+
+if TYPE_CHECKING:
+    from grid.storage.blobs.store import BlobStore
+    from grid.worker.workspace import Workspace
+
+TICK_NS: Final = 20_000_000
+"""The most by which the time of a file lags behind the clock."""
+READ_BYTES: Final = 1 << 20
+SPARE_RESERVES: Final = 2.0
+"""A snapshot leaves this multiple of the disk's reserve free, which is more than a job must."""
+
+
+async def take(
+    place: Workspace, script_root: Path | None, store: BlobStore
+) -> tuple[list[OutputFile], int]:
+    """Return the files of a snapshot, and the number of those that were left out.
+
+    Raises OSError, StoreFull or `trees.TooDeepError`.
+    """
+    roots = _running_tasks(place)
+    if script_root is not None:
+        roots = {script_root: 0, **roots}
+    earlier, place.snapshot = place.snapshot, {}
+    left_out = 0
+    with trees.announced_walk(place.folder, COUNTING):
+        for root, since_ns in roots.items():
+            # A worker may exit at any time, and its folder is then removed.
+            with suppress(FileNotFoundError):
+                left_out += await _add_folder(place, root, since_ns, earlier, store)
+    kept = {file.blob.id for file in place.snapshot.values()}
+    for blob in {file.blob.id for file in earlier.values()} - kept:
+        store.discard(BlobId(blob))
+    home = place.setup.workdir.removeprefix(place.setup.code).strip("/")
+    files = [
+        replace(file, name=posixpath.relpath(f"/{file.name}", f"/{home}"))
+        for file in place.snapshot.values()
+    ]
+    return files, left_out
+
+
+def _running_tasks(place: Workspace) -> dict[Path, int]:
+    """Return the folder of each busy worker, with the time at which its task began."""
+    now_ns = time.time_ns()
+    return {
+        Path(worker.child.root): now_ns - task.elapsed_us * 1000
+        for worker in place.runner.workers
+        if worker.child.root and (task := place.runner.tracer.running(worker))
+    }
+
+
+async def _add_folder(
+    place: Workspace,
+    root: Path,
+    since_ns: int,
+    earlier: dict[tuple[Path, Found], OutputFile],
+    store: BlobStore,
+) -> int:
+    """Add the files of one process to `place.snapshot`, and return how many were left out."""
+    with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
+        found = await trio.to_thread.run_sync(_written, place, top, root, since_ns)
+        before = len(place.snapshot)
+        newest = sorted(found, key=lambda file: file[3], reverse=True)[: NAMED_FILES_MAX - before]
+        changed = []
+        for file in sorted(newest):
+            known = earlier.get((root, file))
+            if known is not None and store.has(BlobId(known.blob.id)):
+                place.snapshot[root, file] = known
+            elif stub := _stub(place, root, file):
+                place.snapshot[root, file] = stub
+            else:
+                changed.append(file)
+        for batch in batches(changed, ()):
+            for file, stored in await _store(place, top, batch, store):
+                place.snapshot[root, file] = stored
+    return len(found) - (len(place.snapshot) - before)
+
+
+def _written(place: Workspace, top: int, root: Path, since_ns: int) -> list[Found]:
+    """Return the regular files in `root` that were written since `since_ns`."""
+    found = []
+    for file in left_in(top, root, submitted(place), umask_of(place), Tally()):
+        folder, name = os.path.split(file[0])
+        with suppress(OSError), trees.opened(top, folder) as inner:
+            status = os.stat(name, dir_fd=inner, follow_symlinks=False)
+            # The caller's files may arrive in the same tick, but their times are then set. Some
+            # are hard links, whose inodes other workers change.
+            is_plain_write = status.st_mtime_ns == status.st_ctime_ns
+            is_recent = status.st_ctime_ns >= since_ns - (TICK_NS if is_plain_write else 0)
+            if stat.S_ISREG(file[1]) and is_recent and status.st_nlink == 1:
+                found.append(file)
+    return found
+
+
+def _stub(place: Workspace, root: Path, file: Found) -> OutputFile | None:
+    """Return the entry of a file whose content is a blob already, perhaps on another machine."""
+    name, mode, size, time_ns = file
+    content = place.stubs and place.stubs.content_of(str(root / name))
+    if not content:
+        return None
+    blob = BlobRef(content.blob, content.blob_size)
+    return OutputFile(name, blob, mode, content.offset, size, time_ns)
+
+
+async def _store(
+    place: Workspace, top: int, batch: list[Found], store: BlobStore
+) -> list[tuple[Found, OutputFile]]:
+    """Copy a batch into one blob, and return the files that could be copied, with their entries."""
+    size = sum(file[2] for file in batch)
+    if not store.can_spare(size, SPARE_RESERVES):
+        raise StoreFull(store.root, size, "a copy of the job's files doesn't fit")
+    path = place.spool.exchange.private_path()
+    with path.open("wb") as pack:
+        starts = await trio.to_thread.run_sync(lambda: dict(_pack(top, batch, pack)))
+        whole = pack.tell()
+    blob = BlobRef(bytes(await store.adopt(path)), whole)
+    return [
+        (file, OutputFile(file[0], blob, file[1], start, file[2], file[3]))
+        for file, start in starts.items()
+    ]
+
+
+def _pack(top: int, batch: list[Found], pack: BinaryIO) -> Iterator[tuple[Found, int]]:
+    """Append the files to `pack`, and yield each with its start, unless it was being rewritten."""
+    for file in batch:
+        start = pack.tell()
+        if _copy(top, file, pack):
+            yield file, start
+        else:
+            pack.truncate(pack.seek(start))
+
+
+def _copy(top: int, file: Found, pack: BinaryIO) -> bool:
+    """Copy the bytes that a file had when it was listed. Return False if they have changed."""
+    name, _, size, time_ns = file
+    try:
+        with trees.opened(top, os.path.dirname(name)) as folder:
+            source = trees.open_file(folder, os.path.basename(name))
+    except OSError:
+        return False
+    with source:
+        missing = size
+        while data := source.read(min(missing, READ_BYTES)):
+            missing -= pack.write(data)
+        status = os.fstat(source.fileno())
+    # A log that has only grown still begins with those bytes.
+    return not missing and (status.st_mtime_ns == time_ns or status.st_size > size)

@@ -1,0 +1,121 @@
+"""Decides which recorded results still hold if a restarted script has written other files.
+
+`grid.ipc.file_use` explains the evidence. A stage that is paired by its loose identity keeps its
+number, and with that its tasks' seeds. The log then holds results from both runs under the first
+run's identity, so the stage is *mixed*. Any later leader must check the seals of a mixed stage even
+if its own files equal those of the first run. The log therefore names the first mixed stage, and
+requires a feature that keeps earlier releases from leading the job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from grid.ipc import file_use
+from grid.ipc.file_use import Seal
+from grid.ipc.segment_format import HEAD
+from grid.ipc.wire import OwnFile
+from grid.protocol import features
+from grid.storage import payload as payloads
+from grid.storage.payload import Payload
+
+if TYPE_CHECKING:
+    from grid.replication.state.job_state import JobState
+    from grid.scheduler.recorder import Recorder
+
+NOTE: Final = "first mixed stage"
+UNKNOWN: Final = "a file that the script has written"
+
+
+def first_mixed(job_state: JobState) -> float:
+    """Return the lowest number of a stage that may be mixed, or infinity."""
+    if features.SEALS not in job_state.needs:
+        return float("inf")
+    note = job_state.notes.get(NOTE, b"")
+    return int(note[:18]) if note.isdigit() else 0
+
+
+@dataclass
+class _Checked:
+    """A stage whose earlier results count only if their seals hold."""
+
+    loose: bytes
+    files: tuple[OwnFile, ...]
+    named: list[tuple[int, int, list[str]]] = field(default_factory=list)
+    """The files that arguments name, with the range of the tasks in their segment."""
+
+
+@dataclass
+class ChangedFiles:
+    """Checks the seals of the results that one replay takes over."""
+
+    first_mixed: float
+    recorder: Recorder
+    require: Callable[[], object] | None
+    """A function that makes the job need `features.SEALS`, or None if a replica lacks that."""
+    _stages: dict[int, _Checked] = field(default_factory=dict, init=False)
+
+    def opened(self, stage: int, loose: bytes, files: tuple[OwnFile, ...], is_mixed: bool) -> None:
+        """Note a stage that continues a recorded one. `is_mixed` says that its files differ."""
+        if is_mixed and stage < self.first_mixed:
+            assert self.require is not None
+            self.first_mixed = stage
+            self.recorder.note(NOTE, b"%d" % stage)
+            self.require()
+        if stage >= self.first_mixed:
+            self._stages[stage] = _Checked(loose, files)
+
+    def forget(self, stage: int) -> None:
+        """Forget a stage that has ended."""
+        self._stages.pop(stage, None)
+
+    def search(self, stage: int, lo: int, table: Iterable[tuple[int, int]], page: Payload) -> None:
+        """Note the files that a page's arguments name. `table` has each segment's tasks and size.
+
+        A worker has done the same, but could not search for a file that is new in this run.
+        """
+        checked, offset = self._stages.get(stage), 0
+        for count, size in table if checked and checked.files else ():
+            assert checked is not None
+            start = payloads.read_part(page, offset, min(size, file_use.SEARCHED_BYTES_MAX))
+            text = file_use.pickles_of(start)
+            if names := ["/"] if text is None else file_use.named_in(checked.files, text):
+                checked.named.append((lo, lo + count, names))
+            lo, offset = lo + count, offset + size
+
+    def objection(self, stage: int, task: int, body: Payload) -> str:
+        """Return the file that invalidates the segment with a task's earlier result, or ""."""
+        if (checked := self._stages.get(stage)) is None:
+            return ""
+        if (seal := _seal_of(body)) is None:
+            return _described(checked.files)
+        named = next((names for lo, hi, names in reversed(checked.named) if lo <= task < hi), ())
+        marks = {*seal.marks, *map(file_use.mark, named)}
+        if Seal.of(b"", marks, checked.files).digest == seal.digest:
+            return ""
+        used = file_use.used(checked.files, marks)[: file_use.SAMPLES_MAX]
+        return _described([each for each in used if each[1] & 0xFFFFFFFF not in seal.samples])
+
+    def excuses(self, stage: int, task: int, function: bytes, body: Payload) -> bool:
+        """Return True if a helper's result counts, although an earlier leader sent its function."""
+        checked = self._stages.get(stage)
+        if checked is None or (seal := _seal_of(body)) is None:
+            return False
+        is_alike = checked.loose == function or checked.loose[: file_use.LOOSE_BYTES] == seal.loose
+        return is_alike and not self.objection(stage, task, body)
+
+
+def _seal_of(body: Payload) -> Seal | None:
+    size = payloads.size_of(body)
+    end = min(size, file_use.SEAL_BYTES_MAX)
+    head = payloads.read_part(body, 0, min(size, HEAD.size))
+    return Seal.read(head, payloads.read_part(body, size - end, end))
+
+
+def _described(files: Iterable[tuple[str, int] | OwnFile]) -> str:
+    """Name the first of these files. A folder is listed before its contents, and says less."""
+    names = [each[0] for each in files if each[0]]
+    leaves = (name for name in names if not any(each.startswith(f"{name}/") for each in names))
+    return next((f"the file {name!r}" for name in leaves), UNKNOWN)

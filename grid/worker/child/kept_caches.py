@@ -1,0 +1,141 @@
+"""Lets a script's cached function keep its results when a worker loads another task function.
+
+Each task function arrives with its own copy of the script's globals, so a function with
+`functools.cache` arrives empty. A loop that sends a new partial or closure in each round would
+then load its model again and again. The worker therefore remembers the latest copy of each cached
+global function, and puts it in the place of a new one if all of these are unchanged:
+
+- The function's pickle, which covers its code and the globals that it may read. The old copy is
+  pickled as it is now. If it has changed a global as a side effect, the two therefore differ.
+- The caller's settings, modules and set-ups, and the pool that the call belongs to.
+- The files that the worker has looked at (see `grid.api.folders.touches`). Under `python job.py`
+  nothing observes files, so those that the function names are compared.
+
+A kept cache computes its misses with the globals of the task function that is running. Its results
+may be instances of the script's classes, so the new task function must use those same classes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import types
+import weakref
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from grid.api.analysis.uses import texts_in, uses_of
+from grid.api.folders import folder, touches
+from grid.api.pickling import main_module, reducers
+from grid.api.pickling.functions import States
+from grid.api.pickling.main_module import Script
+from grid.api.pickling.pickler import CloudPickler
+from grid.api.session import initializers
+
+Bindings = list[tuple[Any, Callable[..., Any]]]
+"""The caches of one task function, each with the function that computes its misses."""
+
+
+class _Kept(NamedTuple):
+    cache: Any
+    function: Callable[..., Any]
+    script: Script
+    """The script's globals, to which `function` belongs."""
+    context: object
+
+
+class KeptCaches:
+    """The latest copy of each of the script's cached functions in this worker."""
+
+    def __init__(self) -> None:
+        self._kept: dict[str, _Kept] = {}
+        reducers.forwarders = weakref.WeakKeyDictionary()
+
+    def load(self, load: Callable[[], Any], states: States) -> tuple[Any, Bindings]:
+        """Return the task function that `load` unpickles, and the caches that it uses."""
+        function, script = load(), states.get("main")
+        if script is None or initializers.POOL in states or not (caches := _caches()):
+            return function, []
+        contexts = {name: _context(cache, states) for name, cache in caches.items()}
+        classes: dict[str, type] = {}
+        valid = [name for name in caches if self._holds(name, script, contexts[name], classes)]
+        if classes:
+            script.module = main_module.TaskMain(script)
+            script.module.classes.update(classes)
+            main_module.enter(script)
+            function, caches = load(), _caches()
+        bindings: Bindings = []
+        for name, new in caches.items():
+            cache = self._kept[name].cache if name in valid else new
+            script.module.named[name] = main_module.namespace()[name] = cache
+            self._kept[name] = _Kept(cache, new.__wrapped__, script, contexts[name])
+            bindings.append((cache, new.__wrapped__))
+        bind(bindings)
+        return function, bindings
+
+    def _holds(self, name: str, script: Script, context: object, classes: dict[str, type]) -> bool:
+        """Return True if the kept cache is still valid, and then add the classes that it uses."""
+        kept = self._kept.get(name)
+        if kept is None or kept.context != context or not kept.cache.cache_info().currsize:
+            return False
+        new = main_module.namespace()[name]
+        if kept.cache.cache_parameters() != new.cache_parameters():
+            return False
+        # A user's pickling methods may raise anything.
+        with contextlib.suppress(Exception):
+            try:
+                main_module.enter(kept.script)
+                before, used = _digest(kept.function)
+            finally:
+                main_module.enter(script)
+            if before == _digest(new.__wrapped__)[0]:
+                known = kept.script.module.classes  # type: ignore[union-attr]
+                classes.update((key, each) for key, each in known.items() if each in used)
+                return True
+        return False
+
+
+def bind(bindings: Bindings) -> None:
+    """Make caches compute their misses with the globals of the task function that runs next."""
+    for cache, function in bindings:
+        cache.__wrapped__ = function
+        reducers.forwarders[cache].__setstate__((function, (), {}, None))  # type: ignore[index]
+
+
+def _caches() -> dict[str, Any]:
+    named = getattr(main_module.current(), "named", {})
+    return {
+        name: each
+        for name, each in named.items()
+        if type(each) is reducers.CACHE and each in reducers.forwarders  # type: ignore[operator]
+    }
+
+
+def _context(cache: Any, states: States) -> object:
+    """Return what a cached function depends on, apart from its own pickle."""
+    settings = [states.get(name) for name in ("process", "modules", "sources", initializers.FRESH)]
+    setups = [step[0] for step in states.get("setups", ())]
+    if folder.current is not None:
+        return settings, setups, touches.current.changes
+    named = texts_in(uses_of(cache.__wrapped__))
+    return settings, setups, [_versions(path) for path in named if os.access(path, os.F_OK)]
+
+
+def _versions(path: str) -> list[tuple[int, int]]:
+    """Return the size and time of a file, or of those directly in a folder."""
+    with contextlib.suppress(OSError):
+        names = sorted(os.listdir(path)) if os.path.isdir(path) else [""]
+        found = (os.stat(os.path.join(path, name).removesuffix("/")) for name in names)
+        return [(each.st_size, each.st_mtime_ns) for each in found]
+    return []
+
+
+def _digest(function: Any) -> tuple[bytes, list[Any]]:
+    """Return a hash of a function's pickle, and the functions and classes within it."""
+    digest = hashlib.sha256()
+    pickler = CloudPickler(types.SimpleNamespace(write=digest.update))
+    # Which of two equal strings are the same object depends on the rest of each task function.
+    pickler.persistent_id = lambda part: hash(part) if type(part) in (str, bytes) else None
+    pickler.dump(function)
+    return digest.digest(), pickler.by_value
