@@ -145,7 +145,9 @@ def prepare(
     typed = collector.typed if module else ""
     needed = implied.requirements(code)
     wanted = Wanted(path, header, options, found, needed, typed=typed, runs_script=True)
-    shipment = pack_packages(wanted, staging, peers_index=recipient.peers_index)
+    shipment = pack_packages(
+        wanted, staging, peers_index=recipient.peers_index, show=recipient.show
+    )
     name = str(merged.get("name") or collector.module or path.name)
     submission = assemble(name, str(real), list(args), merged, shipment, staging)
     submission.notes += found.notes

@@ -276,7 +276,9 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
             )
     merged, specs = with_header(header, options, script.parent)
     wanted = Wanted(Path(os.path.relpath(script)), header, options, found)
-    shipment = pack_packages(wanted, staging, peers_index=recipient.peers_index)
+    shipment = pack_packages(
+        wanted, staging, peers_index=recipient.peers_index, show=recipient.show
+    )
 
     argv = _required_by(command)
     submission = assemble(str(merged["name"]), SCRIPT, argv, merged, shipment, staging)

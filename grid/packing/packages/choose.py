@@ -44,6 +44,7 @@ from grid.packing.terms import (
     ImportSites,
     JobOptions,
     Notes,
+    Show,
     TomlTable,
     Variables,
     top_level,
@@ -98,12 +99,13 @@ class Choice:
     """The `variables:` of conda's environment files."""
 
 
-def choose(wanted: Wanted, cache: Path | None = None) -> Choice:
+def choose(wanted: Wanted, cache: Path | None = None, show: Show = lambda text: None) -> Choice:
     """Return a job's packages. `cache` replaces the usual folder for cached choices.
 
     Raises PackError if the requirements are invalid or can't be satisfied.
     """
-    return _Chooser(wanted, Resolver(cache=cache) if cache else Resolver()).choose()
+    resolver = Resolver(cache=cache, show=show) if cache else Resolver(show=show)
+    return _Chooser(wanted, resolver).choose()
 
 
 class _Chooser:

@@ -39,7 +39,7 @@ from grid.packing.packages import pinned, settings
 from grid.packing.packages.pinned import OWN_NAME, Package, Packages
 from grid.packing.packages.settings import Settings
 from grid.packing.project import PYPROJECT
-from grid.packing.terms import Variables
+from grid.packing.terms import Show, Variables
 from grid.worker.processes import indexes
 from grid.worker.processes.indexes import PYPI, Indexes, without_credentials
 
@@ -99,6 +99,7 @@ class Resolver:
     """The servers that the resolved files name with a password. uv needs the passwords again to
     download from there, but leaves them out of its answers.
     """
+    show: Show = lambda text: None
 
     @cached_property
     def temporary(self) -> Path:

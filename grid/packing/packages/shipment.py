@@ -30,7 +30,7 @@ from grid.packing.packages import pinned, provided, wheels
 from grid.packing.packages.choose import Choice, Wanted, choose
 from grid.packing.packages.pinned import Package
 from grid.packing.packages.resolver import Resolver
-from grid.packing.terms import Notes, PeersIndex, Variables
+from grid.packing.terms import Notes, PeersIndex, Show, Variables
 from grid.worker.processes.indexes import PYPI
 
 COMMON_PLATFORM: Final = "x86_64-manylinux_2_28"
@@ -59,12 +59,13 @@ def pack_packages(
     staging: Path,
     cache: Path | None = None,
     peers_index: PeersIndex = None,
+    show: Show = lambda text: None,
 ) -> Shipment:
     """Choose a job's packages, and ship them (see `choose` and `ship`).
 
     Raises PackError also if no package provides a module that the script imports.
     """
-    choice = choose(wanted, cache)
+    choice = choose(wanted, cache, show)
     if choice.absent:
         typed = wanted.typed or str(wanted.script)
         own = misplaced.imports(wanted.script, typed, choice.absent)

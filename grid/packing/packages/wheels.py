@@ -17,7 +17,8 @@ import os
 import shutil
 import time
 import zipfile
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -26,17 +27,19 @@ from packaging.utils import canonicalize_name
 
 from dht.atomic import replacing
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import series
+from grid.ipc.phrases import bar, format_size, series
 from grid.packing import archive
 from grid.packing.packages import pinned
 from grid.packing.packages.pinned import Package
 from grid.packing.packages.resolver import Resolver, cache_key, without_leftovers
-from grid.packing.terms import NamedFiles
+from grid.packing.terms import NamedFiles, Show
 
 FETCH_S_MAX: Final = 3600.0
 """The time limit for downloading and building. It allows for gigabytes on a slow connection."""
 KEPT_S: Final = 7 * 24 * 3600.0
 """A zipped wheel is removed from the cache if no job has used it for this long."""
+READ_BYTES: Final = 1 << 20
+BAR_CHARS: Final = 20
 
 
 def unpacked(resolver: Resolver, packages: Collection[Package], *options: str) -> dict[str, Path]:
@@ -47,6 +50,8 @@ def unpacked(resolver: Resolver, packages: Collection[Package], *options: str) -
     """
     if not packages:
         return {}
+    names = series(sorted(pinned.names_in(packages)))
+    resolver.show(f"Downloading or building {names}")
     with resolver.scratch_project() as folder:
         words = ["pip", "install", "--no-deps", "--no-compile-bytecode", "--link-mode", "symlink"]
         words += ["--python", resolver.interpreter, "--python-version", resolver.python, *options]
@@ -59,7 +64,6 @@ def unpacked(resolver: Resolver, packages: Collection[Package], *options: str) -
             with without_leftovers([each.folder for each in packages if each.folder]):
                 _install(resolver, words, folder)
         except PackError as error:
-            names = series(sorted(pinned.names_in(packages)))
             raise PackError(f"{names} can't be fetched or built: {error.message}") from None
         return {
             canonicalize_name(link.parent.name.partition("-")[0]): link.resolve().parents[1]
@@ -109,7 +113,7 @@ def zipped(files: NamedFiles, resolver: Resolver) -> Path:
         os.utime(folder)
         if not wheel.exists():
             with replacing(wheel) as file:
-                _write(file, files)
+                _write(file, files, _Bar(wheel, sum(row[2] for row in stamps), resolver.show).add)
     except OSError as error:
         raise PackError(f"{error.filename or cache} can't be packed: {error.strerror}") from None
     with contextlib.suppress(OSError):
@@ -133,7 +137,23 @@ def _file_name(files: NamedFiles) -> str:
     return "-".join((canonicalize_name(name).replace("-", "_"), version, *parts)) + ".whl"
 
 
-def _write(out: BinaryIO, files: NamedFiles) -> None:
+@dataclass
+class _Bar:
+    """Shows how much of a wheel's `total` bytes have been compressed."""
+
+    wheel: Path
+    total: int
+    show: Show
+    done: int = 0
+
+    def add(self, size: int) -> None:
+        self.done += size
+        amount = f"{format_size(self.done)} of {format_size(self.total)}"
+        name = self.wheel.name.partition("-")[0]
+        self.show(f"Packing {name}  {bar(self.done, self.total, BAR_CHARS)}  {amount}")
+
+
+def _write(out: BinaryIO, files: NamedFiles, count: Callable[[int], None]) -> None:
     with zipfile.ZipFile(out, "w") as wheel:
         for name, source in sorted(files.items()):
             with source.open("rb") as file:
@@ -143,4 +163,5 @@ def _write(out: BinaryIO, files: NamedFiles) -> None:
                 info.compress_type, info.file_size = zipfile.ZIP_DEFLATED, status.st_size
                 info.external_attr = (0o100755 if status.st_mode & 0o100 else 0o100644) << 16
                 with wheel.open(info, "w") as target:
-                    shutil.copyfileobj(file, target)
+                    while data := file.read(READ_BYTES):
+                        count(target.write(data))
