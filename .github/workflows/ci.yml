@@ -24,6 +24,7 @@ jobs:
         parts:
           - checks readme
           - oldest fallbacks
+          - training
           - lowest highest conda
           - tests:1/6
           - tests:2/6

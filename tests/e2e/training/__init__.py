@@ -1,0 +1,1 @@
+"""Tests what training scripts need: takeovers, fresh pools, tensors, and early files."""
