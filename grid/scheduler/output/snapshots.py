@@ -71,12 +71,12 @@ async def take(
 
 def _running_tasks(place: Workspace) -> dict[Path, int]:
     """Return the folder of each busy worker, with the time at which its task began."""
-    now_ns = time.time_ns()
-    return {
-        Path(worker.child.root): now_ns - task.elapsed_us * 1000
-        for worker in place.runner.workers
-        if worker.child.root and (task := place.runner.tracer.running(worker))
-    }
+    booted_ns, found = time.time_ns() - time.monotonic_ns(), {}
+    for worker in place.runner.workers:
+        index, started_ns = worker.child.progress()
+        if worker.child.root and (bundle := worker.running) and bundle.at <= index < bundle.hi:
+            found[Path(worker.child.root)] = booted_ns + started_ns
+    return found
 
 
 async def _add_folder(

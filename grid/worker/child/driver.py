@@ -108,7 +108,7 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
     if setup.logs_keys:
         has_files = Private(setup, setup.sandbox).has_files if setup.sandbox else bool
         session.functions.describe = keys.Describer(bool(setup.reuse), has_files).describe
-        session.functions.identities = None if setup.verify else Identities()
+        session.functions.identities = Identities()
     if setup.reuse:
         from grid.api.reuse.judge import Judge
 

@@ -117,7 +117,9 @@ def test_no_result_is_reported_while_its_files_are_being_taken(
     monkeypatch.setenv("TMPDIR", folder.copy.base_snapshot + "/absent")
     channel = SimpleNamespace(send=lambda message, *parts: sent.append(b"".join(parts)))
     prints = SimpleNamespace(flush=lambda: None, noted=True)
-    reporter = Reporter(SimpleNamespace(channel=channel), prints, folder)  # type: ignore[arg-type]
+    reporter = Reporter(
+        SimpleNamespace(channel=channel, setup=SimpleNamespace(verify=0)), prints, folder
+    )  # type: ignore[arg-type]
     reporter.begin(wire.Run(0, 0, 0, 0, 0, 1))
     reporter.take(1)
     (Path(folder.copy.root) / "new").write_text("x")
