@@ -13,7 +13,7 @@ from cli.display.progress import Progress
 from cli.display.text import clean, listed, short
 from cli.download import damaged, fetch
 from cli.early_files import EarlyFiles
-from cli.errors import GRID_FAILED, Failure
+from cli.errors import GRID_FAILED, WRONG_USE, Failure
 from grid.ipc.answers.following import File, Snapshot
 from grid.ipc.control_client import Client, typed
 from grid.ipc.phrases import plural
@@ -25,6 +25,10 @@ def fetch_now(client: Client, job: str, into: Path) -> list[File]:
 
     A file that is not from an earlier call is never replaced. Raises Failure or ControlError.
     """
+    if into.exists() and not into.is_dir():
+        raise Failure(
+            "usage", f"{clean(str(into))} is not a folder", "choose one", status=WRONG_USE
+        )
     early = EarlyFiles(job, os.path.abspath(into))
     files = _current_files(client, job)
     changed, foreign = [], []
@@ -45,8 +49,8 @@ def fetch_now(client: Client, job: str, into: Path) -> list[File]:
         console.note("No file has changed." if files else "The job has written no file yet.")
     if foreign:
         console.warn(
-            f"not written: {listed(foreign)}, because --now replaces none of your own files. "
-            f"To get the job's: grid result {short(job)} -o NEW_FOLDER --now"
+            f"not written: {listed(foreign)}, because your own files are replaced only once the job "
+            f"has ended. To get the job's: grid result {short(job)} -o NEW_FOLDER --now"
         )
     console.say("The job is still running, so its files may be incomplete and may still change.")
     return changed

@@ -4,19 +4,37 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from typing import Any
 
 
-def awaited(future: Future[Any]) -> Generator[Any, None, Any]:
-    """Implement `await future`. Cancelling the coroutine cancels the call, as in asyncio."""
-    trio = sys.modules.get("trio")
-    try:
-        token = trio and trio.lowlevel.current_trio_token()
-    except RuntimeError:
-        token = None
-    return (_in_trio(trio, token, future) if token else _in_asyncio(future)).__await__()
+class AwaitableFuture(Future[Any]):
+    """A future that also works with `await` and `asyncio.wait`."""
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        """Wait for the result. Cancelling the coroutine cancels the call, as in asyncio."""
+        trio = sys.modules.get("trio")
+        try:
+            token = trio and trio.lowlevel.current_trio_token()
+        except RuntimeError:
+            token = None
+        return (_in_trio(trio, token, self) if token else _in_asyncio(self)).__await__()
+
+    def remove_done_callback(self, fn: Callable[..., object]) -> int:
+        """Accept the request of `asyncio.wait`, whose callback does no harm after its end."""
+        return 0
+
+
+def in_own_thread(callback: Callable[[Any], object]) -> Callable[[Any], object]:
+    """Return a done callback in a form that any thread may call.
+
+    `asyncio.wait` takes our futures for its own, and its callback must run in the event loop.
+    """
+    if getattr(callback, "__module__", "") != "asyncio.tasks":
+        return callback
+    loop = sys.modules["asyncio"].get_running_loop()
+    return lambda future: loop.is_closed() or loop.call_soon_threadsafe(callback, future)
 
 
 async def _in_asyncio(future: Future[Any]) -> Any:

@@ -24,8 +24,7 @@ import secrets
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Generator, Iterator, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -88,14 +87,11 @@ class _LocalRequests(Requests):
         return name
 
 
-class DoneFuture(Future[Any]):
+class DoneFuture(awaiting.AwaitableFuture):
     """The future of a call that has run. It can be an argument of later calls."""
 
     segment = b""
     """The value as the call returned it, whatever the script does to its own copy."""
-
-    def __await__(self) -> Generator[Any, None, Any]:
-        return awaiting.awaited(self)
 
     def __reduce__(self) -> Reduced:
         return placeholders.reduce_future(self)

@@ -16,7 +16,7 @@ from __future__ import annotations
 import concurrent.futures
 import itertools
 import threading
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from concurrent.futures._base import CANCELLED_AND_NOTIFIED, FINISHED, LOGGER, PENDING, RUNNING
 from typing import Any, TypeAlias
 
@@ -38,7 +38,7 @@ def next_settled() -> int:
     return next(_settled)
 
 
-class OrderedFuture(concurrent.futures.Future[Any]):
+class OrderedFuture(awaiting.AwaitableFuture):
     """A future that records its position in the order of completion.
 
     Subclasses must define a hash that is the same in every run of the script, so that a set of
@@ -85,9 +85,6 @@ class OrderedFuture(concurrent.futures.Future[Any]):
     def __repr__(self) -> str:
         self.load()
         return super().__repr__()
-
-    def __await__(self) -> Generator[Any, None, Any]:
-        return awaiting.awaited(self)
 
     def __reduce__(self) -> Reduced:
         return placeholders.reduce_future(self)

@@ -28,6 +28,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from grid.api import awaiting
 from grid.api.analysis.captures import Captures
 from grid.api.call_types import Args, Body, Function, Kwargs
 from grid.api.channel.flusher import FLUSH_S
@@ -391,6 +392,7 @@ class GridFuture(OrderedFuture):
 
     def add_done_callback(self, fn: Callable[[concurrent.futures.Future[Any]], object]) -> None:
         """Have `fn` called when this future is done. This starts the callback thread if needed."""
+        fn = awaiting.in_own_thread(fn)
         if self.waits_in_session and self.settled < 0:
             self._session.start_threads()
         super().add_done_callback(fn)

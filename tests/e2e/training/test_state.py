@@ -78,20 +78,24 @@ def test_loader_runs_again_only_if_its_values_or_files_differ(one: Peer) -> None
 AWAITING = """
 import asyncio, trio, grid
 
+async def waited():
+    (future,), _ = await asyncio.wait([grid.submit(abs, -3)], timeout=600)
+    return future.result()
+
 async def main():
     try:
         await grid.submit(int, "x")
     except ValueError:
         return await grid.submit(abs, -1) + await grid.submit(abs, grid.submit(abs, -2))
 
-print(asyncio.run(main()), trio.run(main))
+print(asyncio.run(main()), trio.run(main), asyncio.run(waited()))
 """
 
 
 @pytest.mark.parametrize("variable", ["GRID_SLOTS", "GRID_IN_PROCESS"])
 def test_futures_can_be_awaited(tmp_path, variable: str) -> None:
     done = run_script(tmp_path, f"import os\nos.environ['{variable}'] = '1'" + AWAITING)
-    assert (done.stdout, done.stderr) == ("3 3\n", "")
+    assert (done.stdout, done.stderr) == ("3 3 3\n", "")
 
 
 OPTUNA = """
