@@ -49,8 +49,8 @@ def fetch_now(client: Client, job: str, into: Path) -> list[File]:
         console.note("No file has changed." if files else "The job has written no file yet.")
     if foreign:
         console.warn(
-            f"not written: {listed(foreign)}, because your own files are replaced only once the job "
-            f"has ended. To get the job's: grid result {short(job)} -o NEW_FOLDER --now"
+            f"not written: {listed(foreign)}, because your own files are replaced only once the "
+            f"job has ended. To get the job's: grid result {short(job)} -o NEW_FOLDER --now"
         )
     console.say("The job is still running, so its files may be incomplete and may still change.")
     return changed
