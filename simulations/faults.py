@@ -417,7 +417,7 @@ async def suspend(fault: Fault) -> None:
         offline_s = fault.draw("offline", 0.0)
         others = [other.name for other in fault.scene.hosts if other is not host]
         if offline_s:
-            fault.scene.network.partition([host.name], others, False)
+            fault.scene.network.partition([host.name], others, one_way=False)
         host.freezer.freeze()
         try:
             await trio.sleep(fault.draw("last", ["exp", 8]))

@@ -43,7 +43,7 @@ async def outage(fault: Fault) -> None:
             continue
         scene.trace.add("outage", host.name)
         scene.count("outages")
-        scene.network.isolate(host.name, True)
+        scene.network.isolate(host.name, is_isolated=True)
         host.fails_tasks = bool(fault.options.get("fails"))
         # An outage is no excuse for a failure from before it.
         exposed = [each for each in scene.jobs if host.fails_tasks and not _has_ended(each, host)]
@@ -58,7 +58,7 @@ async def outage(fault: Fault) -> None:
             for each in exposed:
                 each.may_fail |= not _runs_elsewhere(scene, each, host)
             host.fails_tasks = False
-            scene.network.isolate(host.name, False)
+            scene.network.isolate(host.name, is_isolated=False)
             scene.trace.add("online", host.name)
         if fault.options.get("regroups"):
             await scene.until(partial(_has_one_branch, scene, job), REGROUP_S)

@@ -40,7 +40,7 @@ OWN = {
 
 async def submits(script: Any, count: int) -> None:
     """Submit single calls, and wait for each."""
-    stage = script.session.open(FUNCTION.dump(), FUNCTION.name, False)
+    stage = script.session.open(FUNCTION.dump(), FUNCTION.name, ordered=False)
     for number in range(count):
         await script.think(PAUSE_S)
         stage.page([children.segment([number], children.segment_format.CALL)])
@@ -52,7 +52,7 @@ async def small_maps(script: Any, count: int) -> None:
     """Run maps of four items, one after the other."""
     for number in range(count):
         await script.think(PAUSE_S)
-        stage = script.session.open(FUNCTION.dump(), FUNCTION.name, True)
+        stage = script.session.open(FUNCTION.dump(), FUNCTION.name, ordered=True)
         stage.page([children.segment(list(range(number, number + 4)))], final=True)
         await stage.over()
 

@@ -67,7 +67,7 @@ def _show(check: Check) -> None:
 
 
 def _checks() -> Iterator[Check]:
-    yield Check("python", True, f"{sys.version.split()[0]} at {sys.executable}")
+    yield Check("python", ok=True, text=f"{sys.version.split()[0]} at {sys.executable}")
     if not has_memfd():
         reason = (
             f"{features.VARIABLE} is set"
@@ -85,9 +85,11 @@ def _checks() -> Iterator[Check]:
     try:
         home = Home.open()
     except ControlError as error:
-        yield Check("home", False, error.message, error.hint)
+        yield Check("home", ok=False, text=error.message, hint=error.hint)
         return
-    yield Check("home", True, f"{home.path}{'' if home.joined else ' (no grid joined yet)'}")
+    yield Check(
+        "home", ok=True, text=f"{home.path}{'' if home.joined else ' (no grid joined yet)'}"
+    )
     yield from _keys(home)
     for item in _unreadable(home):
         yield Check("data", None, f"{item.path} is kept but not used: {item.reason}", item.hint)
@@ -115,13 +117,16 @@ def _uv() -> Check:
         import uv
 
         try:
-            return Check("uv", True, str(uv.find_uv_bin()))
+            return Check("uv", ok=True, text=str(uv.find_uv_bin()))
         except FileNotFoundError:
             pass
     if path := shutil.which("uv"):
-        return Check("uv", True, path)
+        return Check("uv", ok=True, text=path)
     return Check(
-        "uv", False, "not found, so jobs' dependencies can't be installed here", "pip install uv"
+        "uv",
+        ok=False,
+        text="not found, so jobs' dependencies can't be installed here",
+        hint="pip install uv",
     )
 
 
@@ -133,10 +138,10 @@ def _keys(home: Home) -> Iterator[Check]:
         if home.identity.exists():
             membership.read(home, membership.identity_of(home))
     except ConfigError as error:
-        yield Check("data", False, error.message, error.hint)
+        yield Check("data", ok=False, text=error.message, hint=error.hint)
     except OSError as error:
         text = f"{error.filename} can't be read: {error.strerror}"
-        yield Check("data", False, text, "correct the file's permissions")
+        yield Check("data", ok=False, text=text, hint="correct the file's permissions")
 
 
 def _unreadable(home: Home) -> Iterator[Unreadable]:
@@ -179,17 +184,17 @@ def _clock() -> Check:
     if now_s < YEAR_2025_S:
         return Check(
             "clock",
-            False,
-            f"the date is set to {time.strftime('%F', time.gmtime(now_s))}",
-            "set the clock, because it decides whether certificates have expired",
+            ok=False,
+            text=f"the date is set to {time.strftime('%F', time.gmtime(now_s))}",
+            hint="set the clock, because it decides whether certificates have expired",
         )
-    return Check("clock", True, time.strftime("%F %T UTC", time.gmtime(now_s)))
+    return Check("clock", ok=True, text=time.strftime("%F %T UTC", time.gmtime(now_s)))
 
 
 def _peer(home: Home) -> Iterator[Check]:
     try:
         with Client.open(home.path) as client:
-            yield Check("peer", True, "runs")
+            yield Check("peer", ok=True, text="runs")
             if difference := release.difference(client.peer_version()):
                 yield Check("update", None, *difference)
             yield from client.ask(Checks, "doctor").checks
@@ -199,7 +204,7 @@ def _peer(home: Home) -> Iterator[Check]:
         yield _sandbox()
         yield from _gpus(home)
     except ControlError as error:
-        yield Check("peer", False, error.message, error.hint)
+        yield Check("peer", ok=False, text=error.message, hint=error.hint)
 
 
 def _sandbox() -> Check:
@@ -212,7 +217,7 @@ def _sandbox() -> Check:
             "machines that it trusts"
         )
         return Check("sandbox", None, text, found.hint)
-    return Check("sandbox", True, f"jobs will run in bubblewrap ({found.bwrap})")
+    return Check("sandbox", ok=True, text=f"jobs will run in bubblewrap ({found.bwrap})")
 
 
 def _gpus(home: Home) -> list[Check]:
@@ -232,6 +237,9 @@ def _ports(home: Home) -> Check:
         found = trio.run(free_address, home, saved_options(home), RealNetwork())
     except ConfigError as error:
         return Check(
-            "ports", False, error.message, "choose another port: grid set --listen HOST:PORT"
+            "ports",
+            ok=False,
+            text=error.message,
+            hint="choose another port: grid set --listen HOST:PORT",
         )
-    return Check("ports", True, f"TCP and UDP {format_address(found)} are free")
+    return Check("ports", ok=True, text=f"TCP and UDP {format_address(found)} are free")

@@ -298,7 +298,7 @@ def leave(
             if home.joined:
                 raise
             service.remove(home)
-            _report_left(True, "To come back, ask for an invite")
+            _report_left(forgotten=True, back="To come back, ask for an invite")
             return
         if forget or not service.remove(home):
             raise
@@ -318,7 +318,7 @@ def leave(
 
 
 def _report_left(forgotten: bool, back: str) -> None:
-    console.report(Left(True, forgotten), f"This machine has left the grid. {back}")
+    console.report(Left(left=True, forgotten=forgotten), f"This machine has left the grid. {back}")
 
 
 def _confirm(question: str) -> None:

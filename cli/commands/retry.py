@@ -216,7 +216,13 @@ def _submit(
     ids: list[str] = []
     options = {"name": old.name} | ({"in-place": True} if old.in_place else {})
     job = Job(
-        Path(), [], options, None, True, None, after=[Wanted(each.id) for each in old.after or ()]
+        Path(),
+        [],
+        options,
+        None,
+        detach=True,
+        output=None,
+        after=[Wanted(each.id) for each in old.after or ()],
     )
     stream = client.stream("submit", submission=submission, detach=True)
     if (status := detached(job, home, stream, ids.append)) == DETACHED:

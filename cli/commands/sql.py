@@ -225,7 +225,9 @@ def _run_on_grid(
     try:
         with staging_folder(home.staging) as staging:
             with contextlib.chdir(script.parent):
-                submission = pack_job(Job(script, [], options, None, False, None), staging) | {
+                submission = pack_job(
+                    Job(script, [], options, stdin=None, detach=False, output=None), staging
+                ) | {
                     "lay_out": False,
                     "kind": JobKind.QUERY,
                 }

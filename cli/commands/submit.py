@@ -316,7 +316,7 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
         if not submitted:
             raise
         warning = "this machine's peer has stopped, so the job may wait until it is back"
-        _report_detached(job, Accepted(submitted, [], [], False), warning)
+        _report_detached(job, Accepted(submitted, [], [], can_close=False), warning)
         return 0
     except KeyboardInterrupt:
         if not submitted:

@@ -82,7 +82,7 @@ def resolve(home: Home, client: Client, wanted: Sequence[Wanted], in_place: bool
         # A job that works in place finds the files of all earlier jobs in its folder.
         for earlier in () if in_place or shown.in_place else shown.after or ():
             below = os.path.relpath(os.path.join(folder, earlier.folder))
-            step = Step(bytes.fromhex(earlier.id), earlier.name, False, below)
+            step = Step(bytes.fromhex(earlier.id), earlier.name, must_succeed=False, folder=below)
             steps.setdefault(earlier.id, step)
         must_succeed = MUST_SUCCEED[each.kind] or (
             shown.id in steps and steps[shown.id].must_succeed

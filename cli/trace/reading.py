@@ -121,7 +121,7 @@ class JobTrace:
                 continue
             if key not in last:
                 task = Task(*key, functions.get(key[0], ""), trace.FAILED, 0, 0)
-                last[key] = _row(self, _NO_LANE, task, False)
+                last[key] = _row(self, _NO_LANE, task, is_live=False)
                 rows.append(last[key])
             last[key].state, last[key].error = trace.FAILED, error or last[key].error
         return sorted(rows, key=lambda row: row.key)

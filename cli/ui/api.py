@@ -87,7 +87,7 @@ class Api:
         """Exchange a link's code for a token, which lasts as long as this process."""
         if not self.codes.redeem(_field(request, "code", str)):
             raise ControlError("unauthorized", "this link has expired or has been used", NEW_LINK)
-        return json_response({"token": self._tokens.issue(True)})
+        return json_response({"token": self._tokens.issue(value=True)})
 
     async def grid(self, request: Request) -> Response:
         return json_response(await self._with_peer(request, self._grid.read))

@@ -211,7 +211,9 @@ class Options:
         Raises `TypeError` if `function` is not callable or can't be pickled, or if no iterable is
         given. Raises `GridError` if the connection to the grid is lost.
         """
-        return self.start(function, iterables, True, return_exceptions).results()
+        return self.start(
+            function, iterables, ordered=True, return_exceptions=return_exceptions
+        ).results()
 
     def map_unordered(
         self,
@@ -225,7 +227,9 @@ class Options:
         Apart from the order of the results, this behaves like `map`, with the same arguments and
         errors.
         """
-        return self.start(function, iterables, False, return_exceptions).results()
+        return self.start(
+            function, iterables, ordered=False, return_exceptions=return_exceptions
+        ).results()
 
     def submit(
         self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs

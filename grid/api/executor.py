@@ -306,7 +306,7 @@ class Executor(concurrent.futures.Executor):
 
     def _start_map(self, function: Function, iterables: Iterables) -> MapStage | DependentMap:
         """Start an unlimited map of a function from `_prepare`, and return its stage."""
-        stage = self._calls.start(function, iterables, True, False)
+        stage = self._calls.start(function, iterables, ordered=True, return_exceptions=False)
         self._stages.add(stage)
         return stage
 

@@ -146,7 +146,7 @@ class Pool:
         func, bound, keywords = _split(func)
         function = self._wrap(func)
         start = partial(self._executor._start, function, (*bound, *args), {**keywords, **kwds})
-        return AsyncResult([start], False, callback, error_callback)
+        return AsyncResult([start], is_map=False, callback=callback, error_callback=error_callback)
 
     def map(
         self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int | None = None
@@ -279,7 +279,8 @@ class Pool:
         as_rows: Callable[[Sequence[Any]], Iterable[Any]],
         iterable: Iterable[Any],
         size: int | None,
-        *callbacks: Callback,
+        callback: Callback = None,
+        error_callback: Callback = None,
     ) -> AsyncResult:
         """Start a map. `as_rows` turns a chunk into an iterable of argument tuples."""
         self._check_running()
@@ -294,7 +295,7 @@ class Pool:
         starts = [
             partial(self._executor._start, function, (rows, bound, keywords), {}) for rows in chunks
         ]
-        return AsyncResult(starts, True, *callbacks)
+        return AsyncResult(starts, is_map=True, callback=callback, error_callback=error_callback)
 
     def _iterate(
         self, func: Callable[[Any], Any], iterable: Iterable[Any], size: int, is_ordered: bool

@@ -313,7 +313,9 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
     def _set_aside(self, path: str, file: File, dot: Dot) -> None:
         """Add a file below `CONFLICTS`, under a name made from its path and its hash."""
         aside = f"{CONFLICTS}/{path}.{file.blob.hex()[:12]}"
-        if self._obstacle(aside, True) or _content(self.table.get(aside) or file) != _content(file):
+        if self._obstacle(aside, overwrite=True) or _content(
+            self.table.get(aside) or file
+        ) != _content(file):
             aside = f"{CONFLICTS}.{_content(file)}"
         self.table.link(aside, replace(file, dot=dot))
 
@@ -379,7 +381,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         if covers(self.clock, [theirs.dot]):
             return False
         rival = self.table.get(path)
-        if rival is None and not self._obstacle(path, True):
+        if rival is None and not self._obstacle(path, overwrite=True):
             self.table.link(path, theirs)
             return False
         # Both sides wrote this path, and we keep our file. A third replica may have merged the same
@@ -399,7 +401,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         if not isinstance(entry, Block):
             return False
         folder = shared_start(key, entry.last).rpartition("/")[0]
-        return not (self._obstacle(folder, True) or self.table.get(folder))
+        return not (self._obstacle(folder, overwrite=True) or self.table.get(folder))
 
 
 def decode(snapshot: bytes | bytearray) -> Catalogue:

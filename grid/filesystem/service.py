@@ -101,7 +101,7 @@ class FileService:
         match request:
             case file_requests.List(path, depth, cursor):
                 page = await self.node.catalogue.ask(
-                    List(False, path, depth, bytes.fromhex(cursor)), Page
+                    List(stale=False, path=path, depth=depth, cursor=bytes.fromhex(cursor)), Page
                 ) or Page(stale=not self.node.catalogue.is_conclusive)
                 there = self.node.peers.reachable()
                 return (

@@ -34,7 +34,7 @@ class Channel:
     """
 
     def __init__(self, sock: socket.socket, decoder: msgpack.Decoder[Any]) -> None:
-        sock.setblocking(True)
+        sock.setblocking(True)  # noqa: FBT003
         self._socket = sock
         self._decoder = decoder
         # This holds the bytes that were read from the socket but not yet returned by `receive`.

@@ -72,7 +72,7 @@ class SharedMemory:
         try:
             block.write(parts)
         except BaseException as error:
-            self.released(block.path, False)
+            self.released(block.path, reusable=False)
             # Memory has run out.
             if isinstance(error, OSError):
                 return ""

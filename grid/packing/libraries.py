@@ -101,7 +101,11 @@ def _candidates(name: str, folders: Iterable[_Place], needer: Path, cwd: Path) -
             # The tarball has no symbolic links, so ".." after one would lead elsewhere in it.
             plain = os.path.normpath(path)
             is_plain = os.path.exists(plain) and os.path.samefile(path, plain)
-            yield _Place(plain, travels) if is_plain else _Place(os.path.realpath(path), False)
+            yield (
+                _Place(plain, travels)
+                if is_plain
+                else _Place(os.path.realpath(path), travels=False)
+            )
 
 
 def _is_installed(path: str) -> bool:
@@ -149,7 +153,9 @@ def _search(compiled: list[str], cwd: Path) -> tuple[list[str], dict[str, Path]]
     can find. Each of the latter maps to a file that needs it.
     """
     variable = os.environ.get(loader.LIBRARY_PATH, "")
-    from_variable = [_Place(str(cwd / each), False) for each in variable.split(":") if variable]
+    from_variable = [
+        _Place(str(cwd / each), travels=False) for each in variable.split(":") if variable
+    ]
     found: list[str] = []
     stranded: dict[str, Path] = {}
     # Each file waits together with the `rpath` that it inherits. The list grows during the loop.

@@ -127,7 +127,7 @@ async def _serve(
 
     def gpu_variables(leased: tuple[str, ...], _asked: bool) -> dict[str, str]:
         # Tasks that ask for no GPU keep the script's own variables, as its subprocesses would.
-        return gpu_devices.variables(slots.gpus, leased, False) if leased else {}
+        return gpu_devices.variables(slots.gpus, leased, sees_all=False) if leased else {}
 
     data = JobData(job, store, count_slots=count_slots)
     data.exchange = spool.exchange

@@ -48,10 +48,10 @@ class Leaving:
         try:
             if strict:
                 for step in steps:
-                    await step(note, True)
+                    await step(note, strict)
             else:
                 # A borrowed machine has little time, which neither step must use up alone.
-                await for_each(lambda step: step(note, False), steps)
+                await for_each(lambda step: step(note, strict), steps)
         except BaseException:
             self.repair.holdings.is_leaving = False
             raise

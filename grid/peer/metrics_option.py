@@ -51,7 +51,7 @@ def metrics_checks(status: Metrics) -> list[Check]:
     if status.problem:
         hint = "the peer keeps trying; to change it: grid set --metrics HOST:PORT|off"
         return [Check("metrics", None, status.problem, hint)]
-    return [Check("metrics", True, _url(status))] if status.address else []
+    return [Check("metrics", ok=True, text=_url(status))] if status.address else []
 
 
 def _url(status: Metrics) -> str:

@@ -211,7 +211,7 @@ class Peer:
         try:
             # A peer that has begun to hand over takes no work, so it must stop even after Ctrl-C.
             with trio.CancelScope(shield=True):
-                await leaving.leave(partial(_note, call), False)
+                await leaving.leave(partial(_note, call), forget=False)
         finally:
             self.stop.cancel()
         await trio.sleep_forever()

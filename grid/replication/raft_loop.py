@@ -185,7 +185,15 @@ class RaftLoop:
             raft.promise(now_s, raft.grace_s)
             self.heard_s = now_s
             # Every release takes a rejection of index 0 for a sign of life and nothing more.
-            reply = AppendReply(raft.term, False, 0, 0, 0, message.sent_us, raft.grace_ms)
+            reply = AppendReply(
+                raft.term,
+                ok=False,
+                index=0,
+                hint_index=0,
+                hint_term=0,
+                sent_us=message.sent_us,
+                grace_ms=raft.grace_ms,
+            )
             self._send(leader, reply)
 
     def _renew_lease(

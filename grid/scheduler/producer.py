@@ -150,7 +150,9 @@ class Producer(StageOwner):
             case wire.ActorCreate() if message.fn in self._functions:
                 # The job's GPUs are for its tasks. An actor would hold them until the job ends.
                 scheduler, function = self._scheduler, self._functions[message.fn]
-                options = merged(scheduler.defaults, message.options, True, scheduler.gpus_max)
+                options = merged(
+                    scheduler.defaults, message.options, nested=True, gpus_max=scheduler.gpus_max
+                )
                 self._actors.create(self.link, message, function, options)
             case wire.Reusable(stage) if self._reuser is not None:
                 self._reuser.expect(stage, payloads.read(body))
@@ -320,14 +322,14 @@ class Producer(StageOwner):
         if over and stage.index not in self._throttled:
             self._throttled.add(stage.index)
             self._scheduler.throttled[self] = None
-            self._post(wire.Throttle(self._numbers[stage.index], True), b"")
+            self._post(wire.Throttle(self._numbers[stage.index], hold=True), b"")
         elif (
             stage.index in self._throttled
             and tasks < limits.TASKS_AHEAD_MAX // 2
             and size < limits.ARGUMENT_BYTES_AHEAD_MAX // 2
         ):
             self._throttled.discard(stage.index)
-            self._post(wire.Throttle(self._numbers[stage.index], False), b"")
+            self._post(wire.Throttle(self._numbers[stage.index], hold=False), b"")
 
     def relax(self) -> None:
         """Resume the paused stages if enough of the job's tasks have finished."""

@@ -292,7 +292,11 @@ class JobData:
                 with suppress(StoreFull):
                     if self.store.can_spare(size, reserves=0.25):
                         guard = self.exchange.hostile
-                        return bytes(await self.store.adopt_file(taken, False, self.owner, guard))
+                        return bytes(
+                            await self.store.adopt_file(
+                                taken, durable=False, owner=self.owner, guard=guard
+                            )
+                        )
                 self.files_waiting += 1
                 await trio.sleep(limits.HEARTBEAT_S)
                 self.files_waiting -= 1
@@ -333,7 +337,11 @@ class JobData:
         try:
             with self._room_for(link.lstat().st_size):
                 guard = self.exchange.hostile
-                return bytes(await self.store.adopt(link, False, self.owner, guard, shared=True))
+                return bytes(
+                    await self.store.adopt(
+                        link, durable=False, owner=self.owner, guard=guard, shared=True
+                    )
+                )
         finally:
             link.unlink(missing_ok=True)
 

@@ -131,7 +131,7 @@ def checks(text: str | None, offered: tuple[str, ...] | None = None) -> list[Che
     for each in devices:
         card = card_of(each)
         named.append(f"{each} ({card.name})" if card else each)
-    return line(True, f"offers {', '.join(named)}")
+    return line(ok=True, text=f"offers {', '.join(named)}")
 
 
 def _order() -> str:

@@ -266,7 +266,7 @@ class Slots:
             # Surplus workers would keep their memory until their jobs end.
             self._is_shrinking = free < 0
             for each in self.runners:
-                _guarded(each, each.end_workers, False)
+                _guarded(each, each.end_workers, busy_too=False)
         needs_room = False
         while free > 0 and not queued.keys().isdisjoint(waiting):
             if (demand := self._next(waiting, queued, free, room)) is None:

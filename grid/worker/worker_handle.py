@@ -337,7 +337,9 @@ class WorkerHandle:
         if self._overdue == (bundle.number, index):
             message = "the task ran longer than its time limit"
             stack = traceback_text(self.child.last_stack(), f"TaskTimeout: {message}")
-            return wire.Failed(bundle.number, index, wire.TIMEOUT, "", message, stack, 0, False)
+            return wire.Failed(
+                bundle.number, index, wire.TIMEOUT, "", message, stack, 0, final=False
+            )
         status, why = self.child.status, self.child.why
         how = why or (
             f"signal {-status}" if status is not None and status < 0 else f"exit status {status}"
@@ -345,4 +347,4 @@ class WorkerHandle:
         kind, message = wire.DIED, f"the worker process died while it ran the task ({how})"
         if why == "memory":
             kind, message = wire.MEMORY, OUT_OF_MEMORY
-        return wire.Failed(bundle.number, index, kind, "", message, "", 0, False)
+        return wire.Failed(bundle.number, index, kind, "", message, "", 0, final=False)

@@ -49,7 +49,7 @@ class Drawing:
             self._ahead.update(enumerate(message.calls, message.first))
         elif isinstance(message, wire.ActorStalled):
             self._is_stalled = True
-            self._child.say(wire.Waiting(True))
+            self._child.say(wire.Waiting(blocked=True))
         elif isinstance(message, wire.ActorStart | wire.ActorWork):
             self._inbox.append(message)
         self._news.set()
@@ -88,7 +88,15 @@ class Drawing:
         options, arguments = wire.Options(), segment([0])[0]
         await session.ask(
             lambda at: wire.ActorCreate(
-                at, self._caller, position, -1, options, False, b"", arguments, ()
+                at,
+                self._caller,
+                position,
+                -1,
+                options,
+                stateless=False,
+                digest=b"",
+                arguments=arguments,
+                blobs=(),
             )
         )
         return int(session.text, 16)
@@ -105,7 +113,7 @@ class Drawing:
             await self._wait()
         if self._is_stalled:
             self._is_stalled = False
-            self._child.say(wire.Waiting(False))
+            self._child.say(wire.Waiting(blocked=False))
         answer = self._answers.pop(position)
         if answer.error:
             raise TaskFailedError(answer.error[2])
@@ -131,16 +139,18 @@ class Drawing:
     async def _delegate(self, function: Function, argument: int) -> list[int]:
         """Run two equal maps, whose tasks draw tickets. This task never calls the desk itself."""
         tickets: list[int] = []
-        self._child.say(wire.Waiting(True))
+        self._child.say(wire.Waiting(blocked=True))
         for position in range(2):
-            stage = self._session.open(function.dump(), function.name, True, place=(-1, position))
+            stage = self._session.open(
+                function.dump(), function.name, ordered=True, place=(-1, position)
+            )
             stage.page([segment([argument] * (CHILDREN // 2))], final=True)
             async with aclosing(stage.values()) as values:
                 async for _, value in values:
                     if isinstance(value, TaskFailedError):
                         raise value
                     tickets += value
-        self._child.say(wire.Waiting(False))
+        self._child.say(wire.Waiting(blocked=False))
         return tickets
 
     # ---- the desk ----
@@ -155,7 +165,7 @@ class Drawing:
         child.say(wire.ActorServe(self._caller))
         while not isinstance(start := await self._next(), wire.ActorStart):
             pass
-        child.say(wire.Waiting(True))
+        child.say(wire.Waiting(blocked=True))
         ticket = await self._unpack(start.snapshot) if start.snapshot is not None else 0
         while True:
             work: wire.ActorWork = await self._next()

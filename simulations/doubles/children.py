@@ -120,7 +120,7 @@ class _Worker:
             if index > run.lo and run.bundle <= child.recalled[1]:
                 if done:
                     child.say(
-                        wire.Done(run.bundle, lo, index, int(spent_s * 1e6), False),
+                        wire.Done(run.bundle, lo, index, int(spent_s * 1e6), final=False),
                         self._pack(run, done),
                     )
                 child.say(wire.Returned(run.bundle, index))
@@ -130,13 +130,13 @@ class _Worker:
             child.cell = (index, int(trio.current_time() * 1e9))
             began_s = trio.current_time()
             if function.name == "long":
-                child.say(wire.Slow(run.bundle, index, "", 0, False))
+                child.say(wire.Slow(run.bundle, index, "", 0, has_ended=False))
             try:
                 value = await self._task(function, argument)
             except (TaskFailedError, OSError) as error:
                 if done:
                     child.say(
-                        wire.Done(run.bundle, lo, index, int(spent_s * 1e6), False),
+                        wire.Done(run.bundle, lo, index, int(spent_s * 1e6), final=False),
                         self._pack(run, done),
                     )
                     done, spent_s = [], 0.0
@@ -195,16 +195,16 @@ class _Worker:
         children = function.children(argument)
         if not children:
             return function.value(argument)
-        stage = self.session.open(function.child.dump(), function.child.name, True)
+        stage = self.session.open(function.child.dump(), function.child.name, ordered=True)
         stage.page([segment(children)], final=True)
-        child.say(wire.Waiting(True))
+        child.say(wire.Waiting(blocked=True))
         total = 0
         async with aclosing(stage.values()) as values:
             async for _, value in values:
                 if isinstance(value, TaskFailedError):
                     raise value
                 total += value
-        child.say(wire.Waiting(False))
+        child.say(wire.Waiting(blocked=False))
         return total
 
     async def _scan(self, argument: int) -> None:
@@ -327,7 +327,7 @@ class _Driver:
             stage.close()
 
     async def submit_all(self, function: Function, bursts: list[list[int]]) -> list[int | None]:
-        stage = self.session.open(function.dump(), function.name, False)
+        stage = self.session.open(function.dump(), function.name, ordered=False)
         where: dict[int, int] = {}
 
         async def thread(arguments: list[int]) -> None:
@@ -357,7 +357,7 @@ class _Driver:
         return await self._drawing.create()
 
     async def tickets(self, desk: int, function: Function, count: int) -> AsyncIterator[int]:
-        stage = self.session.open(function.dump(), function.name, False)
+        stage = self.session.open(function.dump(), function.name, ordered=False)
         self._nursery.start_soon(
             self._feed, stage, function, [*range(desk * 1000, desk * 1000 + count)]
         )

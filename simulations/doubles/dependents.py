@@ -25,8 +25,8 @@ class _Stage(SimStage):
     """The calls of one function. `nodes` has the position in the graph of each."""
 
     def __init__(self, graph: _Graph, function: Function) -> None:
-        number = graph.session.open(function.dump(), function.name, False).number
-        super().__init__(graph.session, number, False)
+        number = graph.session.open(function.dump(), function.name, ordered=False).number
+        super().__init__(graph.session, number, ordered=False)
         graph.session.stages[number] = self
         self.nodes: list[int] = []
         self._graph = graph

@@ -123,7 +123,7 @@ class MemoryNetwork:
     def _depart(self, sender: MemoryHost, flow: Flow) -> Address:
         """Take a packet out through its firewall and router, and return its source address."""
         if sender.firewalled:
-            sender._solicited.put(flow, True)
+            sender._solicited.put(flow, value=True)
         if sender.site is None or sender.is_near(flow.remote[0]):
             return sender.address, flow.port
         return sender.site.leave(sender.name, flow)

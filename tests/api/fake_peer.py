@@ -170,7 +170,7 @@ class FakePeer:
     def _page(self, page: wire.Page, body: Any) -> None:
         data = Path(page.path).read_bytes() if page.path else bytes(body)
         if page.shared:
-            self.post(wire.Released(page.path, True))
+            self.post(wire.Released(page.path, reusable=True))
         elif page.path:
             os.unlink(page.path)
         assert sum(page.lengths) == len(data)

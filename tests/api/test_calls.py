@@ -209,14 +209,14 @@ def test_map_throttle_holds_the_feeder(peer: FakePeer) -> None:
 
     results = grid.map(len, gated())
     peer.wait_for(lambda: peer.pages)
-    peer.post(wire.Throttle(0, True))
+    peer.post(wire.Throttle(0, hold=True))
     (stage,) = current().stages.all()
     until(lambda: stage.held, "the throttle has arrived")
     first.set()
     until(lambda: stage.sent > 1 and stage.changed.sleepers, "the feeder waits")
     assert stage.sent < 2000
     assert len(peer.pages) == 1
-    peer.post(wire.Throttle(0, False))
+    peer.post(wire.Throttle(0, hold=False))
     peer.release.set()
     assert list(results) == [5] + [1000] * 2000
 
@@ -596,7 +596,7 @@ def test_options_travel_with_the_stage(peer: FakePeer) -> None:
     assert calls.submit(square, 3).result(PATIENCE_S) == 9
     assert list(calls.map(square, [1, 2])) == [1, 4]
     for stage in peer.of(wire.Stage):
-        assert stage.options == wire.Options(2, 1.5, 2, 2 << 30, ("gpu",), False)
+        assert stage.options == wire.Options(2, 1.5, 2, 2 << 30, ("gpu",), pure=False)
     grid.submit(square, 1).result(PATIENCE_S)
     assert peer.of(wire.Stage)[-1].options == wire.Options()
 

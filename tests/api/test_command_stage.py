@@ -25,7 +25,9 @@ def peer(tmp_path: Path) -> Iterator[FakePeer]:
 
 
 def begin(peer: FakePeer, pace: Pace) -> CommandStage:
-    stage = CommandStage(Settings(True, False, 0, 0.0), pace, [*"abcde"])
+    stage = CommandStage(
+        Settings(has_items=True, has_stdin=False, retries=0, timeout_s=0.0), pace, [*"abcde"]
+    )
     peer.wait_for(lambda: sent(peer) == (pace.limit or 5))
     return stage
 

@@ -11,7 +11,7 @@ from grid.ipc import wire
 from grid.ipc.watching import task_notes
 from grid.scheduler.verify.runs import vote_of_failure
 
-BARE = wire.Failed(0, 3, "raised", "KeyError", "1", "Traceback\nKeyError: 1\n", 0, False)
+BARE = wire.Failed(0, 3, "raised", "KeyError", "1", "Traceback\nKeyError: 1\n", 0, final=False)
 
 
 def received(failed: wire.Failed, body: bytes = b"") -> BaseException:
@@ -35,7 +35,7 @@ def test_machines_with_and_without_notes_cast_the_same_vote() -> None:
 
 
 def test_a_failure_without_a_traceback_keeps_its_message_and_gets_no_cause() -> None:
-    died = task_notes.noted(wire.Failed(0, 3, wire.DIED, "", "it died", "", 0, False), 2, "f")
+    died = task_notes.noted(wire.Failed(0, 3, wire.DIED, "", "it died", "", 0, final=False), 2, "f")
     assert died.traceback == "it died\ngrid: in task 2:3, f\n"
     assert received(died).__cause__ is None
 

@@ -33,7 +33,7 @@ def home(tmp_path: Path) -> Any:
 
 @pytest.fixture
 def job() -> Job:
-    return Job(Path("job.py"), [], {}, None, True, None)
+    return Job(Path("job.py"), [], {}, None, detach=True, output=None)
 
 
 @pytest.fixture(autouse=True)

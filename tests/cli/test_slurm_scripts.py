@@ -61,7 +61,9 @@ def submit(text: str, *arguments: str, script: str = "job.sh", **given) -> Simpl
     write(script, text=text)
     flags = SubmitFlags(**given)
     job = SimpleNamespace(options=flags.job_options(), notes=[], after=[])
-    found = command_of([script, *arguments], False, flags, (), job.notes)
+    found = command_of(
+        [script, *arguments], has_dashes=False, flags=flags, line=(), notes=job.notes
+    )
     job.command = slurm_scripts.adapt(found, flags, job.options, job.notes, job.after)
     if not isinstance(job.command, list):
         job.calls = [*calls_of(job.command)]
@@ -221,7 +223,13 @@ def test_output_option_with_a_pattern_of_sbatch_gets_a_warning():
 
 def test_warning_about_a_program_that_is_not_sent_names_the_command():
     notes, flags = [], SubmitFlags()
-    found = command_of(["sh", "-c", "echo $SLURM_ARRAY_TASK_ID"], True, flags, (), notes)
+    found = command_of(
+        ["sh", "-c", "echo $SLURM_ARRAY_TASK_ID"],
+        has_dashes=True,
+        flags=flags,
+        line=(),
+        notes=notes,
+    )
     slurm_scripts.adapt(found, flags, {}, notes, [])
     assert notes[0].startswith("warning: the command uses SLURM_ARRAY_TASK_ID")
 

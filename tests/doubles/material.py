@@ -44,5 +44,11 @@ def announcement(
     signed: SignedSpec | None = None,
 ) -> Announcement:
     return Announcement(
-        signed or signed_spec(nonce), epoch, LEADER.id, ("127.0.0.1", 4743), version, state, True
+        signed or signed_spec(nonce),
+        epoch,
+        LEADER.id,
+        ("127.0.0.1", 4743),
+        version,
+        state,
+        work=True,
     )

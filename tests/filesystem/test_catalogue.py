@@ -25,7 +25,8 @@ def do(state: Catalogue, operation: Operation, history: bytes = b"a") -> int:
 
 def listed(state: Catalogue, depth: int) -> list[str]:
     return [
-        row.path for row in Listings(random.Random(0)).page(state, List(depth=depth), False).rows
+        row.path
+        for row in Listings(random.Random(0)).page(state, List(depth=depth), stale=False).rows
     ]
 
 
@@ -67,10 +68,11 @@ def test_a_folder_is_replaced_between_the_pages_of_its_listing() -> None:
     state, listings = Catalogue(), Listings(random.Random(0))
     old = [f"live/{number:04}" for number in range(PAGE_ROWS + 1)]
     do(state, write(*old, "next/only"))
-    first = listings.page(state, List(path="live", depth=-1), False)
+    first = listings.page(state, List(path="live", depth=-1), stale=False)
     do(state, Rename("next", "live", replace=True))
     assert [
-        row.path for row in first.rows + listings.page(state, List(cursor=first.cursor), False).rows
+        row.path
+        for row in first.rows + listings.page(state, List(cursor=first.cursor), stale=False).rows
     ] == old
     assert listed(state, -1) == ["live/only"]
 

@@ -75,10 +75,10 @@ async def test_both_sides_of_a_partition_write_and_only_the_majority_decides(
     a, _, c = await world.add(3)
     await a.put({"old": b"0", "moved": b"1", "changed": b"2"})
     c.side = 1
-    await a.ask(file_requests.Remove(("old",), False))
+    await a.ask(file_requests.Remove(("old",), recursive=False))
     await a.put({"lock": b"a"}, overwrite=False)
     await c.put({"changed": b"3"})
-    await c.ask(file_requests.Rename("moved", "there", True, False, False))
+    await c.ask(file_requests.Rename("moved", "there", overwrite=True, replace=False, copy=False))
     with pytest.raises(BlockingIOError):
         await c.put({"lock": b"c"}, overwrite=False)
     await world.heal()
@@ -247,7 +247,7 @@ async def test_a_full_grid_refuses_until_a_removal_has_freed_space(
     await a.put(SOME | {"same": SOME["d/0"]})
     with pytest.raises(OSError, match="--storage"):
         await a.put({"more": b"x"})
-    await b.ask(file_requests.Remove(("d",), True))
+    await b.ask(file_requests.Remove(("d",), recursive=True))
     await until(lambda: a.held == b.held == 1)
     assert len(a.blobs()) == len(b.blobs()) == 1
     await a.put({"more": b"x"})
@@ -356,7 +356,7 @@ async def test_whatever_happens_what_was_acknowledged_stays(
         async def act(host: Host = host, name: str = name) -> None:
             if kept and rng.random() < 0.3:
                 del kept[name := rng.choice(list(kept))]
-                if await succeeds(host.ask(file_requests.Remove((name,), False))):
+                if await succeeds(host.ask(file_requests.Remove((name,), recursive=False))):
                     removed.append(name)
             elif await succeeds(host.put({name: name.encode()})):
                 kept[name] = name.encode()

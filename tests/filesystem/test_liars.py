@@ -60,7 +60,9 @@ async def test_a_worker_does_not_lead_by_its_own_word(
 ) -> None:
     leader, liar = await grid_with_liar(world, replica)
     true, node = leader.node.group.replica, raft.NodeId(liar.id, 1)
-    claim = asked.Standing(history or true.history, node, liar.id, (node,), (99, 99), False)
+    claim = asked.Standing(
+        history or true.history, node, liar.id, (node,), (99, 99), provisional=False
+    )
     await trio.sleep(LEASE_S + 1)
 
     async def answer(peer: bytes, request: Any) -> Any:
@@ -128,7 +130,10 @@ async def test_a_history_that_a_worker_brings_destroys_nothing(
             )
         liar.post = lambda peer, data, urgent: None
         await trio.sleep(ALONE_S)
-    for history, operation in ((b"x", Rename("a", "b")), (b"y", Remove(("lost+found",), True))):
+    for history, operation in (
+        (b"x", Rename("a", "b")),
+        (b"y", Remove(("lost+found",), recursive=True)),
+    ):
         claimed = decode(leader.node.group.replica.state.encode())
         assert do(claimed, operation, history) == 0
         if who == "prophet":
@@ -173,7 +178,7 @@ async def test_workers_write_while_the_laptops_are_closed(
     for host in closed:
         host.kill()
     await server.put({"a": b"new"})
-    await server.ask(file_requests.Remove(("b",), False))
+    await server.ask(file_requests.Remove(("b",), recursive=False))
     for host in closed[:2]:
         await host.start()
     rows, _, _ = await closed[0].ask(file_requests.List("", -1))
@@ -211,7 +216,7 @@ async def test_a_laptop_finds_what_workers_wrote_that_it_never_met(
 async def test_three_outlive_a_death_after_one_has_run_ahead_in_term(
     world: World, autojump_clock
 ) -> None:
-    leader, ahead = await grid_with_liar(world, True)
+    leader, ahead = await grid_with_liar(world, replica=True)
     before, log = ahead.node.group.replica.raft, leader.node.group.replica.raft.log
     before._new_term(5)
     await until(lambda: before.node not in log.config.voters)

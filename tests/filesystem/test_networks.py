@@ -32,7 +32,7 @@ async def ask(machine: Machine, request: Request) -> Any:
 
 async def put(machine: Machine, path: str) -> int:
     (Home(machine.home).staging / f"file-{path}").write_text(path)
-    return await ask(machine, Write(((path, f"file-{path}"),), True))
+    return await ask(machine, Write(((path, f"file-{path}"),), overwrite=True))
 
 
 async def ls(machine: Machine) -> tuple[list[str], bool]:

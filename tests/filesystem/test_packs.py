@@ -62,7 +62,12 @@ class Side:
     def list(self, path: str = "", depth: int = -1, knows_packs: bool = True) -> Any:
         listings, rows, cursor = answers.Listings(random.Random(0)), [], b""
         while True:
-            page = listings.page(self.state, List(False, path, depth, cursor), False, knows_packs)
+            page = listings.page(
+                self.state,
+                List(stale=False, path=path, depth=depth, cursor=cursor),
+                stale=False,
+                knows_packs=knows_packs,
+            )
             rows += page.rows
             if not (cursor := page.cursor):
                 return sorted(
@@ -81,7 +86,9 @@ def change_both(rng: random.Random, plain: Side, packed: Side) -> None:
     if rng.random() < 0.6:
         paths = (random_path(rng, rng.choice((2, 3, 3, 3, 3, 3))) for _ in range(rng.randint(1, 8)))
         sizes = {path: rng.randrange(1, 1 << 28) for path in paths}
-        assert packed.write(sizes, flags[0], flags[1]) == plain.write(sizes, False, flags[1])
+        assert packed.write(sizes, flags[0], flags[1]) == plain.write(
+            sizes, packed=False, overwrite=flags[1]
+        )
     else:
         operation = rng.choice(
             [
@@ -122,7 +129,7 @@ def test_packed_files_behave_as_others_in_changes_and_merges(
         for side in ours
     )
     assert packed == plain
-    state, health = ours[1].state, answers.health(ours[1].state, {}, b"", False)
+    state, health = ours[1].state, answers.health(ours[1].state, {}, b"", stale=False)
     assert (health.files, health.bytes) == (len(plain), sum(size for _, size in plain))
     assert (health.unavailable, len(health.examples)) == (len(plain), min(10, len(plain)))
     loaded = decode(state.encode())
@@ -133,14 +140,15 @@ def data_set(files: int) -> Side:
     side = Side(b"a", Catalogue())
     for at in range(0, files, 400):
         side.write(
-            {f"set/{n // 1000:03}/{n:06}.jpg": 100 + n % 7 for n in range(at, at + 400)}, True
+            {f"set/{n // 1000:03}/{n:06}.jpg": 100 + n % 7 for n in range(at, at + 400)},
+            packed=True,
         )
     return side
 
 
 def test_a_packed_file_costs_the_catalogue_a_few_bytes_even_after_scattered_changes() -> None:
     side = data_set(8_000)
-    side.write({f"set/{n // 1000:03}/{n:06}.jpg": 1 for n in range(0, 8_000, 20)}, True)
+    side.write({f"set/{n // 1000:03}/{n:06}.jpg": 1 for n in range(0, 8_000, 20)}, packed=True)
     side.do(Remove(tuple(f"set/{n // 1000:03}/{n:06}.jpg" for n in range(1, 8_000, 20))))
     assert (len(side.list()), len(side.state.table.entries())) == (7_600, 38)
     assert len(side.state.encode()) < 8_000 * 10
@@ -177,11 +185,13 @@ def test_a_malformed_block_from_a_worker_is_merged_as_empty(columns: bytes) -> N
 
 def test_an_earlier_release_never_gets_a_part_of_a_folder_or_of_a_catalogue() -> None:
     side = data_set(400)
-    side.write({f"a/{number}": 1 for number in range(answers.PAGE_ROWS + 1)}, False)
+    side.write({f"a/{number}": 1 for number in range(answers.PAGE_ROWS + 1)}, packed=False)
     for path, depth in ("", -1), ("set", -1), ("set/000", 1), ("set/000/000000.jpg", 0):
-        assert side.list(path, depth, False) == [(f"{path}/{answers.UPGRADE}".lstrip("/"), 1)]
+        assert side.list(path, depth, knows_packs=False) == [
+            (f"{path}/{answers.UPGRADE}".lstrip("/"), 1)
+        ]
     for path, depth in ("", 1), ("a", -1):
-        assert side.list(path, depth, False) == side.list(path, depth)
+        assert side.list(path, depth, knows_packs=False) == side.list(path, depth)
     with pytest.raises(msgspec.ValidationError):
         msgspec.msgpack.decode(side.state.encode(), type=Catalogue)
 
@@ -205,7 +215,7 @@ async def test_packs_wait_for_an_upgrade_and_then_survive_the_loss_of_a_holder(
     holder.kill()
     await until(lambda: all(host.held == 2 for host in hosts if host.running))
     assert await writer.files() == {"first": b"1", **files}
-    await writer.ask(file_requests.Remove(("d",), True))
+    await writer.ask(file_requests.Remove(("d",), recursive=True))
     await until(lambda: all(host.held == 1 for host in hosts if host.running))
 
 

@@ -10,7 +10,16 @@ from grid.filesystem.plan import PlacementPlan
 BORROWED, *STEADY = PEERS = [PeerId(bytes([number]) * 20) for number in range(4)]
 STATUSES = {
     peer: Status(
-        None, True, False, peer[0] << 20, 1 << 30, 0, False, 0, 0.0, is_borrowed=not peer[0]
+        None,
+        knows_files=True,
+        leaving=False,
+        used_bytes=peer[0] << 20,
+        quota_bytes=1 << 30,
+        damaged=0,
+        checking=False,
+        version=0,
+        at_s=0.0,
+        is_borrowed=not peer[0],
     )
     for peer in PEERS
 }

@@ -179,7 +179,9 @@ class Host:
             for path, end in zip(files, ends, strict=True)
         }
         return await self.ask(
-            file_requests.WritePacked(tuple((path, name) for path in files), True, parts)
+            file_requests.WritePacked(
+                tuple((path, name) for path in files), overwrite=True, parts=parts
+            )
         )
 
     async def files(self) -> dict[str, bytes]:

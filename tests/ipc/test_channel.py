@@ -59,13 +59,13 @@ def test_many_parts_and_threads(pair: Pair) -> None:
 
     def send() -> None:
         for _ in range(20):
-            child.send(wire.Waiting(True), *parts)
+            child.send(wire.Waiting(blocked=True), *parts)
 
     threads = [threading.Thread(target=send) for _ in range(4)]
     for thread in threads:
         thread.start()
     for _ in range(80):
-        assert peer.receive() == (wire.Waiting(True), b"ab" * 2000)
+        assert peer.receive() == (wire.Waiting(blocked=True), b"ab" * 2000)
     for thread in threads:
         thread.join()
     assert not peer.ready()
@@ -74,7 +74,7 @@ def test_many_parts_and_threads(pair: Pair) -> None:
 def test_a_large_body_is_writable_in_place(pair: Pair) -> None:
     child, peer = pair
     thread = threading.Thread(
-        target=child.send, args=(wire.Waiting(False), memoryview(bytes(1 << 20)))
+        target=child.send, args=(wire.Waiting(blocked=False), memoryview(bytes(1 << 20)))
     )
     thread.start()
     _, body = peer.receive()
@@ -99,12 +99,12 @@ def test_garbage_is_a_wire_error(pair: Pair, frame: bytes) -> None:
 
 def test_a_body_over_the_bound_is_refused_by_the_sender(pair: Pair) -> None:
     with pytest.raises(frames.FrameError, match="too large"):
-        pair[0].send(wire.Waiting(True), bytes(frames.BODY_BYTES_MAX + 1))
+        pair[0].send(wire.Waiting(blocked=True), bytes(frames.BODY_BYTES_MAX + 1))
 
 
 def test_sending_to_a_peer_that_is_gone(pair: Pair) -> None:
     child, peer = pair
     peer.close()
     with pytest.raises(ChannelClosed):
-        child.send(wire.Waiting(True), bytes(4_000_000))
+        child.send(wire.Waiting(blocked=True), bytes(4_000_000))
     assert child.ready()

@@ -32,7 +32,7 @@ def memory() -> Iterator[SharedMemory]:
     memory = SharedMemory(64 * MIB)
     yield memory
     for path in list(memory._sent):
-        memory.released(path, False)
+        memory.released(path, reusable=False)
 
 
 def write(memory: SharedMemory, *parts: Any) -> str:
@@ -46,7 +46,7 @@ def write(memory: SharedMemory, *parts: Any) -> str:
 def test_block_is_written_anew_whatever_its_size_was(memory: SharedMemory) -> None:
     path = write(memory, b"a" * 3 * MIB, b"", b"b" * 5)
     for size in (1, 2 * MIB, 7 * MIB + 3, 7 * MIB + 3, 100):
-        memory.released(path, True)
+        memory.released(path, reusable=True)
         assert write(memory, os.urandom(size)) == path
         assert memory.size == size
 
@@ -56,7 +56,7 @@ def test_large_parts_writable_or_not_arrive_whole(memory: SharedMemory) -> None:
     for _ in range(2):
         path = write(memory, b"x", bytearray(data), data, memoryview(bytearray(data))[1:])
         assert path, "nothing was written, so nothing was compared"
-        memory.released(path, True)
+        memory.released(path, reusable=True)
 
 
 @pytest.mark.parametrize("steps", [0, 3, 1000])
@@ -73,13 +73,13 @@ def test_block_is_whole_however_far_the_copy_from_its_end_gets(
         calls = itertools.count()
         path = write(memory, b"head", os.urandom(TWO_THREADS_BYTES_MIN + extra), b"tail")
         assert path, "nothing was written, so nothing was compared"
-        memory.released(path, True)
+        memory.released(path, reusable=True)
 
 
 def test_block_that_somebody_maps_is_not_written_anew(memory: SharedMemory) -> None:
     first = write(memory, b"a" * MIB)
     held = serialize.map_file(first, private=True)
-    memory.released(first, False)
+    memory.released(first, reusable=False)
     assert memory.size == 0
     write(memory, b"b" * MIB)
     assert held == b"a" * MIB
@@ -91,8 +91,8 @@ def test_blocks_are_bounded_and_spares_make_room(
     assert write(memory, b"x" * 65 * MIB) == ""
     first, second = write(memory, b"a" * 30 * MIB), write(memory, b"b" * 30 * MIB)
     assert write(memory, b"c" * 30 * MIB) == ""
-    memory.released(first, True)
-    memory.released(second, True)
+    memory.released(first, reusable=True)
+    memory.released(second, reusable=True)
     assert write(memory, b"d" * 60 * MIB) == second
     assert memory.size == 60 * MIB
     monkeypatch.setattr(shared_memory, "BLOCKS_MAX", 2)
@@ -109,7 +109,7 @@ def test_machine_without_room_leaves_nothing(
 
     before = len(os.listdir("/proc/self/fd"))
     if again:
-        memory.released(write(memory, b"x"), True)
+        memory.released(write(memory, b"x"), reusable=True)
     with monkeypatch.context() as patch:
         patch.setattr(
             *((os, "ftruncate") if again else (shared_memory, "open")), full, raising=False
@@ -124,7 +124,7 @@ async def test_spare_that_is_not_used_goes(
     memory: SharedMemory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shared_memory, "SPARE_S", 0.02)
-    memory.released(write(memory, b"x" * MIB), True)
+    memory.released(write(memory, b"x" * MIB), reusable=True)
     with trio.fail_after(PATIENCE_S):
         while memory.size or memory._sweeping:  # noqa: ASYNC110
             await trio.sleep(0.01)

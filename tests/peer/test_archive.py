@@ -108,7 +108,7 @@ async def machine(tmp_path, monkeypatch):
 async def test_job_does_not_expire_while_another_waits_for_it(machine):
     job = await machine.ends(content=b"result")
     waiting = SimpleNamespace(
-        state="pending", spec=SimpleNamespace(after=[Step(job, "", True, "")])
+        state="pending", spec=SimpleNamespace(after=[Step(job, "", must_succeed=True, folder="")])
     )
     machine.jobs.hosted[b"waiting"] = waiting
     assert machine.after(31 * DAY_S) == [job]

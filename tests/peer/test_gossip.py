@@ -69,7 +69,7 @@ class Peer:
 
 def first(version: int = 1, state: str = RUNNING) -> Announcement:
     return sign_announcement(
-        Announcement(SIGNED, 1, LEADER.id, ("h", 1), version, state, True), LEADER
+        Announcement(SIGNED, 1, LEADER.id, ("h", 1), version, state, work=True), LEADER
     )
 
 
@@ -80,7 +80,8 @@ def second(
         tuple(v.id for v in voters), tuple(endorse(JOB, b"", epoch, NEXT.id, v) for v in voters)
     )
     return sign_announcement(
-        Announcement(SIGNED, epoch, NEXT.id, ("h", 1), version, RUNNING, True, proof=proof), NEXT
+        Announcement(SIGNED, epoch, NEXT.id, ("h", 1), version, RUNNING, work=True, proof=proof),
+        NEXT,
     )
 
 
@@ -187,7 +188,9 @@ def alone(name: bytes) -> Announcement:
     proof = LeaderProof((LEADER.id,), (endorse(JOB, name, 2, LEADER.id, LEADER),))
     branch = Branch(name, (b"",), 1, 1, shown=1)
     return sign_announcement(
-        Announcement(SIGNED, 2, LEADER.id, ("h", 1), 1, FINISHED, True, proof=proof, branch=branch),
+        Announcement(
+            SIGNED, 2, LEADER.id, ("h", 1), 1, FINISHED, work=True, proof=proof, branch=branch
+        ),
         LEADER,
     )
 

@@ -29,7 +29,7 @@ GIB = 1 << 30
 
 async def endless(script):
     """Start tasks that outlast the test, with the job's own options."""
-    stage = script.session.open(Function("slow", 1e7).dump(), "slow", True)
+    stage = script.session.open(Function("slow", 1e7).dump(), "slow", ordered=True)
     stage.page([segment(list(range(script.tasks)))], final=True)
     await trio.sleep_forever()
 

@@ -95,7 +95,7 @@ class Peer:
     def heard(self, leader: PeerId, epoch: int, version: int = 1, state: str = RUNNING) -> None:
         voters = tuple(IDS[:3])
         announcement = Announcement(
-            SIGNED, epoch, leader, ("", 0), version, state, True, proof=LeaderProof(voters)
+            SIGNED, epoch, leader, ("", 0), version, state, work=True, proof=LeaderProof(voters)
         )
         self.board.hear(JOB, SPEC, announcement, trio.current_time())
 
@@ -420,7 +420,9 @@ async def test_replica_shows_committed_output_without_a_leader(
 ) -> None:
     followed = peers[1].follow()
     said(followed, b"committed")
-    followed.replica.job_state.apply(StageOpened(0, b"f" * 32, 1, "f", True, StageOptions()))
+    followed.replica.job_state.apply(
+        StageOpened(0, b"f" * 32, 1, "f", ordered=True, options=StageOptions())
+    )
     world.tell(peers[0], 1)
     world.kill(peers[0])
     for asker in (peers[1], peers[3]):
@@ -637,7 +639,7 @@ async def test_two_outcomes_are_shown(
     archive(peers[1], Description(leader=IDS[1].hex(), epoch=4, branch="aa"))
     branches = Branch(b"\xaa", (b"",), shown=1), Branch(b"\xbb", (b"",), shown=1)
     for branch, state in zip(branches, (FINISHED, CANCELLED), strict=True):
-        announcement = Announcement(SIGNED, 4, IDS[1], ("", 0), 1, state, False, branch=branch)
+        announcement = Announcement(SIGNED, 4, IDS[1], ("", 0), 1, state, work=False, branch=branch)
         peers[1].board.hear(JOB, SPEC, announcement, 0.0)
     shown, _ = await peers[1].ask()
     assert (shown.branch, shown.recovered) == ("aa", True)

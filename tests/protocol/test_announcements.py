@@ -32,7 +32,7 @@ SPEC = JobSpec(
 )
 ROOT_BRANCH = Branch()
 NEWS = Announcement(
-    sign_spec(SPEC, LEADER, MEMBER.chain), 1, LEADER.id, ("127.0.0.1", 1), 1, "running", True
+    sign_spec(SPEC, LEADER, MEMBER.chain), 1, LEADER.id, ("127.0.0.1", 1), 1, "running", work=True
 )
 
 

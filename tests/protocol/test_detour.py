@@ -23,7 +23,7 @@ NONCE = bytes(detour.NONCE_BYTES)
 def test_a_hub_drops_repeats_and_reorders_letters(seed, monkeypatch):
     monkeypatch.setattr(detour, "EARLY_MAX", 4)
     rng = random.Random(seed)
-    sender, receiver = Detour(1, KEY, False), Detour(1, KEY, True)
+    sender, receiver = Detour(1, KEY, is_leader=False), Detour(1, KEY, is_leader=True)
     sent, handled, at_hub, on_wire = [], [], [], deque()
     for _ in range(300):
         step = rng.choice(["hub", "hub", "direct", "pass on", "pass on", "arrive", "receipt"])
@@ -46,14 +46,14 @@ def test_a_hub_drops_repeats_and_reorders_letters(seed, monkeypatch):
 
 
 def test_messages_flow_again_after_a_queue_was_discarded():
-    sender, receiver = Detour(1, KEY, False), Detour(1, KEY, True)
+    sender, receiver = Detour(1, KEY, is_leader=False), Detour(1, KEY, is_leader=True)
     sender.directly([Beat(b"job", 1)], 10, b"")
     (second,) = sender.directly([Beat(b"job", 2)], 10, b"")
     assert receiver.take(second, is_direct=True) == [Beat(b"job", 2)]
 
 
 def test_a_hub_can_neither_change_a_letter_nor_return_it_to_its_sender():
-    end = Detour(1, KEY, False)
+    end = Detour(1, KEY, is_leader=False)
     numbered = end.by_hub([Beat(b"secret", 1)], 10, HUB, 0.0)
     letter = end.seal(A, B, numbered, NONCE)
     assert b"secret" not in letter.sealed
@@ -68,7 +68,7 @@ def test_a_hub_can_neither_change_a_letter_nor_return_it_to_its_sender():
 
 
 def test_a_full_bundle_of_the_largest_letters_fits_into_a_frame():
-    end, message = Detour(1 << 62, KEY, False), Beat(bytes(7_900), 1)
+    end, message = Detour(1 << 62, KEY, is_leader=False), Beat(bytes(7_900), 1)
     message = Beat(bytes(7_900 + detour.UNACKNOWLEDGED_BYTES_MAX - len(encode(message))), 1)
     end.sent = end.received = 1 << 61
     letter = end.seal(A, B, end.by_hub([message], 0, HUB, 0.0), NONCE)

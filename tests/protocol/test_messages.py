@@ -88,7 +88,7 @@ EXAMPLES: list[Message] = [
     JobsWanted(),
     Steal(J, 1, 4, ("gpu",), ((0, 3),), (b"h",)),
     Give(SIGNED, (SIGNED,), ((b"f", b"code"),), (b"", b"x"), ((b"b", (b"p",)),)),
-    Nothing((b"p",), True, "running", 2, 500),
+    Nothing((b"p",), parked=True, state="running", fence=2, pause_ms=500),
     Needs(J, ("actors",), Give(SIGNED, (), (), ())),
     GrantTaken(J, 7),
     GrantChain(J, (SIGNED,)),
@@ -127,9 +127,13 @@ EXAMPLES: list[Message] = [
     SilentShares(("/data",)),
     UsageWanted(3600.0),
     messages.StacksWanted(bytes(32)),
-    messages.MachineStacks([stacks.Stack(None, [stacks.Thread("main", ())])], 1, [], False),
-    messages.TraceWanted(bytes(32), [((b"m" * 20, 7), 3)], True, False),
-    messages.TracePart(9.0, [trace.PackedLane((b"m" * 20, 7), 4, 2.0, b"lane")], False, True),
+    messages.MachineStacks(
+        [stacks.Stack(None, [stacks.Thread("main", ())])], 1, [], is_attached=False
+    ),
+    messages.TraceWanted(bytes(32), [((b"m" * 20, 7), 3)], of_all=True, fresh=False),
+    messages.TracePart(
+        9.0, [trace.PackedLane((b"m" * 20, 7), 4, 2.0, b"lane")], has_more=False, is_final=True
+    ),
     KeepUsage(
         usage.Ledger(b"m" * 20, "desk", b"o" * 20, 9.0, (usage.Entry(0.0, b"o" * 20, 2.0, 0.5),))
     ),
@@ -138,7 +142,7 @@ EXAMPLES: list[Message] = [
     Mail(J, b"branch", 1, 2, b"data"),
     Dismissed(J, b"branch", 3),
     Survey(J, b"branch"),
-    Surveyed(3, 4, 4, 99, True, True),
+    Surveyed(3, 4, 4, 99, led=True, final=True),
     Endorse(J, b"branch", 4),
     Endorsed(Endorsement(b"k" * 32, b"s" * 64)),
     Keep(J, ((b"b", 9),), (b"p",)),
@@ -154,8 +158,10 @@ EXAMPLES: list[Message] = [
     messages.Wheels((), (("six==1.17.0", "unreachable"),)),
     messages.LoneFailure(*msgspec.structs.astuple(announcement())),
     messages.PartsWanted(((J, b"b" * 32),)),
-    messages.Parts(b"\2", False),
-    messages.Adopt(J, signed_spec(), (), 9.0, False, ((b"b" * 32, 9),), (b"p" * 20,)),
+    messages.Parts(b"\2", is_leaving=False),
+    messages.Adopt(
+        J, signed_spec(), (), 9.0, is_fetched=False, parts=((b"b" * 32, 9),), sources=(b"p" * 20,)
+    ),
     messages.NoticesWanted((J,), ()),
     messages.Notices((messages.Notice(J, end=announcement()),)),
     messages.InheritedWanted(J),

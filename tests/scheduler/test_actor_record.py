@@ -40,13 +40,17 @@ class Job:
             SimpleNamespace(recorder=recorder), self.work, trio.lowlevel.checkpoint
         )
         self.table = self.record.table
-        self.record.add(ActorCreated(b"a", 0, "A", b"", b"", (), StageOptions(), True, b""))
+        self.record.add(
+            ActorCreated(b"a", 0, "A", b"", b"", (), StageOptions(), stateless=True, digest=b"")
+        )
 
     def work(self) -> OpenWork:
         return OpenWork(self.ledger, {}, {SCRIPT.identity: [self.script]})
 
     def open(self, tasks: int) -> StageState:
-        stage = self.ledger.open_stage("f", False, StageOptions(), FUNCTION, 1)
+        stage = self.ledger.open_stage(
+            "f", ordered=False, options=StageOptions(), function=FUNCTION, function_size=1
+        )
         stage.place = -1, stage.index
         self.ledger.add_segments(stage.index, 0, [(tasks, 1, ())])
         return stage
@@ -87,7 +91,9 @@ def test_new_tasks_of_interleaved_stages_need_no_read_and_old_ones_need_one() ->
 
 def test_unanswered_call_stays_in_the_table_and_its_neighbours_move() -> None:
     job = Job()
-    job.record.add(ActorCreated(b"slow", 1, "B", b"", b"", (), StageOptions(), True, b""))
+    job.record.add(
+        ActorCreated(b"slow", 1, "B", b"", b"", (), StageOptions(), stateless=True, digest=b"")
+    )
     job.call(SCRIPT, 0, Parcel(b"0"))
     job.record.add(ActorCalled(b"slow", SCRIPT, 1, ((b"d", Parcel(b"x")),)))
     job.call(SCRIPT, 2, Parcel(b"2"))
@@ -133,7 +139,9 @@ def test_snapshot_frees_the_volume_with_its_actors_list_but_not_the_answers(monk
     job, freed = Job(), []
     nursery = SimpleNamespace(start_soon=lambda _, blobs=(): freed.extend(blobs))
     job.record.begin(nursery, lambda blob: True, freed.extend, 1 << 30)
-    job.record.add(ActorCreated(b"b", 1, "B", b"", b"", (), StageOptions(), False, b""))
+    job.record.add(
+        ActorCreated(b"b", 1, "B", b"", b"", (), StageOptions(), stateless=False, digest=b"")
+    )
     job.record.add(ActorCalled(b"b", SCRIPT, 0, ((b"d", stored(1)),)), [stored(1)])
     job.record.add(ActorAnswered(b"b", 0, (Parcel(bytes(200)),)))
     assert not decoder.decode(job.seal(b"list")).callers

@@ -16,7 +16,7 @@ def sent(delivery: Delivery[str]) -> list[tuple[int, int, str]]:
 
 
 def test_ordered_results_wait_for_their_predecessors() -> None:
-    delivery: Delivery[str] = Delivery(True)
+    delivery: Delivery[str] = Delivery(ordered=True)
     delivery.add(2, 4, 1, "b")
     assert sent(delivery) == []
     delivery.add(0, 2, 1, "a")
@@ -26,14 +26,14 @@ def test_ordered_results_wait_for_their_predecessors() -> None:
 
 
 def test_unordered_results_go_as_they_come() -> None:
-    delivery: Delivery[str] = Delivery(False)
+    delivery: Delivery[str] = Delivery(ordered=False)
     delivery.add(2, 4, 1, "b")
     delivery.add(0, 2, 1, "a")
     assert sent(delivery) == [(2, 4, "b"), (0, 2, "a")]
 
 
 def test_credit_holds_results_back_until_they_are_consumed() -> None:
-    delivery: Delivery[str] = Delivery(True, CREDIT)
+    delivery: Delivery[str] = Delivery(ordered=True, credit_bytes=CREDIT)
     for n in range(5):
         delivery.add(n, n + 1, 4, str(n))
     assert [item for _, _, item in sent(delivery)] == ["0", "1", "2"]
@@ -44,7 +44,7 @@ def test_credit_holds_results_back_until_they_are_consumed() -> None:
 
 
 def test_one_item_may_be_larger_than_the_credit() -> None:
-    delivery: Delivery[str] = Delivery(True, CREDIT)
+    delivery: Delivery[str] = Delivery(ordered=True, credit_bytes=CREDIT)
     delivery.add(0, 1, 1000, "a")
     delivery.add(1, 2, 0, "b")
     assert [item for _, _, item in sent(delivery)] == ["a"]
@@ -54,14 +54,14 @@ def test_one_item_may_be_larger_than_the_credit() -> None:
 
 def test_what_costs_nothing_is_not_counted() -> None:
     """Failures and cancellations have size 0, so any number of them passes flow control."""
-    delivery: Delivery[str] = Delivery(True, CREDIT)
+    delivery: Delivery[str] = Delivery(ordered=True, credit_bytes=CREDIT)
     for n in range(100):
         delivery.add(n, n + 1, 0, "x")
     assert len(sent(delivery)) == 100
 
 
 def test_consuming_more_than_was_sent_gives_no_credit_in_advance() -> None:
-    delivery: Delivery[str] = Delivery(True, CREDIT)
+    delivery: Delivery[str] = Delivery(ordered=True, credit_bytes=CREDIT)
     delivery.consumed(1_000_000)
     for n in range(4):
         delivery.add(n, n + 1, 5, str(n))
@@ -69,8 +69,8 @@ def test_consuming_more_than_was_sent_gives_no_credit_in_advance() -> None:
 
 
 def test_waiting_items_come_in_the_order_to_spill_them() -> None:
-    ordered: Delivery[str] = Delivery(True)
-    unordered: Delivery[str] = Delivery(False)
+    ordered: Delivery[str] = Delivery(ordered=True)
+    unordered: Delivery[str] = Delivery(ordered=False)
     for delivery in (ordered, unordered):
         for lo in (5, 9, 7):
             delivery.add(lo, lo + 1, 1, str(lo))

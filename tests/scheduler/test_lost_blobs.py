@@ -30,7 +30,7 @@ class World:
             opened(), cut(0, 2), msgspec.structs.replace(done(0, 2), blobs=((0, (KNOWN,)),))
         )
         ledger = Ledger()
-        ledger.open_stage("f", True, StageOptions(), b"f", 1)
+        ledger.open_stage("f", ordered=True, options=StageOptions(), function=b"f", function_size=1)
         ledger.add_segments(0, 0, [(2, 1, ())])
         self.job_state, self.counts, self.why = job_state, StoredBlobs(), ""
         self.there = False

@@ -86,7 +86,14 @@ class World:
         )
 
     def done(self, lo: int, data: bytes, elapsed_us: int = SLOW_US, pure: bool = True) -> None:
-        stage = StageState(0, "f", True, StageOptions(pure=pure), bytes(32), 10)
+        stage = StageState(
+            0,
+            "f",
+            ordered=True,
+            options=StageOptions(pure=pure),
+            function=bytes(32),
+            function_size=10,
+        )
         self.recorder.done(stage, lo, lo + 1, lo, data, ME, elapsed_us)
 
     async def stored(self, result: Any) -> bytes:
@@ -202,7 +209,9 @@ async def test_results_in_files_are_kept_though_their_owner_releases_them(
     file = world.spool.write("result", data)
     body = payloads.FileSlice(file, 0, len(data))
     file.owners = 1
-    stage = StageState(0, "f", True, StageOptions(), bytes(32), 10)
+    stage = StageState(
+        0, "f", ordered=True, options=StageOptions(), function=bytes(32), function_size=10
+    )
     world.recorder.done(stage, 0, 1, 0, body, ME, SLOW_US)
     payloads.release(body)
     nursery.start_soon(world.recorder.run)

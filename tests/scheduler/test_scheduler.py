@@ -133,7 +133,7 @@ class World:
         )
 
     def fails(self, index: int, kind: str = "raised", stage: int = 0) -> None:
-        failed = wire.Failed(0, index, kind, "ValueError", "no", "trace", 1, False)
+        failed = wire.Failed(0, index, kind, "ValueError", "no", "trace", 1, final=False)
         self.scheduler.fail(THIEF, stage, DIGEST, failed, b"pickle")
 
     def file(self, data: bytes) -> FileSlice:
@@ -332,7 +332,7 @@ async def test_failure_after_another_peer_finished_the_task(world: World) -> Non
 async def test_large_exception_goes_into_the_frame(world: World) -> None:
     world.open()
     world.page(1)
-    failed = wire.Failed(0, 0, "raised", "E", "", "", 1, True)
+    failed = wire.Failed(0, 0, "raised", "E", "", "", 1, final=True)
     world.scheduler.fail(THIEF, 0, DIGEST, failed, b"x" * wire.INLINE_BYTES_MAX)
     assert [type(message) for message, _ in world.driver.got] == [wire.Failure]
 
@@ -378,7 +378,9 @@ def finished_map(world: World, number: int, fails: bool = False) -> None:
     """Run a map of two tasks, whose function is new but has a reused number."""
     function = FUNCTION + b" " * number
     world.producer.handle(wire.Define(0, "f", DIGEST), function)
-    world.producer.handle(wire.Stage(number, 0, "f", True, wire.Options(retries=0)), b"")
+    world.producer.handle(
+        wire.Stage(number, 0, "f", ordered=True, options=wire.Options(retries=0)), b""
+    )
     world.page(2, stage=number, final=True)
     if fails:
         world.fails(0, stage=number)
@@ -478,8 +480,8 @@ async def test_empty_stage(world: World) -> None:
         wire.Page(0, 0, (1,), (3,), ((), ())),
         wire.Page(0, 5, (1,), (3,)),
         wire.Page(0, 0, (0,), (3,)),
-        wire.Stage(0, 0, "f", True),
-        wire.Stage(1, 9, "f", True),
+        wire.Stage(0, 0, "f", ordered=True),
+        wire.Stage(1, 9, "f", ordered=True),
         wire.Page(0, 4, (), (), final=True),
         wire.Cancel(3),
         wire.Consumed(3, 5),
@@ -549,7 +551,7 @@ async def test_stage_held_for_the_bytes_of_another_goes_on_when_they_are_gone(
     other = Driver(world.spool)
     nested = Producer(world.scheduler, other.post, nested=True)
     nested.handle(wire.Define(0, "f"), FUNCTION)
-    nested.handle(wire.Stage(0, 0, "g", True, parent_stage=0, parent_index=0), b"")
+    nested.handle(wire.Stage(0, 0, "g", ordered=True, parent_stage=0, parent_index=0), b"")
     large = segment_bytes(0, 1) + b" " * 20_000
     nested.handle(wire.Page(0, 0, (1,), (len(large),)), large)
     world.page(1)
@@ -593,10 +595,10 @@ async def test_children_of_a_task_run_before_what_waits_and_end_with_it(busy: Wo
     child = busy.place.children[0]
     worker = busy.place.runner.workers[0]
     child.say(wire.Define(0, "g"), FUNCTION)
-    child.say(wire.Stage(0, 0, "g", True, parent_stage=0, parent_index=0))
+    child.say(wire.Stage(0, 0, "g", ordered=True, parent_stage=0, parent_index=0))
     data = segment_bytes(0, 4)
     child.say(wire.Page(0, 0, (4,), (len(data),), final=True), data)
-    child.say(wire.Waiting(True))
+    child.say(wire.Waiting(blocked=True))
     await settle()
     second = busy.place.children[1]
     assert second.runs[0].stage == 1
@@ -675,7 +677,7 @@ async def test_producers_of_a_lost_peer_are_closed(world: World) -> None:
     for key in ((THIEF, 1), (ME, 1), (THIEF, 2)):
         world.scheduler.relay_from(key, driver.post, wire.Define(0, "f"), FUNCTION)
         world.scheduler.relay_from(
-            key, driver.post, wire.Stage(0, 0, "g", True, parent_stage=0), b""
+            key, driver.post, wire.Stage(0, 0, "g", ordered=True, parent_stage=0), b""
         )
     assert world.scheduler.close_children(THIEF) == [1, 2]
     assert [stage.complete for stage in world.scheduler.ledger.stages] == [True, False, True]

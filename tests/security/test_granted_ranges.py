@@ -101,7 +101,12 @@ async def test_claims_prints_calls_and_give_backs_count_only_for_granted_tasks(t
     assert printed == [25]
 
     for who, task in ((OTHER, 25), (THIEF, 5), (THIEF, -1), (THIEF, 26)):
-        for frame in (wire.Define(0, "f"), wire.Stage(0, 0, "f", True, wire.Options(), 0, task)):
+        for frame in (
+            wire.Define(0, "f"),
+            wire.Stage(
+                0, 0, "f", ordered=True, options=wire.Options(), parent_stage=0, parent_index=task
+            ),
+        ):
             team.helpers.handle(who.id, Relay(JOB, task, codec.encode(frame), FUNCTION))
     assert [stage.parent for stage in team.scheduler.ledger.stages] == [None, (0, 26)]
     assert {closed.token for closed in team.outgoing.take(RelayClosed)} == {25, 5, -1}

@@ -58,18 +58,18 @@ async def test_a_machine_gains_no_trust_by_the_name_that_it_gives_itself(tmp_pat
     async def members() -> dict[str, str]:
         return {"11" * 20: "desk", "22" * 20: "desk", "33" * 20: "44" * 8, "55" * 20: "lap"}
 
-    trust = TrustList(tmp_path / "trusted", MEMBERSHIP, NONE, False)
+    trust = TrustList(tmp_path / "trusted", MEMBERSHIP, NONE, network=False)
     for word in ("desk", "44" * 8, "", "5"):
         with pytest.raises(ControlError):
             await trust.add(["lap", word], members)
     assert trust.policy == Policy(sandbox=False)
     await trust.add(["lap", "2222"], members)
-    assert TrustList(tmp_path / "trusted", MEMBERSHIP, NONE, False).policy.trusted == (
+    assert TrustList(tmp_path / "trusted", MEMBERSHIP, NONE, network=False).policy.trusted == (
         b"\x55" * 20,
         b"\x22" * 20,
     )
     assert not TrustList(
-        tmp_path / "trusted", Membership.found(LEADER, OTHER, NOW_S), NONE, False
+        tmp_path / "trusted", Membership.found(LEADER, OTHER, NOW_S), NONE, network=False
     ).names
 
 
@@ -79,12 +79,12 @@ def test_trust_in_the_owners_machines_can_be_undone_and_damage_does_not_restore_
     mine = Membership(
         ROOT.public, THIEF, MEMBERSHIP.admit(THIEF.public, ROLES["member"], LEADER.id, NOW_S)
     )
-    trust = TrustList(tmp_path / "trusted", mine, NONE, False)
+    trust = TrustList(tmp_path / "trusted", mine, NONE, network=False)
     assert trust.policy.trusts_owner
     trust.remove(["owner"])
-    assert not TrustList(tmp_path / "trusted", mine, NONE, False).policy.trusts_owner
+    assert not TrustList(tmp_path / "trusted", mine, NONE, network=False).policy.trusts_owner
     (tmp_path / "trusted").write_text("{")
-    assert not TrustList(tmp_path / "trusted", mine, NONE, False).policy.trusts_owner
+    assert not TrustList(tmp_path / "trusted", mine, NONE, network=False).policy.trusts_owner
 
 
 def test_only_the_jobs_key_opens_its_values() -> None:

@@ -170,8 +170,8 @@ def test_a_job_of_a_worker_or_in_anothers_name_is_refused(
 
 def test_only_its_owner_or_an_admin_who_insists_cancels_a_job() -> None:
     run: Any = SimpleNamespace(job=JOB, spec=spec())
-    meeting("submitter", owner=LEADER.id).check_cancel(run, THIEF.id, False)
-    meeting("admin").check_cancel(run, THIEF.id, True)
+    meeting("submitter", owner=LEADER.id).check_cancel(run, THIEF.id, force=False)
+    meeting("admin").check_cancel(run, THIEF.id, force=True)
     for access, force in (
         (meeting("worker", owner=LEADER.id), True),
         (meeting("member"), True),
@@ -206,7 +206,7 @@ async def test_a_worker_changes_files_only_for_a_running_job_and_never_views() -
     for what in (
         *(events.Confirmed(), asked.Found(anyway=True), asked.Enlist(b"")),
         *(
-            events.Remove(("",), True),
+            events.Remove(("",), recursive=True),
             events.Rename("data", views),
             events.Write(((f"{views}/v", BlobId(b"")),), (), 0.0),
         ),

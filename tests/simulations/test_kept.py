@@ -192,12 +192,12 @@ def test_machine_that_missed_the_end_learns_it_after_all_other_replicas_have_lef
             await host.ready.wait()
         await trio.sleep(15)
         await desk.leave(forget=True)
-        story.network.isolate(laptop.name, True)
+        story.network.isolate(laptop.name, is_isolated=True)
         laptop.start(story.nursery)
         await laptop.ready.wait()
         await trio.sleep(offline_s)
         assert laptop.peer.jobs.is_open(story.id)
-        story.network.isolate(laptop.name, False)
+        story.network.isolate(laptop.name, is_isolated=False)
         assert await story.until(lambda: not laptop.peer.jobs.is_open(story.id), 30)
         assert (await story.ask(laptop, "show"))["state"] == "finished"
 

@@ -46,11 +46,11 @@ class Story(test_takeover.Story):
 
     def cut_off(self, host, fails=True):
         self.count("failing outages")
-        self.network.isolate(host.name, True)
+        self.network.isolate(host.name, is_isolated=True)
         host.fails_tasks = fails
 
     def reconnect(self, host):
-        self.network.isolate(host.name, False)
+        self.network.isolate(host.name, is_isolated=False)
         host.fails_tasks = False
 
     def leads(self, host):

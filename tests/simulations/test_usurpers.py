@@ -54,7 +54,7 @@ async def announce(
     me = liar.identity
     proof = LeaderProof((me.id,), (endorse(job, branch.name, 99, me.id, me),))
     claim = Announcement(
-        true.spec, 99, me.id, true.leader_address, 1, state, False, branch=branch, proof=proof
+        true.spec, 99, me.id, true.leader_address, 1, state, work=False, branch=branch, proof=proof
     )
     liar.mesh.post(victim, encode(sign_announcement(claim, me)))
 
@@ -89,7 +89,7 @@ async def depose(liar: Peer, job: JobId, true: Announcement, victim: PeerId) -> 
     claims = (
         raft.AppendEntries(1, 0, 0, 0),
         raft.AppendEntries(99, 0, 0, 0),
-        raft.AppendReply(99, False, 0),
+        raft.AppendReply(99, ok=False, index=0),
     )
     for replica in liar.replicas.all():
         for node in replica.raft.log.config.members:

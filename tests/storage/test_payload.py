@@ -60,19 +60,19 @@ def test_shared_memory_comes_back_after_all_who_see_it(world: World, worker_firs
     file.owners += 1
     file.lent += 2
     for last in (False, True):
-        (file.give_back(True) if worker_first else payloads.release(body))
+        (file.give_back(clean=True) if worker_first else payloads.release(body))
         assert not world.told
-        (payloads.release(body) if worker_first else file.give_back(True))
+        (payloads.release(body) if worker_first else file.give_back(clean=True))
         assert world.told == ([(str(world.path), True)] if last else [])
 
 
 def test_shared_memory_that_a_worker_kept_is_not_reusable(world: World) -> None:
     body, file = world.share()
     file.lent += 2
-    file.give_back(False)
+    file.give_back(clean=False)
     payloads.release(body)
     assert not world.told, "a worker may be about to map it"
-    file.give_back(True)
+    file.give_back(clean=True)
     assert world.told == [(str(world.path), False)]
 
 
@@ -94,5 +94,5 @@ def test_shared_memory_goes_with_the_job(world: World) -> None:
     with pytest.raises(FileNotFoundError):
         payloads.read(body)
     payloads.release(body)
-    file.give_back(True)
+    file.give_back(clean=True)
     assert not world.told

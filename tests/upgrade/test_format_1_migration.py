@@ -205,7 +205,7 @@ def test_a_spec_of_format_1_keeps_its_options_but_for_the_one_that_had_no_effect
     spec = codec.decode(payload, JobSpec)
     assert (spec.name, spec.options) == (
         "failed.py",
-        JobOptions(3, 1.5, 60.0, 2, 1024, ("gpu",), 3, True, network=True),
+        JobOptions(3, 1.5, 60.0, 2, 1024, ("gpu",), 3, strict=True, network=True),
     )
     assert is_format_1(payload)
     assert spec.needs == (features.FORMAT_1,)

@@ -103,14 +103,17 @@ def test_wrong_offer_is_refused(
 def test_numbers_mean_the_same_to_nvml_and_to_tasks(machine: Machine) -> None:
     machine(TWO)
     assert card_of("1") == ("GPU-a1-ff", "Fast", 2 << 30)
-    assert variables(Gpus("01"), ("1",), True) == {nvidia.VISIBLE: "1", nvidia.ORDER: "PCI_BUS_ID"}
+    assert variables(Gpus("01"), ("1",), sees_all=True) == {
+        nvidia.VISIBLE: "1",
+        nvidia.ORDER: "PCI_BUS_ID",
+    }
 
 
 def test_numbers_in_the_owners_variable_keep_their_meaning(machine: Machine) -> None:
     machine(TWO, "0")
     assert card_of("0") is None
-    assert variables(Gpus("0"), ("0",), True)[nvidia.ORDER] == "FASTEST_FIRST"
-    assert variables(Gpus(), (), True) == {nvidia.VISIBLE: "0"}
+    assert variables(Gpus("0"), ("0",), sees_all=True)[nvidia.ORDER] == "FASTEST_FIRST"
+    assert variables(Gpus(), (), sees_all=True) == {nvidia.VISIBLE: "0"}
     machine(["Same", "Same"], "1")
     assert card_of("1") == ("GPU-a1-ff", "Same", 2 << 30)
 

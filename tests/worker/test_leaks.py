@@ -25,7 +25,7 @@ def run_out(child: FakeChild, how: str) -> None:
     if how == "watcher":
         child.kill("memory")
     elif how == "refused":
-        child.say(wire.Failed(run.bundle, 1, "raised", "MemoryError", "", "", 1, True))
+        child.say(wire.Failed(run.bundle, 1, "raised", "MemoryError", "", "", 1, final=True))
     else:
         child.die(-9 if how == "kernel" else -11)
 

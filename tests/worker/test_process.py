@@ -59,7 +59,7 @@ async def test_cancelled_reader_loses_nothing(pair: tuple[Child, Channel]) -> No
     child, other = pair
     seen = []
     for _ in range(20):
-        other.send(wire.Waiting(True), b"x" * 100)
+        other.send(wire.Waiting(blocked=True), b"x" * 100)
         with trio.move_on_after(0) as scope:
             async for message, _body in child.frames:
                 seen.append(message)

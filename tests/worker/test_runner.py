@@ -315,14 +315,16 @@ async def test_worker_that_breaks_the_protocol_is_ended_and_its_work_runs_again(
     run = child.runs[0]
     child.say(
         {
-            "unknown bundle": wire.Done(99, run.lo, run.hi, 1, True),
-            "gap": wire.Done(run.bundle, run.lo + 1, run.hi, 1, True),
-            "beyond": wire.Done(run.bundle, run.lo, run.hi + 1, 1, True),
-            "empty": wire.Done(run.bundle, run.lo, run.lo, 1, False),
+            "unknown bundle": wire.Done(99, run.lo, run.hi, 1, final=True),
+            "gap": wire.Done(run.bundle, run.lo + 1, run.hi, 1, final=True),
+            "beyond": wire.Done(run.bundle, run.lo, run.hi + 1, 1, final=True),
+            "empty": wire.Done(run.bundle, run.lo, run.lo, 1, final=False),
             "failure out of turn": wire.Failed(
-                run.bundle, run.lo + 1, "raised", "", "", "", 1, False
+                run.bundle, run.lo + 1, "raised", "", "", "", 1, final=False
             ),
-            "no file": wire.Done(run.bundle, run.lo, run.hi, 1, True, str(tmp_path / "nowhere")),
+            "no file": wire.Done(
+                run.bundle, run.lo, run.hi, 1, final=True, path=str(tmp_path / "nowhere")
+            ),
         }[frame]
     )
     await settle()
@@ -495,7 +497,7 @@ async def test_rest_of_a_bundle_that_takes_too_long_is_given_back(
     await settle()
     assert held(place.runner) == [(run.lo + 10, 10_000)]
     child.say(
-        wire.Done(run.bundle, run.lo + 10, run.lo + 12, 1, True),
+        wire.Done(run.bundle, run.lo + 10, run.lo + 12, 1, final=True),
         result_bytes(run.lo + 10, run.lo + 12),
     )
     await settle()
@@ -612,7 +614,7 @@ async def test_blocked_worker_frees_its_slot_and_gives_its_bundles_back(
     child = await started(place, 10_000, 500)
     ahead = child.runs[1:]
     assert ahead
-    child.say(wire.Waiting(True))
+    child.say(wire.Waiting(blocked=True))
     await settle()
     assert [message.bundle for message, _ in child.posted if isinstance(message, wire.Revoke)] == [
         r.bundle for r in ahead
@@ -624,7 +626,7 @@ async def test_blocked_worker_frees_its_slot_and_gives_its_bundles_back(
     await settle()
     first = child.runs[0]
     assert held(place.runner) == [(0, 10_000)]
-    child.say(wire.Waiting(False))
+    child.say(wire.Waiting(blocked=False))
     child.finish(first)
     await settle()
     assert held(place.runner) == [(first.hi, 10_000)]
@@ -637,8 +639,8 @@ async def test_bundle_that_was_begun_before_it_was_asked_back(
     known_pace(place, 1e-4)
     child = await started(place, 10_000, 500)
     first, second = child.runs[:2]
-    child.say(wire.Waiting(True))
-    child.say(wire.Waiting(False))
+    child.say(wire.Waiting(blocked=True))
+    child.say(wire.Waiting(blocked=False))
     child.finish(first)
     child.finish(second)
     child.say(wire.Returned(second.bundle))
@@ -668,7 +670,7 @@ async def test_death_of_a_worker_with_stages_is_told(make: Make, scheduler: Fake
     place = make()
     child = await started(place, 10)
     child.say(wire.Define(0, "g"), b"code")
-    child.say(wire.Waiting(True))
+    child.say(wire.Waiting(blocked=True))
     await settle()
     child.cell = (0, 1)
     child.die(-9)

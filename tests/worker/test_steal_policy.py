@@ -23,7 +23,7 @@ LEADER, A, B, C = (PeerId(name * 20) for name in (b"l", b"a", b"b", b"c"))
 def thief(*jobs: JobId) -> StealPolicy:
     made = StealPolicy(random.Random(1))
     for job in jobs:
-        made.job_known(job, LEADER, 1, True, 0.0)
+        made.job_known(job, LEADER, 1, work=True, now_s=0.0)
     return made
 
 
@@ -135,7 +135,7 @@ def test_pace_of_another_than_the_leader_does_not_count() -> None:
 @pytest.mark.parametrize("reason", ["time", "poke", "announcement"])
 def test_peer_that_is_sent_away_asks_neighbours_until_it_has_reason_to_return(reason: str) -> None:
     made = StealPolicy(random.Random(1), lambda: [LEADER, A])
-    made.job_known(J, LEADER, 1, True, 0.0)
+    made.job_known(J, LEADER, 1, work=True, now_s=0.0)
     assert victim(made, 0.0) == LEADER
     made.sent_away(J, 8.0, 0.0)
     made.refused(J, (), 0.0)
@@ -147,7 +147,7 @@ def test_peer_that_is_sent_away_asks_neighbours_until_it_has_reason_to_return(re
     if reason == "poke":
         made.poked(J, LEADER, 3.0)
     if reason == "announcement":
-        made.job_known(J, LEADER, 1, True, 3.0)
+        made.job_known(J, LEADER, 1, work=True, now_s=3.0)
     assert victim(made, 12.0 if reason == "time" else 3.0) == LEADER
 
 
@@ -193,9 +193,9 @@ def test_news_of_work_ends_the_backoff_and_other_news_do_not() -> None:
     made = thief(J)
     victim(made, 0.0)
     made.refused(J, (), 0.0)
-    made.job_known(J, LEADER, 1, False, 0.001)
+    made.job_known(J, LEADER, 1, work=False, now_s=0.001)
     assert victim(made, 0.001) is None
-    made.job_known(J, LEADER, 1, True, 0.001)
+    made.job_known(J, LEADER, 1, work=True, now_s=0.001)
     assert victim(made, 0.001) == LEADER
 
 
@@ -264,7 +264,7 @@ def test_new_leader_is_asked() -> None:
     made = thief(J)
     victim(made, 0.0)
     made.refused(J, (A,), 0.0)
-    made.job_known(J, C, 1, False, 0.0)
+    made.job_known(J, C, 1, work=False, now_s=0.0)
     assert victim(made, 0.0) == C
 
 

@@ -45,7 +45,7 @@ def ui(
     port = listener.getsockname()[1]
 
     def new_link() -> str:
-        return f"http://{server.HOST}:{port}/#code={api.codes.issue(True)}"
+        return f"http://{server.HOST}:{port}/#code={api.codes.issue(value=True)}"
 
     # Hypercorn can't cancel a write to a browser that has stopped reading. The server has nothing
     # to save, so it runs in a thread that simply ends with the process.

@@ -71,7 +71,11 @@ def plan(
 
     `values` holds the values of `Uses.values`, and `parts` the `parts_of` the tasks' arguments.
     """
-    held = {name: found for name, value in values.items() if (found := objects_in(value, False))}
+    held = {
+        name: found
+        for name, value in values.items()
+        if (found := objects_in(value, attributes=False))
+    }
     passed = [part for part in parts if is_from_library(type(part))]  # type: ignore[arg-type]
     if not held and not passed:
         return {}
@@ -86,7 +90,7 @@ def plan(
 
     by_object: dict[int, set[str]] = {}
     for value, ways in read_later().values:
-        for thing in objects_in(value, False):
+        for thing in objects_in(value, attributes=False):
             by_object.setdefault(id(thing), set()).update(of_objects(value, ways))
     variables, arguments = {}, dict[str, list[str]]()
     for name, things in held.items():

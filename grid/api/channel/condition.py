@@ -29,7 +29,7 @@ class Condition(_RLock):
         self.sleepers += (sleeper,)
         state = self._release_save()  # type: ignore[attr-defined]
         try:
-            return sleeper.acquire(True, -1 if timeout is None else max(0.0, timeout))
+            return sleeper.acquire(timeout=-1 if timeout is None else max(0.0, timeout))
         finally:
             self._acquire_restore(state)  # type: ignore[attr-defined]
             self.sleepers = tuple(each for each in self.sleepers if each is not sleeper)

@@ -219,7 +219,7 @@ class Reading:
 
     def _read_one(self, until: Ready, wait_s: float, may_block: bool) -> bool:
         """Try to become the reader and store one message. Return whether a message was stored."""
-        if not self._lock.acquire(True, wait_s):
+        if not self._lock.acquire(timeout=wait_s):
             return False
         try:
             self._reader = threading.get_ident()

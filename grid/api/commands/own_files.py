@@ -76,7 +76,7 @@ class OwnFiles:
             )
         others = self.names.difference(self._names_in(self._lines[position]))
         if name := self._named_in(text, sorted(others)):
-            self.check_miss(name, False, (0, position))
+            self.check_miss(name, is_pattern=False, key=(0, position))
 
     def _named_in(self, text: str, names: Iterable[str]) -> str:
         """Return the name with the longest end that stands in `text`, or "" if there is none.

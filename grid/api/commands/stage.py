@@ -60,7 +60,14 @@ class CommandStage(MapStage):
             run = partial(records.run, settings, pace.limit == 1)
         self._report()
         super().__init__(
-            current(), run, (lines,), "run", is_ordered, options, segment_format.ONE, True
+            current(),
+            run,
+            (lines,),
+            "run",
+            is_ordered,
+            options,
+            segment_format.ONE,
+            return_exceptions=True,
         )
         paced = (line for line in lines if self._permits.acquire())
         feed.start(self, (paced if pace.limit else lines,))

@@ -345,7 +345,7 @@ def put(
 
 def check_packs() -> None:
     """Raise OSError, with advice, unless all the machines concerned can handle packed files."""
-    link.ask(file_requests.WritePacked((), True, {}))
+    link.ask(file_requests.WritePacked((), overwrite=True, parts={}))
 
 
 def _batches(files: Iterable[packs.Source]) -> Iterator[tuple[list[packs.Source], int]]:

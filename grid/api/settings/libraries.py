@@ -58,8 +58,8 @@ def _library(
         setters,
         lambda value, _: list(value.items()),
         lambda pairs, _: dict(pairs),
-        False,
-        contextual,
+        inherited=False,
+        contextual=contextual,
     )
 
 

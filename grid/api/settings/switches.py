@@ -67,9 +67,9 @@ KNOWN: Final = {
             lambda torch, name: torch.set_default_dtype(getattr(torch, name)),
         ),
         "gradients": Switch(
-            True,
-            lambda torch: torch.is_grad_enabled(),
-            lambda torch, on: torch.set_grad_enabled(on),
+            default=True,
+            get=lambda torch: torch.is_grad_enabled(),
+            set=lambda torch, on: torch.set_grad_enabled(on),
         ),
         "deterministic algorithms": Switch(
             0,
@@ -95,9 +95,9 @@ KNOWN: Final = {
     },
     "structlog": {
         "configuration": Switch(
-            False,
-            lambda structlog: structlog.is_configured() and structlog.get_config(),
-            lambda structlog, options: (
+            default=False,
+            get=lambda structlog: structlog.is_configured() and structlog.get_config(),
+            set=lambda structlog, options: (
                 structlog.configure(**options) if options else structlog.reset_defaults()
             ),
         )

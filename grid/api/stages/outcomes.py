@@ -181,7 +181,7 @@ class Unloaded(Outcome):
     def _store(self) -> str:
         requests = self._session.requests
         if self._is_from_peer:
-            return requests.ask(lambda number: wire.Put(number, self._path, True)).text
+            return requests.ask(lambda number: wire.Put(number, self._path, is_result=True)).text
         return requests.put([self._view()], self.size)
 
 

@@ -78,9 +78,9 @@ class SubmitStage(Stage):
             function,
             tuple([arg] for arg in args),
             name,
-            False,
-            options,
-            segment_format.CALL,
+            ordered=False,
+            options=options,
+            kind=segment_format.CALL,
             capture=Captures,
         )
         self._first_at = 0.0

@@ -134,7 +134,7 @@ class Checkup:
             return Check("reach", None, "no other member found", REJOIN)
         text = f"other machines: {len(known)} known, {len(connected)} connected"
         if unreachable:
-            return Check("reach", False, f"{text}, {len(unreachable)} unreachable")
+            return Check("reach", ok=False, text=f"{text}, {len(unreachable)} unreachable")
         return Check("reach", bool(connected) if known - incompatible else None, text)
 
     def _unreachable(self) -> Iterator[Check]:
@@ -142,7 +142,7 @@ class Checkup:
             text = f"can't reach {self.links.names(peers)}: {obstacle.why}"
             if error := self.links.error(peers[0]):
                 text += f" ({error})"
-            yield Check("link", False, text, obstacle.remedy)
+            yield Check("link", ok=False, text=text, hint=obstacle.remedy)
 
     def _inbound(self, answers: dict[PeerId, DialledBack], is_near: bool, command: str) -> Check:
         where = "on this network" if is_near else "from outside"
@@ -151,7 +151,7 @@ class Checkup:
         address = format_address(answers[peer].endpoint)
         if passed:
             text = f"TCP {where}: {self.links.names(passed)} can dial this machine at {address}"
-            return Check("inbound", True, text)
+            return Check("inbound", ok=True, text=text)
         text = (
             f"TCP {where}: {self.links.names(list(answers))} can't dial this machine at {address} "
             f"({answers[peer].error}), so it depends on the members that it can dial"
@@ -186,7 +186,7 @@ class Checkup:
             text = f"UDP works with {self.links.names(working)}"
             if self.links.unreachable():
                 text += " (this check leaves out the unreachable machines)"
-            yield Check("udp", True, text)
+            yield Check("udp", ok=True, text=text)
         if blocked:
             text = f"UDP does not work with {self.links.names(blocked)}, so TCP is used instead"
             hint = "grid doctor there" if working else self._open_here(command)
@@ -195,23 +195,25 @@ class Checkup:
     def _nat(self) -> Iterator[Check]:
         if hosts := self.mesh.paths.seen_hosts():
             text = f"this machine is behind a NAT: members see it at {' and '.join(hosts)}"
-            yield Check("nat", True, text)
+            yield Check("nat", ok=True, text=text)
 
     def _relays(self) -> Iterator[Check]:
         names, connected = self.links.names, self.mesh.connected()
         if chosen := [peer for peer in self.relays.chosen if peer in connected]:
             text = f"members that can't dial this machine reach it through {names(chosen)}"
-            yield Check("relay", True, text)
+            yield Check("relay", ok=True, text=text)
         through: dict[PeerId, list[PeerId]] = {}
         for peer in connected:
             if (path := self.mesh.path(peer)) is not None and path.relay is not None:
                 through.setdefault(path.relay, []).append(peer)
         for relay, peers in through.items():
-            yield Check("relay", True, f"{names([relay])} relays the traffic with {names(peers)}")
+            yield Check(
+                "relay", ok=True, text=f"{names([relay])} relays the traffic with {names(peers)}"
+            )
         if served := self.mesh.paths.relay.members():
-            yield Check("relay", True, f"this machine relays for {names(served)}")
+            yield Check("relay", ok=True, text=f"this machine relays for {names(served)}")
         if self.profile.options.relay is False:
             yield Check("relay", None, "this machine relays for nobody, because of --no-relay")
         elif rate := self.profile.options.relay_bytes_per_s:
             text = f"this machine relays at most {format_limit(rate)}/s, because of --relay-rate"
-            yield Check("relay", True, text)
+            yield Check("relay", ok=True, text=text)

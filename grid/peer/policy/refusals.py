@@ -46,7 +46,7 @@ def check(refused: Mapping[str, Mapping[str, int]]) -> Check:
     if any(reason in reasons for reasons in refused.values() for reason in FLOODS):
         hint = "let only the grid's machines through the firewall; for details: grid status --json"
         return Check("refused", None, f"this peer's port was flooded ({counts})", hint)
-    return Check("refused", True, counts)
+    return Check("refused", ok=True, text=counts)
 
 
 def _snake_case(name: str) -> str:

@@ -88,7 +88,10 @@ def checks(shares: tuple[Share, ...]) -> list[Check]:
     """Return the lines of `grid doctor` about shares that jobs can't fully use. This blocks."""
     found = [
         Check(
-            "share", False, f"{path} doesn't answer, so jobs that use it wait", "check its server"
+            "share",
+            ok=False,
+            text=f"{path} doesn't answer, so jobs that use it wait",
+            hint="check its server",
         )
         for path in unanswered(shares)
     ]

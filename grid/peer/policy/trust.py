@@ -150,7 +150,7 @@ class TrustList:
 
     def checks(self, shares: Sequence[str]) -> list[Check]:
         """Return the lines of `grid doctor` about what jobs may do here."""
-        sandbox = Check("sandbox", True, f"jobs run in bubblewrap ({self._sandbox.bwrap})")
+        sandbox = Check("sandbox", ok=True, text=f"jobs run in bubblewrap ({self._sandbox.bwrap})")
         if shares:
             sandbox.text += f" and can see these shared paths: {', '.join(shares)}"
         if self.warning:
@@ -159,7 +159,7 @@ class TrustList:
         network = (
             "may use it" if self._network else f"don't run here (to allow them: {ALLOW_NETWORK})"
         )
-        return [sandbox, Check("network", True, f"jobs that ask for the network {network}")]
+        return [sandbox, Check("network", ok=True, text=f"jobs that ask for the network {network}")]
 
     def describe(self) -> Trust:
         """Return the answer for `grid trust`."""

@@ -38,7 +38,7 @@ CHECK_S: Final = 1.0
 """The interval between readings of the Unix time. Trio's clock stops during a suspend."""
 
 Leave: TypeAlias = Callable[[SendNote, bool], Awaitable[None]]
-"""A step of `grid leave`. See `GridCommands.hand_over_files` and `GridCommands.hand_over`."""
+"""A step of `grid leave`. See `Leaving.hand_over_files` and `Leaving.leave`."""
 log = logging.getLogger(__name__)
 
 
@@ -70,11 +70,17 @@ class Departure:
         leave_jobs: Leave,
     ) -> None:
         """Take both steps when they are due, and return when the peer may stop."""
+        # The machine leaves even if files would be lost, and it stays a member.
+        strict = forget = False
         await self._until(self.drains_s)
         if not self.hurry.is_set():
-            rest(Reason(f"it leaves by {in_words(self.until_s, self.wall_s())}", True))
+            rest(
+                Reason(
+                    f"it leaves by {in_words(self.until_s, self.wall_s())}", lets_tasks_finish=True
+                )
+            )
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(leave_files, _note, False)
+                nursery.start_soon(leave_files, _note, strict)
                 await self._until(self.closes_s)
                 nursery.cancel_scope.cancel()
         log.warning("this machine leaves the grid, because it was only borrowed")
@@ -83,9 +89,9 @@ class Departure:
             copied_s = trio.current_time()
             if self.hurry.is_set() and has_jobs():
                 copied_s += BLOBS_S
-            await leave_files(_note, False)
+            await leave_files(_note, strict)
             await trio.sleep_until(copied_s)
-        await leave_jobs(_note, False)
+        await leave_jobs(_note, forget)
 
     async def _until(self, wall_s: float) -> None:
         while not self.hurry.is_set() and (left_s := wall_s - self.wall_s()) > 0:

@@ -20,6 +20,7 @@ import math
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
@@ -149,7 +150,9 @@ class Traces:
                     if job in self._ending:
                         self._ending[job] -= 1
                     if (sources := self._sources(job)) is not None:
-                        self._nursery.start_soon(self._refresh, job, sources, False)
+                        self._nursery.start_soon(
+                            partial(self._refresh, job, sources, is_watched=False)
+                        )
 
     def _sources(self, job: JobId) -> _Sources | None:
         """Return the sources of a job that this peer leads or keeps, and None for any other."""
@@ -163,7 +166,10 @@ class Traces:
             return sources._replace(helpers={*sources.helpers, *helpers})
         if known.output.outcome is None and (replica := self._jobs.hosted[job].replica):
             return _Sources(
-                replica.leader, replica.voters, [*map(PeerId, replica.job_state.tallies)], False
+                replica.leader,
+                replica.voters,
+                [*map(PeerId, replica.job_state.tallies)],
+                has_ended=False,
             )
         return _Sources.of(known.describe())
 
@@ -188,13 +194,15 @@ class Traces:
     async def _pull_all(self, job: JobId, loaded: _Loaded, sources: _Sources, fresh: bool) -> bool:
         """Pull from the leader, or else from all other sources. Return True if that was final."""
         if sources.leader is not None and self._can_ask(sources.leader):
-            part = await self._pull(job, loaded, sources.leader, True, fresh)
+            part = await self._pull(job, loaded, sources.leader, keeps_job=True, fresh=fresh)
             if part is not None and (part.is_final or not sources.has_ended):
                 return part.is_final
         answers: list[TracePart | None] = []
 
         async def pull(peer: PeerId) -> None:
-            answers.append(await self._pull(job, loaded, peer, peer in sources.replicas, False))
+            answers.append(
+                await self._pull(job, loaded, peer, peer in sources.replicas, fresh=False)
+            )
 
         writers = (PeerId(peer) for peer, _ in loaded.trace.lanes)
         machines = sorted({*sources.replicas, *sources.helpers, *writers})
@@ -270,10 +278,10 @@ class Traces:
         """Return as many of the lanes that another peer lacks as fit into a message."""
         job = JobId(wanted.job)
         if self._jobs.archived.was_removed(job):
-            return TracePart(self._wall_s(), [], False, False)
+            return TracePart(self._wall_s(), [], has_more=False, is_final=False)
         sources = self._sources(job) if wanted.fresh else None
         if sources is not None and sources.leader == self._jobs.me:
-            await self._refresh(job, sources, True)
+            await self._refresh(job, sources, is_watched=True)
         trace = self._load(job).trace if wanted.of_all else Trace()
         # A leader packs its lane once for each of its own pulls, and not once for each replica.
         if job not in self._jobs.led or not wanted.of_all:
@@ -295,7 +303,7 @@ class Traces:
 
         async def refresh() -> None:
             try:
-                await self._refresh(job, sources, True)
+                await self._refresh(job, sources, is_watched=True)
             finally:
                 refreshed.set()
 

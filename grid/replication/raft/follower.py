@@ -69,7 +69,9 @@ class FollowerRole(RaftBase):
         self._acknowledge(sender, last, message.sent_us)
 
     def _acknowledge(self, leader: NodeId, index: int, sent_us: int) -> None:
-        reply = AppendReply(self.term, True, index, sent_us=sent_us, grace_ms=self.grace_ms)
+        reply = AppendReply(
+            self.term, ok=True, index=index, sent_us=sent_us, grace_ms=self.grace_ms
+        )
         self._send(Point.SEND_APPEND_REPLY, leader, reply)
 
     def _new_entries(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
@@ -88,10 +90,10 @@ class FollowerRole(RaftBase):
         hint = self.log.agree_at_most(message.prev_index, message.prev_term)
         reply = AppendReply(
             self.term,
-            False,
-            message.prev_index,
-            hint,
-            self.log.term_at(hint) or 0,
+            ok=False,
+            index=message.prev_index,
+            hint_index=hint,
+            hint_term=self.log.term_at(hint) or 0,
             sent_us=message.sent_us,
             grace_ms=self.grace_ms,
         )

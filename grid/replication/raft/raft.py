@@ -194,13 +194,13 @@ class Raft(CandidateRole, FollowerRole):
         """Reject a request from an old term, and tell its sender the current term (section 3.3)."""
         if isinstance(message, RequestVote):
             point = Point.SEND_PRE_VOTE_REPLY if message.pre else Point.SEND_VOTE
-            self._send(point, sender, VoteReply(self.term, False, message.pre))
+            self._send(point, sender, VoteReply(self.term, granted=False, pre=message.pre))
         elif isinstance(message, AppendEntries | InstallSnapshot):
             index = message.prev_index if isinstance(message, AppendEntries) else message.index
             self._send(
                 Point.SEND_APPEND_REPLY,
                 sender,
-                AppendReply(self.term, False, index, sent_us=message.sent_us),
+                AppendReply(self.term, ok=False, index=index, sent_us=message.sent_us),
             )
 
     def _compacted(self, index: int, data: bytes) -> None:

@@ -103,7 +103,16 @@ class Hosts(StageOwner):
         scheduler, digest = self._scheduler, blake3(created.function).digest()
         function = Function(digest, digest, created.function, created.name)
         name = wire.ACTOR_PREFIX + created.name
-        stage = scheduler.open_stage(self, function, name, True, created.options, None, index, True)
+        stage = scheduler.open_stage(
+            self,
+            function,
+            name,
+            ordered=True,
+            options=created.options,
+            parent=None,
+            index=index,
+            submitted=True,
+        )
         self.stages[stage.index] = created.actor
         self._hosts[created.actor] = _Host(created.actor, stage)
 

@@ -305,7 +305,7 @@ class Completions:
             failure.message,
             failure.traceback,
             failure.elapsed_us,
-            False,
+            final=False,
         )
         try:
             if failure.segment:

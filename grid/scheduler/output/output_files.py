@@ -209,7 +209,9 @@ async def _store(
     else:
         path = exchange.private_path()
         await trio.to_thread.run_sync(_pack, top, root, batch, path)
-    stored = await store.adopt_file(path, True, owner, guard=alone and exchange.hostile)
+    stored = await store.adopt_file(
+        path, durable=True, owner=owner, guard=alone and exchange.hostile
+    )
     blob = BlobRef(bytes(stored), sum(file[2] for file in batch))
     if store.size(stored) != blob.size:
         raise PeerError(f"{first} was still being written after the script had ended")

@@ -305,7 +305,9 @@ class RecordMatcher:
                 self._used.setdefault(stage, RangeSet()).add(*tasks)
         if record and alike and not (is_call and self._looks_elsewhere(record, first, end)):
             return Verdict(
-                True, self._take(stage, [(entry.lo, entry) for entry in known]), cancelled=cancelled
+                same=True,
+                reuse=self._take(stage, [(entry.lo, entry) for entry in known]),
+                cancelled=cancelled,
             )
         reuse: list[Reuse] = []
         keys = self._arguments.keys_of(count, digest, data) if is_call else None
@@ -319,16 +321,16 @@ class RecordMatcher:
             if alike and own == sum(one.hi - one.lo for one in reuse) == sum(
                 entry.hi - entry.lo for entry in known
             ):
-                return Verdict(True, reuse, cancelled=cancelled)
+                return Verdict(same=True, reuse=reuse, cancelled=cancelled)
             if not all(map(self._is_used, known)):
                 function, _, parent = self._kinds[stage]
                 self._passed.add((function, parent))
         if record is None:
-            return Verdict(False, reuse)
+            return Verdict(same=False, reuse=reuse)
         unmatched = list(_unmatched(record, first, end, reuse))
         for piece in unmatched:
             if data is not None and (piece.first, piece.count) == (first, count):
-                return Verdict(False, reuse, piece.arguments)
+                return Verdict(same=False, reuse=reuse, compare=piece.arguments)
         if is_call and not reuse and not all(map(self._is_used, known)):
             self.diverged.add(stage)
         # The results recorded at this position will never be used, so delivery must not wait for
@@ -336,7 +338,7 @@ class RecordMatcher:
         # calls later.
         if not is_call and (unmatched or data):
             self._drop_turns(record, first, end)
-        return Verdict(False, reuse)
+        return Verdict(same=False, reuse=reuse)
 
     def _is_call(self, stage: int, count: int, data: bytes | None) -> bool:
         """Return True if the segment holds submitted calls, which can match at any position."""

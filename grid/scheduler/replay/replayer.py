@@ -339,7 +339,7 @@ class Replayer:
         result = reuse.result
         if isinstance(result, TaskFailed):
             texts = result.kind, result.type_name, result.message, result.traceback
-            failure = wire.Failed(0, reuse.lo, *texts, 0, False)
+            failure = wire.Failed(0, reuse.lo, *texts, elapsed_us=0, final=False)
             self._scheduler.recorded_failure(stage, failure, result.exception, result.peer)
         else:
             skip = reuse.source_first - result.first

@@ -272,7 +272,11 @@ class Reuser:
         for task, name in match.among(earlier.nested):
             index, parent = scheduler.ledger.next_stage, (stage.index, task)
             scheduler.ledger.next_stage += 1
-            self.record(StageOpened(index, bytes(32), 0, name, True, stage.options, parent))
+            self.record(
+                StageOpened(
+                    index, bytes(32), 0, name, ordered=True, options=stage.options, parent=parent
+                )
+            )
             self.record(StageClosed(index, 0))
         for task, part in match.among(earlier.blobs):
             self.counts.add(part.blob, (stage.index, task))

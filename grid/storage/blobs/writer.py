@@ -86,7 +86,7 @@ class Writer:
         blob: BlobId,
         size: int,
         publish: Callable[[Path, str], Awaitable[None]],
-        ended: Callable[[bool, bool], None],
+        ended: Callable[..., None],
         known: KnownChunks | None = None,
     ) -> None:
         self.blob = blob
@@ -103,6 +103,7 @@ class Writer:
         self._path = path
         self._publish = publish
         self._ended = ended
+        """Called once when the file is closed, with the flags `published` and `kept`."""
         self._known = known
         self._hashes = b""
         # A new file has no chunks, so `recheck` need not read it.
@@ -176,7 +177,7 @@ class Writer:
                 f"the data for blob {short_hash(self.blob)} has the hash {short_hash(found)}"
             )
         self._shut()
-        self._ended(True, False)
+        self._ended(published=True, kept=False)
         await self._publish(self._path, owner)
         if self._known:
             self._known.add(self.blob, self.size, self._hashes)
@@ -188,7 +189,7 @@ class Writer:
             keep = self.resumable and bool(self.have)
             if not keep:
                 unlink_quietly(self._disk, self._path)
-            self._ended(False, keep)
+            self._ended(published=False, kept=keep)
 
     def discard(self) -> None:
         """Close and delete the file. Further calls do nothing."""

@@ -147,8 +147,8 @@ class Routes:
         now = self._announced = dict(listed[:LISTED_MAX])
         added = tuple(member for peer, member in now.items() if before.get(peer) != member)
         removed = tuple(peer for peer in before if peer not in now)
-        whole = codec.encode(Neighbours(True, tuple(now.values()), ()))
-        change = codec.encode(Neighbours(False, added, removed))
+        whole = codec.encode(Neighbours(whole=True, added=tuple(now.values()), removed=()))
+        change = codec.encode(Neighbours(whole=False, added=added, removed=removed))
         for link in links.values():
             informed = link in self._informed
             if informed and not (added or removed):

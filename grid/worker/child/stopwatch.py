@@ -166,7 +166,12 @@ class Stopwatch:
         self._was_slow = elapsed_ns >= SLOW_NS
         if error is not None or self._was_slow:
             cpu_us = cpu_us or own_cpu_us()
-            self._tell(elapsed_ns, True, max(0, cpu_us - self._since_cpu_us), error or "")
+            self._tell(
+                elapsed_ns,
+                has_ended=True,
+                cpu_us=max(0, cpu_us - self._since_cpu_us),
+                error=error or "",
+            )
         self._task, self._arguments = _NONE, None
         self._since_ns, self._since_cpu_us = end_ns, cpu_us or self._read_cpu_us
 

@@ -66,7 +66,7 @@ def serve(control_fd: int) -> Callable[[], int]:
     This function returns only in a forked child. It then returns the child's main function.
     """
     connection = socket.socket(fileno=control_fd)
-    connection.setblocking(True)
+    connection.setblocking(True)  # noqa: FBT003
     processes.adopt_orphans()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     preload()
@@ -108,8 +108,8 @@ class Zygote:
         In a forked child, return the child's main function instead.
         """
         wake_read, wake_write = socket.socketpair()
-        wake_read.setblocking(False)
-        wake_write.setblocking(False)
+        wake_read.setblocking(False)  # noqa: FBT003
+        wake_write.setblocking(False)  # noqa: FBT003
         signal.set_wakeup_fd(wake_write.fileno(), warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
         poll = self._poll

@@ -51,7 +51,7 @@ class ChildChannel:
     """The connection to one child process."""
 
     def __init__(self, channel: socket.socket, cell: mmap.mmap | None) -> None:
-        channel.setblocking(False)
+        channel.setblocking(False)  # noqa: FBT003
         self.exited = trio.Event()
         self.received_bytes = 0
         self._socket = channel

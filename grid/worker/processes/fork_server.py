@@ -83,7 +83,7 @@ class ForkServer:
         sandbox_spec: SandboxSpec | None,
         sandbox_info: wire.SandboxInfo | None,
     ) -> None:
-        connection.setblocking(False)
+        connection.setblocking(False)  # noqa: FBT003
         self._process = process
         self._socket = connection
         self._stderr = stderr

@@ -235,7 +235,11 @@ class Installer:
             wheels = [pin for pin in pins if pin not in sources]
             try:
                 if wheels:
-                    command = [*confined, *self._command(wheels, venv, True), "--no-build"]
+                    command = [
+                        *confined,
+                        *self._command(wheels, venv, has_credentials=True),
+                        "--no-build",
+                    ]
                     await tools.run(command, work, env, limits=self.build_limits)
             except EnvironmentFailed as error:
                 names = _NO_WHEEL.findall(str(error))

@@ -483,9 +483,9 @@ class Helper:
             if answer.fence > steal.epoch:
                 self._outgoing.post(ask.victim, JobsWanted())
             return _Answer(
-                False,
-                tuple(map(PeerId, answer.hints[: limits.HINTS_MAX])),
-                answer.parked,
+                granted=False,
+                hints=tuple(map(PeerId, answer.hints[: limits.HINTS_MAX])),
+                parked=answer.parked,
             )
         if (
             not isinstance(answer, Give)

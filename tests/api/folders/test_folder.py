@@ -241,7 +241,9 @@ def test_file_that_is_mapped_in_the_middle_of_a_long_loop_of_calls_is_sent(
     searches = Mock(wraps=layers.open_inodes)
     monkeypatch.setattr(layers, "open_inodes", searches)
     (tmp_path / "base").mkdir()
-    capture = Folder(str(tmp_path / "copy"), str(tmp_path / "base"), False).layer_builder.capture
+    capture = Folder(
+        str(tmp_path / "copy"), str(tmp_path / "base"), worker=False
+    ).layer_builder.capture
     assert [capture() for _ in range(5)] == [()] * 5
     assert searches.call_count == (2 if HAS_PROC else 5)
     path = tmp_path / "copy" / subfolder / "table"

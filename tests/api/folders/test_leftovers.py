@@ -29,7 +29,9 @@ class Worker:
         home.mkdir(exist_ok=True)
         self.home, self.watch = home, Watch(str(home))
         setup = wire.Setup("worker", "", "", "", 0, "", ("~/.mine",), "", str(home.parent))
-        sandbox_info = wire.SandboxInfo((), (str(home),), False, (f"{home}/shared",), home.name)
+        sandbox_info = wire.SandboxInfo(
+            (), (str(home),), network=False, mounted=(f"{home}/shared",), id=home.name
+        )
         self.journal = private.Journal(private.Private(setup, sandbox_info), self.watch)
 
     def task(self, *names: str, data: bytes = LINE) -> list[Leftover]:

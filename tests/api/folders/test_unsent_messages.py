@@ -84,7 +84,8 @@ def test_hidden_file_is_not_said_to_be_absent() -> None:
     )
     for error in (missing, nameless):
         unsent_messages.explain(
-            error, msgspec.structs.replace(SETUP, sandbox=wire.SandboxInfo(("/",), (), False))
+            error,
+            msgspec.structs.replace(SETUP, sandbox=wire.SandboxInfo(("/",), (), network=False)),
         )
         assert "grid set --share" in error.__notes__[-1]
     assert missing.__notes__[0].startswith("/nowhere/a.csv is out of reach on peer red")
@@ -108,6 +109,6 @@ def test_error_of_a_library_gets_advice(
 ) -> None:
     monkeypatch.setenv("HOME", "/nowhere/home")
     unsent_messages.explain(
-        error, msgspec.structs.replace(SETUP, sandbox=wire.SandboxInfo(("/",), (), False))
+        error, msgspec.structs.replace(SETUP, sandbox=wire.SandboxInfo(("/",), (), network=False))
     )
     assert advice in error.__notes__[-1]

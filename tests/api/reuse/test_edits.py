@@ -78,8 +78,8 @@ def reused_after(old: Path, new: Path) -> tuple[int, ...]:
     before = maps_of(old)
     stages = tuple(
         book.Stage(
-            index, name, True, False, b"".join(described.key), b"", True,
-            (book.Arguments(0, len(results), b"", data),), (), (),
+            index, name, ordered=True, submitted=False, key=b"".join(described.key), resources=b"", pure=True,
+            arguments=(book.Arguments(0, len(results), b"", data),), results=(), blobs=(),
         )
         for index, (name, described, data, results) in enumerate(before)
     )  # fmt: skip
@@ -89,7 +89,7 @@ def reused_after(old: Path, new: Path) -> tuple[int, ...]:
         if (text := (old / path.name).read_bytes()) != path.read_bytes()
     }
     inputs = book.FILES if differing.pop("input.txt", None) else ""
-    known = book.Book("", book.Earlier("job", stages, False), inputs=inputs)
+    known = book.Book("", book.Earlier("job", stages, has_actors=False), inputs=inputs)
     sources = Sources(str(new), str(new), str(new / "job.py"), differing)
     judge = Judge(known, sources, lambda data: data if isinstance(data, bytes) else None)
     counts = []

@@ -27,13 +27,13 @@ def test_ready_calls_wait_while_the_peer_asks_for_a_pause(peer: FakePeer) -> Non
     first = grid.submit(operator.neg, 1)
     calls = [grid.submit(abs, first) for _ in range(100)]
     stage = current().stages.by_number[1]
-    peer.post(wire.Throttle(1, True))
+    peer.post(wire.Throttle(1, hold=True))
     until(lambda: stage.held, "the throttle has arrived")
     peer.release.set()
     until(lambda: len(stage._released) == 100, "all calls are ready")
     assert len(peer.pages) == 1
     calls[50].cancel()
-    peer.post(wire.Throttle(1, False))
+    peer.post(wire.Throttle(1, hold=False))
     assert [call.result() for call in calls if not call.cancelled()] == [1] * 99
     assert [(page.first, page.counts) for page in peer.pages[1:]] == [(0, (50,)), (51, (49,))]
 

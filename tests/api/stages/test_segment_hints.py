@@ -40,22 +40,26 @@ def pausing(items: list[Any], pauses: dict[int, threading.Event]) -> Iterator[An
 
 def test_record_is_taken_in_the_order_of_opening_by_name_and_kind(tmp_path: Path) -> None:
     stages = [
-        segment_hints.StageCuts("f", True, (1, 2, 2)),
-        segment_hints.StageCuts("f", False, (5,)),
-        segment_hints.StageCuts("f", True, (7,)),
+        segment_hints.StageCuts("f", ordered=True, counts=(1, 2, 2)),
+        segment_hints.StageCuts("f", ordered=False, counts=(5,)),
+        segment_hints.StageCuts("f", ordered=True, counts=(7,)),
     ]
     record = segment_hints.RecordedHints(recorded(tmp_path, *stages))
-    taken = [record.take("f", True), record.take("f", True), record.take("f", False)]
+    taken = [
+        record.take("f", ordered=True),
+        record.take("f", ordered=True),
+        record.take("f", ordered=False),
+    ]
     assert [list(cuts) for cuts in taken] == [[1, 2, 2], [7], [5]]
-    assert not record.take("f", True)
-    assert not record.take("g", True)
+    assert not record.take("f", ordered=True)
+    assert not record.take("g", ordered=True)
 
 
 @pytest.mark.parametrize("content", [b"", b"garbage", b"\x93\x01\x02\x03", None])
 def test_damaged_record_is_none(tmp_path: Path, content: bytes | None) -> None:
     if content is not None:
         (tmp_path / "cuts").write_bytes(content)
-    assert segment_hints.RecordedHints(str(tmp_path / "cuts")).take("f", True) == deque()
+    assert segment_hints.RecordedHints(str(tmp_path / "cuts")).take("f", ordered=True) == deque()
 
 
 CUTS = [1, 30, 2, 7, 60]
@@ -78,7 +82,7 @@ def test_map_is_cut_where_it_was_and_then_as_usual(
     items = INPUTS[name]
     pauses = {index: threading.Event() for index in (0, 5, 31, 33, 99)} if kind == "paused" else {}
     feed: Any = {"list": items, "tuple": tuple(items)}.get(kind, pausing(items, pauses))
-    path = recorded(tmp_path, segment_hints.StageCuts("repr", True, tuple(CUTS)))
+    path = recorded(tmp_path, segment_hints.StageCuts("repr", ordered=True, counts=tuple(CUTS)))
     with driving(tmp_path / "peer", replay=path) as peer:
         results = grid.map(repr, feed)
         for index, event in pauses.items():
@@ -99,7 +103,7 @@ def test_map_whose_input_pauses_within_a_recorded_segment_goes_on(tmp_path: Path
     """
     arrived = threading.Event()
     items = [(n,) for n in range(40)]
-    path = recorded(tmp_path, segment_hints.StageCuts("repr", True, (10, 20, 10)))
+    path = recorded(tmp_path, segment_hints.StageCuts("repr", ordered=True, counts=(10, 20, 10)))
     with driving(tmp_path / "peer", replay=path) as peer:
         results = grid.map(repr, pausing(items, {14: arrived}))
         for n in range(14):
@@ -110,7 +114,7 @@ def test_map_whose_input_pauses_within_a_recorded_segment_goes_on(tmp_path: Path
 
 
 def test_input_shorter_than_the_record_ends(tmp_path: Path) -> None:
-    path = recorded(tmp_path, segment_hints.StageCuts("square", True, (10, 20)))
+    path = recorded(tmp_path, segment_hints.StageCuts("square", ordered=True, counts=(10, 20)))
     with driving(tmp_path / "peer", replay=path) as peer:
         assert list(grid.map(square, iter(range(15)))) == [x * x for x in range(15)]
         assert [tasks for _, tasks, _ in peer.segments] == [10, 5]
@@ -119,14 +123,14 @@ def test_input_shorter_than_the_record_ends(tmp_path: Path) -> None:
 def test_large_item_in_the_middle_of_a_recorded_segment_is_sent_at_once(tmp_path: Path) -> None:
     """It may still be the caller's memory."""
     large = bytearray(b"x" * 200_000)
-    path = recorded(tmp_path, segment_hints.StageCuts("len", True, (5,)))
+    path = recorded(tmp_path, segment_hints.StageCuts("len", ordered=True, counts=(5,)))
     with driving(tmp_path / "peer", replay=path) as peer:
         assert list(grid.map(len, iter([b"a", large, b"b"]))) == [1, 200_000, 1]
         assert [tasks for _, tasks, _ in peer.segments] == [2, 1]
 
 
 def test_calls_are_not_cut_by_a_record(tmp_path: Path) -> None:
-    path = recorded(tmp_path, segment_hints.StageCuts("square", False, (50,)))
+    path = recorded(tmp_path, segment_hints.StageCuts("square", ordered=False, counts=(50,)))
     with driving(tmp_path / "peer", replay=path) as peer:
         assert grid.submit(square, 3).result(PATIENCE_S) == 9
         assert [tasks for _, tasks, _ in peer.segments] == [1]
@@ -162,7 +166,7 @@ def test_small_maps_take_previewed_results_unless_they_differ(
 ) -> None:
     # However busy the machine is, each map must be sent as one page.
     monkeypatch.setattr(map_stage, "FLUSH_S", 600.0)
-    hints = [segment_hints.StageCuts("repr", True, (2,))] * 20
+    hints = [segment_hints.StageCuts("repr", ordered=True, counts=(2,))] * 20
     with driving(tmp_path / "peer", replay=recorded(tmp_path, *hints)) as peer:
         for index in range(20):
             writer = serialize.ResultWriter()

@@ -25,7 +25,7 @@ def test_a_new_secret_replaces_the_oldest():
 
 def test_only_the_constant_time_comparison_accepts_a_secret(monkeypatch):
     tokens = Passes()
-    token = tokens.issue(True)
+    token = tokens.issue(value=True)
     assert tokens.redeem("\udc80") is None
     monkeypatch.setattr(passes, "hmac", SimpleNamespace(compare_digest=lambda a, b: False))
     assert tokens.redeem(token) is None

@@ -49,8 +49,10 @@ def task(index, line, arguments=""):
 def test_tasks_at_the_same_place_share_an_entry_and_text_stays_text(printed, monkeypatch):
     monkeypatch.setattr(command, "TASKS_NAMED_MAX", 2)
     shown = printed(
-        desk=MachineStacks([task(3, 0), task(2, 7), task(0, 7, "('\x1b[2J\a')")], 0, [], True),
-        spot=MachineStacks([task(1, 7), task(4, 7)], 0, [], False),
+        desk=MachineStacks(
+            [task(3, 0), task(2, 7), task(0, 7, "('\x1b[2J\a')")], 0, [], is_attached=True
+        ),
+        spot=MachineStacks([task(1, 7), task(4, 7)], 0, [], is_attached=False),
     )
     assert shown.out.splitlines() == [
         "Task 0:0 fit('�') on desk, running for 1m 00s",

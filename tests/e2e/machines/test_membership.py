@@ -252,7 +252,7 @@ def test_garbage_and_half_open_connections_at_both_ports(three: list[Peer]) -> N
             for length in (0, 1, 20, 90, 508, 1400, 60_000):
                 for _ in range(50):
                     datagrams.sendto(secrets.token_bytes(length), address)
-            datagrams.setblocking(False)
+            datagrams.setblocking(False)  # noqa: FBT003
             with pytest.raises(BlockingIOError):
                 datagrams.recv(1 << 16)  # no reply to strangers
         until(lambda: len(alive(three[1])) == len(alive(three[0])) == 3, "both still see all")

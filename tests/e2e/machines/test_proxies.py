@@ -78,7 +78,10 @@ def test_job_has_the_proxies_and_certificates_of_each_machine(grid: Grid, tmp_pa
 @pytest.mark.parametrize("value", ["me:p@ss/word@proxy:1", "socks5h://me:word@proxy:1"])
 def test_untrusted_job_gets_no_password(value: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ALL_PROXY", value)
-    assert network.variables(False, ())["ALL_PROXY"] in ("proxy:1", "socks5h://proxy:1")
+    assert network.variables(trusted=False, given=())["ALL_PROXY"] in (
+        "proxy:1",
+        "socks5h://proxy:1",
+    )
 
 
 def test_captured_proxy_loses_its_password_on_a_machine_without_one(

@@ -172,8 +172,8 @@ def test_retry_has_the_result_files_and_output_of_one_run(one: Peer) -> None:
 @pytest.mark.long
 def test_retry_resumes_under_plain_python(one: Peer, tmp_path: Path) -> None:
     names = ["raises", "dies"]
-    calm = run(one, tmp_path / "calm", script(CALM, names, False))
-    assert run(one, tmp_path / "rough", script(STUMBLES, names, False, retries=2)) == calm
+    calm = run(one, tmp_path / "calm", script(CALM, names, shares=False))
+    assert run(one, tmp_path / "rough", script(STUMBLES, names, shares=False, retries=2)) == calm
 
 
 @pytest.mark.parametrize("mode", ["in process", "connected"])

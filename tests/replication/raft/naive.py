@@ -74,9 +74,9 @@ class Naive:
         """
         if isinstance(message, RequestVote) and message.pre:
             if message.term < self.term:
-                return VoteReply(self.term, False, True)
+                return VoteReply(self.term, granted=False, pre=True)
             fine = message.term > self.term and not self._hears(now_s) and self._at_least(message)
-            return VoteReply(message.term if fine else self.term, fine, True)
+            return VoteReply(message.term if fine else self.term, fine, pre=True)
         if isinstance(message, VoteReply) and message.pre and message.granted:
             return None
         if (
@@ -116,13 +116,13 @@ class Naive:
 
     def _append(self, sender: NodeId, message: AppendEntries, now_s: float) -> AppendReply:
         if message.term < self.term:
-            return AppendReply(self.term, False, message.prev_index)
+            return AppendReply(self.term, ok=False, index=message.prev_index)
         self.stands, self.leader, self.heard_s = False, sender, now_s
         previous = message.prev_index
         if previous > len(self.log) or (
             previous > 0 and self.log[previous - 1][0] != message.prev_term
         ):
-            return AppendReply(self.term, False, previous)
+            return AppendReply(self.term, ok=False, index=previous)
         for entry in message.entries:
             if entry.index <= len(self.log) and self.log[entry.index - 1][0] != entry.term:
                 self.log = self.log[: entry.index - 1]
@@ -130,7 +130,7 @@ class Naive:
                 self.log = [*self.log, (entry.term, entry.kind, entry.data)]
         last = previous + len(message.entries)
         self.commit = max(self.commit, min(message.commit, last))
-        return AppendReply(self.term, True, last)
+        return AppendReply(self.term, ok=True, index=last)
 
     def _hears(self, now_s: float) -> bool:
         return self.leads or (self.leader is not None and now_s < self.heard_s + self.election_s)

@@ -91,5 +91,5 @@ class AcknowledgesUnmatched(Raft):
         self._send(
             Point.SEND_APPEND_REPLY,
             sender,
-            AppendReply(self.term, True, last, sent_us=message.sent_us),
+            AppendReply(self.term, ok=True, index=last, sent_us=message.sent_us),
         )

@@ -109,9 +109,9 @@ def test_candidate_increments_term_votes_for_itself_and_asks_all() -> None:
     cluster = lone([1, 1], 3, members=5)
     cluster.campaign(1)
     cluster.wire.clear()
-    cluster.receive(1, 2, VoteReply(4, True, pre=True))
+    cluster.receive(1, 2, VoteReply(4, granted=True, pre=True))
     assert cluster[1].role is Role.PRE_CANDIDATE
-    effects = cluster.receive(1, 3, VoteReply(4, True, pre=True))
+    effects = cluster.receive(1, 3, VoteReply(4, granted=True, pre=True))
     assert (cluster[1].role, cluster[1].term, cluster[1].vote) == (Role.CANDIDATE, 4, node(1))
     assert isinstance(effects[0], fx.Persist)
     assert cluster.disk(1).hard.vote == node(1)
@@ -128,14 +128,14 @@ def test_majority_of_the_full_cluster_wins(voters: int, needed: int) -> None:
     cluster = lone([1], 1, members=voters)
     cluster.campaign(1)
     for n in range(2, needed + 2):
-        cluster.receive(1, n, VoteReply(2, True, pre=True))
+        cluster.receive(1, n, VoteReply(2, granted=True, pre=True))
     for n in range(2, needed + 1):
-        cluster.receive(1, n, VoteReply(2, True))
-        cluster.receive(1, n, VoteReply(2, True))
-        cluster.receive(1, 9, VoteReply(2, True))
+        cluster.receive(1, n, VoteReply(2, granted=True))
+        cluster.receive(1, n, VoteReply(2, granted=True))
+        cluster.receive(1, 9, VoteReply(2, granted=True))
     if needed:
         assert cluster[1].role is Role.CANDIDATE
-        cluster.receive(1, needed + 1, VoteReply(2, True))
+        cluster.receive(1, needed + 1, VoteReply(2, granted=True))
     assert cluster[1].role is Role.LEADER
 
 
@@ -143,11 +143,11 @@ def test_votes_of_another_term_do_not_count() -> None:
     """… "for the same term" (3.4)."""
     cluster = lone([1], 1)
     cluster.campaign(1)
-    cluster.receive(1, 2, VoteReply(2, True, pre=True))
+    cluster.receive(1, 2, VoteReply(2, granted=True, pre=True))
     cluster.campaign(1)
-    cluster.receive(1, 2, VoteReply(3, True, pre=True))
+    cluster.receive(1, 2, VoteReply(3, granted=True, pre=True))
     assert cluster[1].term == 3
-    cluster.receive(1, 2, VoteReply(2, True))
+    cluster.receive(1, 2, VoteReply(2, granted=True))
     assert cluster[1].role is Role.CANDIDATE
 
 
@@ -162,9 +162,9 @@ def test_one_vote_a_term_first_come_first_served() -> None:
     assert [
         send.message for send in (first[1], second[0], again[0]) if isinstance(send, fx.Send)
     ] == [
-        VoteReply(2, True),
-        VoteReply(2, False),
-        VoteReply(2, True),
+        VoteReply(2, granted=True),
+        VoteReply(2, granted=False),
+        VoteReply(2, granted=True),
     ]
     cluster.receive(1, 3, RequestVote(3, 1, 1))
     assert cluster[1].vote == node(3)
@@ -176,8 +176,8 @@ def test_new_leader_asserts_itself_at_once() -> None:
     """
     cluster = lone([1], 1)
     cluster.campaign(1)
-    cluster.receive(1, 2, VoteReply(2, True, pre=True))
-    effects = cluster.receive(1, 2, VoteReply(2, True))
+    cluster.receive(1, 2, VoteReply(2, granted=True, pre=True))
+    effects = cluster.receive(1, 2, VoteReply(2, granted=True))
     assert [send.to for send in sent(effects, AppendEntries)] == [node(2), node(3)]
 
 
@@ -188,7 +188,7 @@ def test_candidate_returns_to_follower_for_a_leader_of_its_term_or_later(term: i
     """
     cluster = lone([1], 1)
     cluster.campaign(1)
-    cluster.receive(1, 2, VoteReply(2, True, pre=True))
+    cluster.receive(1, 2, VoteReply(2, granted=True, pre=True))
     cluster.receive(1, 3, AppendEntries(term, 1, 1, 1))
     assert (cluster[1].role, cluster[1].term, cluster[1].leader) == (Role.FOLLOWER, term, node(3))
 
@@ -199,7 +199,7 @@ def test_candidate_rejects_a_leader_of_an_earlier_term() -> None:
     """
     cluster = lone([1], 4)
     cluster.campaign(1)
-    cluster.receive(1, 2, VoteReply(5, True, pre=True))
+    cluster.receive(1, 2, VoteReply(5, granted=True, pre=True))
     effects = cluster.receive(1, 3, AppendEntries(4, 1, 1, 1))
     assert cluster[1].role is Role.CANDIDATE
     assert [
@@ -213,13 +213,13 @@ def test_split_vote_times_out_into_a_new_term() -> None:
     """ "each candidate will time out and start a new election by incrementing its term" (3.4)."""
     cluster = lone([1], 1, members=4)
     cluster.campaign(1)
-    cluster.receive(1, 2, VoteReply(2, True, pre=True))
-    cluster.receive(1, 3, VoteReply(2, True, pre=True))
-    cluster.receive(1, 2, VoteReply(2, True))
+    cluster.receive(1, 2, VoteReply(2, granted=True, pre=True))
+    cluster.receive(1, 3, VoteReply(2, granted=True, pre=True))
+    cluster.receive(1, 2, VoteReply(2, granted=True))
     cluster.campaign(1)
     assert (cluster[1].role, cluster[1].term) == (Role.PRE_CANDIDATE, 2)
-    cluster.receive(1, 2, VoteReply(3, True, pre=True))
-    cluster.receive(1, 3, VoteReply(3, True, pre=True))
+    cluster.receive(1, 2, VoteReply(3, granted=True, pre=True))
+    cluster.receive(1, 3, VoteReply(3, granted=True, pre=True))
     assert (cluster[1].role, cluster[1].term) == (Role.CANDIDATE, 3)
 
 
@@ -228,7 +228,7 @@ def test_denied_by_a_majority_returns_to_follower() -> None:
     cluster.campaign(1)
     roles = []
     for n in (2, 3):
-        cluster.receive(1, n, VoteReply(1, False, pre=True))
+        cluster.receive(1, n, VoteReply(1, granted=False, pre=True))
         roles.append(cluster[1].role)
     assert roles == [Role.PRE_CANDIDATE, Role.FOLLOWER]
 
@@ -252,8 +252,8 @@ def test_pre_vote_is_no_vote() -> None:
         1, 3, RequestVote(5, 1, 1, pre=True)
     )
     assert [send.message for send in effects if isinstance(send, fx.Send)] == [
-        VoteReply(2, True, True),
-        VoteReply(5, True, True),
+        VoteReply(2, granted=True, pre=True),
+        VoteReply(5, granted=True, pre=True),
     ]
     assert not any(isinstance(effect, fx.Persist) for effect in effects)
     assert (cluster[1].term, cluster[1].vote, cluster[1].election_due_s) == (1, None, due_s)

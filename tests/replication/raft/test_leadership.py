@@ -127,7 +127,7 @@ def test_sleeper_acts_on_nothing_when_it_wakes() -> None:
     for event in (
         fx.Propose((b"x",)),
         fx.Tick(),
-        fx.Receive(node(2), node(1), AppendReply(1, True, 2)),
+        fx.Receive(node(2), node(1), AppendReply(1, ok=True, index=2)),
     ):
         cluster = led()
         cluster.now_s += 60
@@ -148,7 +148,7 @@ def test_lease_counts_from_when_the_question_left() -> None:
     assert cluster[1].quorum_until_s() == 0.2 + 2.0
     assert cluster[2].quorum_until_s() == -math.inf
     # An answer with a sending time in the future must not extend the lease.
-    cluster.receive(1, 2, AppendReply(1, True, 2, sent_us=10**15))
+    cluster.receive(1, 2, AppendReply(1, ok=True, index=2, sent_us=10**15))
     assert cluster[1].quorum_until_s() == 1.0 + 2.0
 
 

@@ -44,7 +44,12 @@ def data(index: int, term: int) -> Entry:
 
 @pytest.mark.parametrize(
     "message",
-    [AppendEntries(5, 1, 1, 1), RequestVote(5, 1, 1), AppendReply(5, False, 1), TimeoutNow(5)],
+    [
+        AppendEntries(5, 1, 1, 1),
+        RequestVote(5, 1, 1),
+        AppendReply(5, ok=False, index=1),
+        TimeoutNow(5),
+    ],
 )
 def test_larger_term_is_adopted(message: AppendEntries) -> None:
     """ "if one server's current term is smaller than the other's, then it updates its current term
@@ -61,7 +66,7 @@ def test_stale_leader_reverts_to_follower() -> None:
     follower state" (3.3).
     """
     cluster = led()
-    effects = cluster.receive(1, 2, AppendReply(3, False, 2))
+    effects = cluster.receive(1, 2, AppendReply(3, ok=False, index=2))
     assert cluster[1].role is Role.FOLLOWER
     assert fx.SteppedDown(1, fx.Why.HIGHER_TERM) in effects
 
@@ -127,10 +132,10 @@ def test_entry_is_committed_once_on_a_majority() -> None:
     cluster = led(5, check=False)
     cluster.propose(1, b"x")
     cluster.wire.clear()
-    cluster.receive(1, 2, AppendReply(1, True, 3))
+    cluster.receive(1, 2, AppendReply(1, ok=True, index=3))
     assert cluster[1].commit == 2
     assert fx.Commit((Entry(3, 1, Kind.DATA, b"x"),)) in cluster.receive(
-        1, 3, AppendReply(1, True, 3)
+        1, 3, AppendReply(1, ok=True, index=3)
     )
 
 
@@ -139,9 +144,9 @@ def test_learners_do_not_count() -> None:
     cluster.propose(1, b"x")
     cluster.wire.clear()
     for n in (4, 5, 4, 9):
-        cluster.receive(1, n, AppendReply(1, True, 3))
+        cluster.receive(1, n, AppendReply(1, ok=True, index=3))
     assert cluster[1].commit == 2
-    cluster.receive(1, 2, AppendReply(1, True, 3))
+    cluster.receive(1, 2, AppendReply(1, ok=True, index=3))
     assert cluster[1].commit == 3
 
 
@@ -175,7 +180,7 @@ def test_leader_retries_until_all_store_all() -> None:
         cluster.now_s += 0.2
         cluster.tick(1)
         cluster.drop()
-        cluster.receive(1, 2, AppendReply(1, True, 2, sent_us=int(cluster.now_s * 1e6)))
+        cluster.receive(1, 2, AppendReply(1, ok=True, index=2, sent_us=int(cluster.now_s * 1e6)))
         cluster.drop()
     cluster.advance(0.5)
     assert cluster.terms(3) == cluster.terms(1) == [1, 1, 1]
@@ -352,6 +357,6 @@ def test_acknowledgement_of_what_does_not_exist_is_ignored(index: int) -> None:
     cluster.drop()
     assert not any(
         isinstance(effect, fx.Commit)
-        for effect in cluster.receive(1, 2, AppendReply(1, True, index))
+        for effect in cluster.receive(1, 2, AppendReply(1, ok=True, index=index))
     )
     assert cluster[1].commit == 2

@@ -48,7 +48,7 @@ def figure_8(kind: type[Raft]) -> Cluster:
     )
     for _ in range(4):
         cluster.deliver(lambda packet: node(3) in (packet.sender, packet.to))
-    cluster.receive(1, 2, AppendReply(4, True, 2))
+    cluster.receive(1, 2, AppendReply(4, ok=True, index=2))
     return cluster
 
 
@@ -167,7 +167,7 @@ def test_vote_survives_a_restart() -> None:
     cluster.restart(node(1))
     (effect,) = cluster.receive(1, 3, RequestVote(2, 1, 1))
     assert isinstance(effect, fx.Send)
-    assert effect.message == VoteReply(2, False)
+    assert effect.message == VoteReply(2, granted=False)
 
 
 def test_entries_are_on_disk_before_they_are_acknowledged() -> None:

@@ -143,7 +143,7 @@ def test_lost_and_repeated_chunks() -> None:
     assert answer(chunk(2, 9, 2, 0, 6, b"abc")) == SnapshotReply(2, 9, 3)
     # A chunk of a different snapshot starts the transfer again.
     assert answer(chunk(2, 10, 2, 0, 6, b"ABC")) == SnapshotReply(2, 10, 3)
-    assert answer(chunk(2, 10, 2, 3, 6, b"DEF")) == AppendReply(2, True, 10)
+    assert answer(chunk(2, 10, 2, 3, 6, b"DEF")) == AppendReply(2, ok=True, index=10)
     assert cluster[1].log.snapshot.data == b"ABCDEF"
 
 
@@ -183,7 +183,7 @@ def test_old_snapshot_changes_nothing() -> None:
     cluster = lone([1, 1], 1)
     cluster.receive(1, 2, chunk(2, 9, 2, 0, 1, b"s"))
     (send,) = sent(cluster.receive(1, 2, chunk(2, 5, 2, 0, 1, b"o")), object)
-    assert send.message == AppendReply(2, True, 9)
+    assert send.message == AppendReply(2, ok=True, index=9)
     assert cluster[1].log.snapshot.index == 9
 
 
@@ -305,7 +305,7 @@ def test_late_append_from_before_the_snapshot_is_accepted() -> None:
     cluster = lone([1, 1], 1)
     cluster.receive(1, 2, chunk(2, 9, 2, 0, 1, b"s"))
     (send,) = sent(cluster.receive(1, 2, AppendEntries(2, 5, 2, 9)), object)
-    assert send.message == AppendReply(2, True, 5)
+    assert send.message == AppendReply(2, ok=True, index=5)
 
 
 def test_entries_after_a_snapshot_are_the_next_to_be_sent() -> None:

@@ -69,42 +69,42 @@ FIVE = config_of([A, B, C, D, E])
 
 
 def test_a_reachable_majority_elects_and_nobody_branches() -> None:
-    assert judge(A, (1, 5), FIVE, {B: has(B), C: has(C)}, False).step is Step.WAIT
+    assert judge(A, (1, 5), FIVE, {B: has(B), C: has(C)}, strict=False).step is Step.WAIT
 
 
 def test_a_minority_branches_by_its_most_advanced_survivor() -> None:
-    assert judge(A, (1, 5), FIVE, {B: has(B, 1, 6)}, False).step is Step.FOLLOW
-    assert judge(B, (1, 6), FIVE, {A: has(A, 1, 5)}, False).step is Step.OPEN
-    verdict = judge(A, (2, 1), FIVE, {B: has(B, 1, 6)}, False)
+    assert judge(A, (1, 5), FIVE, {B: has(B, 1, 6)}, strict=False).step is Step.FOLLOW
+    assert judge(B, (1, 6), FIVE, {A: has(A, 1, 5)}, strict=False).step is Step.OPEN
+    verdict = judge(A, (2, 1), FIVE, {B: has(B, 1, 6)}, strict=False)
     assert verdict.step is Step.OPEN
     assert verdict.missing == (C, D, E)
 
 
 def test_of_equal_survivors_the_lowest_id_branches() -> None:
-    assert judge(A, (1, 5), FIVE, {B: has(B)}, False).step is Step.OPEN
-    assert judge(B, (1, 5), FIVE, {A: has(A)}, False).opener == A
+    assert judge(A, (1, 5), FIVE, {B: has(B)}, strict=False).step is Step.OPEN
+    assert judge(B, (1, 5), FIVE, {A: has(A)}, strict=False).opener == A
 
 
 def test_a_peer_that_lost_its_journal_counts_for_nothing() -> None:
     answers = {B: has(B), C: Surveyed(0), D: Surveyed(D.incarnation + 1, last_term=9)}
-    assert judge(A, (1, 5), FIVE, answers, False).step is Step.OPEN
+    assert judge(A, (1, 5), FIVE, answers, strict=False).step is Step.OPEN
 
 
 @pytest.mark.parametrize(
     ("answer", "step"), [(has(B, led=True), Step.WAIT), (has(B, led=True, final=True), Step.FINAL)]
 )
 def test_who_is_led_or_done_stops_the_others(answer: Surveyed, step: Step) -> None:
-    assert judge(A, (9, 9), FIVE, {B: answer}, False).step is step
-    assert judge(A, (9, 9), FIVE, {B: answer}, True).step is step
+    assert judge(A, (9, 9), FIVE, {B: answer}, strict=False).step is step
+    assert judge(A, (9, 9), FIVE, {B: answer}, strict=True).step is step
 
 
 def test_a_strict_job_waits_for_its_majority() -> None:
-    assert judge(A, (1, 5), FIVE, {B: has(B)}, True).step is Step.STRICT
+    assert judge(A, (1, 5), FIVE, {B: has(B)}, strict=True).step is Step.STRICT
 
 
 def test_a_learner_that_alone_is_left_carries_on() -> None:
     config = config_of([A, B], [C])
-    assert judge(C, (1, 5), config, {}, False).step is Step.OPEN
+    assert judge(C, (1, 5), config, {}, strict=False).step is Step.OPEN
 
 
 def test_exactly_one_of_those_who_see_each_other_opens() -> None:
@@ -115,7 +115,7 @@ def test_exactly_one_of_those_who_see_each_other_opens() -> None:
             end,
             FIVE,
             {node: has(node, *other) for node, other in ends.items() if node != me and node != C},
-            False,
+            strict=False,
         ).step
         for me, end in ends.items()
         if me != C

@@ -17,7 +17,9 @@ from grid.replication.state.snapshot import decode_state, encode_state
 
 
 def run_stage(state: JobState, index: int, parent: tuple[int, int] | None = None) -> None:
-    state.apply(StageOpened(index, b"f", 1, "f", True, StageOptions(), parent))
+    state.apply(
+        StageOpened(index, b"f", 1, "f", ordered=True, options=StageOptions(), parent=parent)
+    )
     state.apply(SegmentsCut(index, 0, ((2, 3, bytes(DIGEST_BYTES)),), b"abc"))
     state.apply(RangeDone(index, 0, 2, 0, Stored(b"%d" % index, 9, 0, 9, ()), b"peer"))
 
@@ -25,11 +27,11 @@ def run_stage(state: JobState, index: int, parent: tuple[int, int] | None = None
 def test_only_what_came_before_the_loop_stays_however_long_it_runs() -> None:
     state = JobState()
     run_stage(state, 0)
-    state.apply(listing := FilesAnswered(-1, b"before", ("a",), False, b""))
+    state.apply(listing := FilesAnswered(-1, b"before", ("a",), change=False, answer=b""))
     run_stage(state, 1, parent=(0, 0))
     for index in range(2, 200, 2):
         run_stage(state, index)
-        state.apply(FilesAnswered(0, b"within", ("a",), False, b""))
+        state.apply(FilesAnswered(0, b"within", ("a",), change=False, answer=b""))
         run_stage(state, index + 1, parent=(index, 0))
         state.apply(Checkpointed(0, ((0, 1),), (0, 0), b"%d" % index, ((b"state %d" % index, 9),)))
     for each in (state, decode_state(encode_state(state))):

@@ -48,7 +48,15 @@ from grid.replication.state.events import (
 
 BLOB = Stored(b"b" * 32, 1 << 20, 64, 128, (b"p" * 20, b"q" * 20))
 EXAMPLES: list[JobEvent] = [
-    StageOpened(3, b"f" * 32, 100, "count", True, StageOptions(retries=2, tags=("gpu",)), (1, 7)),
+    StageOpened(
+        3,
+        b"f" * 32,
+        100,
+        "count",
+        ordered=True,
+        options=StageOptions(retries=2, tags=("gpu",)),
+        parent=(1, 7),
+    ),
     SegmentsCut(3, 0, ((10, 64, b"d" * 16), (1, 9, b"e" * 16)), b"bytes"),
     SegmentsCut(3, 11, ((10, 64, b"d" * 16),), BLOB),
     StageClosed(3, 21),
@@ -58,7 +66,7 @@ EXAMPLES: list[JobEvent] = [
     TaskFailed(3, 9, "raised", "ValueError", "no", "trace", b"pickle", b"p" * 20, 4),
     RangeCancelled(3, 10, -1),
     Discarded(((0, 1, bytes(32)),)),
-    FilesAnswered(-1, bytes(16), ("a/b",), True, b"answer"),
+    FilesAnswered(-1, bytes(16), ("a/b",), change=True, answer=b"answer"),
     Redo(3, 0, 5),
     Output(1, 4096, b"line\n"),
     Ended(b"outcome"),
@@ -67,10 +75,12 @@ EXAMPLES: list[JobEvent] = [
     Restarted(),
     Noted("key", b"data"),
     Needed(("actors",)),
-    Sealed(b"v", 9, ((3, 0, 5),), (1, 2), True),
+    Sealed(b"v", 9, ((3, 0, 5),), (1, 2), is_merged=True),
     Unsealed(((b"p" * 20, 4),), 1),
     Checkpointed(0, ((0, 2),), (5, 0), b"state", ((b"b", 9),)),
-    ActorCreated(b"a", 4, "Counter", b"f", b"x", ((b"b", 9),), StageOptions(), False, b"d"),
+    ActorCreated(
+        b"a", 4, "Counter", b"f", b"x", ((b"b", 9),), StageOptions(), stateless=False, digest=b"d"
+    ),
     ActorCalled(b"a", Origin(b"task", 3, stage=3), 5, ((b"d", Parcel(b"call")),)),
     ActorAnswered(b"a", 7, (Parcel(b"answer", printed=b"text"),)),
     ActorSaved(b"a", 8, Parcel(b"stored", ((b"b", 9),))),

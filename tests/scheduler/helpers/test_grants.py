@@ -581,7 +581,7 @@ async def test_stored_blob_is_reported_again_until_its_task_is_acknowledged(make
     team = make(ordered=False)
     thief = await stolen(team)
     blob = blake3(b"stored").digest()
-    thief.remote._stored((0, 5), blob, 6, False)
+    thief.remote._stored((0, 5), blob, 6, is_file=False)
     thief.outgoing.sent.clear()  # The report is lost with the connection.
     thief.remote.reconnected()
     assert [each.blobs for _, each in thief.outgoing.sent if isinstance(each, Have)] == [(blob,)]
@@ -720,7 +720,7 @@ async def test_failures_travel_with_bounded_texts(make: Make) -> None:
         text = "\u20ac" * 200_000
         thief.remote.failure(
             0,
-            wire.Failed(1, index, "raised", "E", text, text, 1, False),
+            wire.Failed(1, index, "raised", "E", text, text, 1, final=False),
             b"x" * limits.RESULT_INLINE_BYTES,
         )
     batches = 0
@@ -839,7 +839,7 @@ async def test_children_of_a_lost_peers_tasks_are_ended_at_both_ends(make: Make)
     thief.runner.workers.append(worker)
     for frame, body in (
         (wire.Define(0, "g"), FUNCTION),
-        (wire.Stage(0, 0, "g", True, parent_stage=0, parent_index=5), b""),
+        (wire.Stage(0, 0, "g", ordered=True, parent_stage=0, parent_index=5), b""),
     ):
         header = frames.encode(frame)[frames.PREFIX.size :]
         team.helpers.handle(thief.id, Relay(JOB, 3, header, body))

@@ -41,7 +41,9 @@ def test_peer_gets_its_own_tasks_then_those_that_read_nothing() -> None:
 
 def test_task_goes_to_the_peer_with_most_of_its_parts() -> None:
     world = World(
-        Read(0, A, 3 * SECOND, False), Read(0, B, 2 * SECOND, False), Read(0, B, 2 * SECOND, False)
+        Read(0, A, 3 * SECOND, whole=False),
+        Read(0, B, 2 * SECOND, whole=False),
+        Read(0, B, 2 * SECOND, whole=False),
     )
     assert (world.next(A), world.next(B)) == (None, 0)
 
@@ -57,7 +59,11 @@ def test_no_data_is_moved_for_a_peer_that_has_other_work() -> None:
     world = World(*at(A, A))
 
     def offered(now_s: float) -> bool:
-        return bool(world.locality.choose(B, 0, world.queued, 1, world.able, 100.0, now_s, True))
+        return bool(
+            world.locality.choose(
+                B, 0, world.queued, 1, world.able, 100.0, now_s, has_other_work=True
+            )
+        )
 
     assert (offered(0.0), offered(DELAY_S_MAX - 1), offered(DELAY_S_MAX)) == (False, False, True)
 
@@ -65,7 +71,7 @@ def test_no_data_is_moved_for_a_peer_that_has_other_work() -> None:
 def test_peer_gets_the_task_whose_data_it_has_copied_meanwhile() -> None:
     holders = {bytes([task]): [A] for task in range(5)}
     locality = Locality(holders.__getitem__, lambda: SECOND)
-    locality.declare(0, [Read(blob[0], blob, SECOND, True) for blob in holders], 0.0)
+    locality.declare(0, [Read(blob[0], blob, SECOND, whole=True) for blob in holders], 0.0)
     holders[b"\2"].append(B)
     assert locality.choose(B, 0, RangeSet([(0, 5)]), 1, [A, B], 100.0, 0.0)[:2] == (2, 3)
 

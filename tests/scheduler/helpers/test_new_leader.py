@@ -112,7 +112,7 @@ async def test_reports_name_the_arguments_they_were_made_from(job: Handover) -> 
     await job.page(5, 5)
     job.report(5, 7)
     job.thief.remote.failure(
-        0, wire.Failed(0, 8, "raised", "ValueError", "no", "trace", 1, False), b""
+        0, wire.Failed(0, 8, "raised", "ValueError", "no", "trace", 1, final=False), b""
     )
     completion = opened(await job.send())
     digest = blake3(segment_bytes(5, 10)).digest()
@@ -312,7 +312,7 @@ async def test_outdated_result_is_refused_after_its_first_tasks_have_run_again(
 async def test_early_result_does_not_keep_an_early_failure_claimed(job: Handover) -> None:
     await offer_early(job)
     job.thief.runner.queue.remove(0, 400, 799)
-    failed = wire.Failed(0, 400, "raised", "ValueError", "no", "trace", 1, False)
+    failed = wire.Failed(0, 400, "raised", "ValueError", "no", "trace", 1, final=False)
     job.thief.remote.failure(0, failed, b"")
     await job.send()
     await beat(job)
@@ -395,7 +395,7 @@ async def test_branch_is_another_leadership_though_peer_and_epoch_are_the_same(
 
 async def test_blobs_that_tasks_stored_are_told_before_anything_names_them(job: Handover) -> None:
     for number in range(limits.HAVE_MAX + 1):
-        job.thief.remote._stored((0, number), b"%032d" % number, 9, False)
+        job.thief.remote._stored((0, number), b"%032d" % number, 9, is_file=False)
     await job.page(5, 5)
     job.thief.outgoing.sent.clear()
     job.over()

@@ -90,7 +90,9 @@ def test_each_result_is_shown_once_through_four_takeovers(seed: int, beat: bytes
                 written.append(beat.replace(b"%d", b"%d" % chance.randrange(10**6)))
             written.append(line)
         shown, _ = replay(shown, written)
-    assert [line for line in shown.splitlines(True) if b"still" not in line] == results(0, 60)
+    assert [line for line in shown.splitlines(keepends=True) if b"still" not in line] == results(
+        0, 60
+    )
 
 
 @pytest.mark.parametrize(

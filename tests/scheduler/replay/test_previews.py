@@ -62,7 +62,7 @@ async def test_repeated_maps_are_counted_and_never_used_again(tmp_path):
         producer = Producer(scheduler, world.driver.post, nested=False, replayer=replayer)
         producer.handle(wire.Define(0, "f", F), b"function")
         for number in range(3):
-            producer.handle(wire.Stage(number, 0, "f", True), b"")
+            producer.handle(wire.Stage(number, 0, "f", ordered=True), b"")
         producer.handle(wire.Preview(1, 0, 2), b"")
         text = world.driver.of(wire.Reply)[0].text
         assert codec.decode(base64.b64decode(text), list[wire.Previewed]) == [

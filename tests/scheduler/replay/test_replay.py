@@ -186,7 +186,7 @@ def test_map_segment_without_bytes_to_compare_with_runs_again() -> None:
     old, new = segment(1, kind=ONE), segment(2, kind=ONE)
     job_state = fold(opened(0), SegmentsCut(0, 0, ((1, len(old), digest(old)),)), done(0, 0, 1))
     replay = RecordMatcher(job_state)
-    assert declare(replay, 0, 0, 1, new) == Verdict(False)
+    assert declare(replay, 0, 0, 1, new) == Verdict(same=False)
     assert replay.order.over
 
 
@@ -194,14 +194,14 @@ def test_map_cut_elsewhere_runs_again() -> None:
     datas = [segment(*range(first, first + 4), kind=ONE) for first in (0, 4)]
     job_state = fold(opened(0), cut(0, 0, 4, datas[0]), cut(0, 4, 4, datas[1]), done(0, 0, 8))
     replay = RecordMatcher(job_state)
-    assert declare(replay, 0, 2, 4, segment(*range(2, 6), kind=ONE)) == Verdict(False)
+    assert declare(replay, 0, 2, 4, segment(*range(2, 6), kind=ONE)) == Verdict(same=False)
     assert replay.order.next_turn == 0, "tasks 0 and 1 may yet be declared"
 
 
 def test_items_of_a_map_do_not_match_elsewhere() -> None:
     data = segment(1, 2, kind=ONE)
     replay = RecordMatcher(fold(opened(0), cut(0, 0, 2, data), done(0, 0, 2)))
-    assert declare(replay, 0, 5, 2, data) == Verdict(False)
+    assert declare(replay, 0, 5, 2, data) == Verdict(same=False)
 
 
 # ---- calls ----
@@ -227,7 +227,7 @@ def test_calls_cut_elsewhere_match_item_by_item() -> None:
 def test_call_that_moved_names_the_value_it_had() -> None:
     job_state = fold(opened(0), cut(0, 0, 4, segment(0, 1, 2, 3)), done(0, 0, 4, b"abcd"))
     replay = RecordMatcher(job_state)
-    replay.opened(5, F, False, None)
+    replay.opened(5, F, ordered=False, parent=None)
     ((lo, hi, result, source, event),) = declare(replay, 5, 0, 2, segment(2, 3)).reuse
     assert (lo, hi, source) == (0, 2, 2)
     assert result == RangeDone(0, 2, 4, 0, b"abcd", P, 7, 2)
@@ -239,7 +239,7 @@ def test_equal_calls_have_one_result_each() -> None:
         opened(0), cut(0, 0, 3, segment(5, 5, 5)), done(0, 0, 1, b"a"), done(0, 1, 2, b"b")
     )
     replay = RecordMatcher(job_state)
-    replay.opened(1, F, False, None)
+    replay.opened(1, F, ordered=False, parent=None)
     results = [
         one.result.result for at in range(4) for one in declare(replay, 1, at, 1, segment(5)).reuse
     ]  # type: ignore[union-attr]
@@ -251,7 +251,7 @@ def test_large_call_matches_by_its_digest_alone() -> None:
     data = segment(bytearray(200_000))
     job_state = fold(opened(0), SegmentsCut(0, 0, ((1, len(data), digest(data)),)), done(0, 0, 1))
     replay = RecordMatcher(job_state)
-    replay.opened(1, F, False, None)
+    replay.opened(1, F, ordered=False, parent=None)
     assert taken(replay.segment(1, 7, 1, digest(data), None).reuse) == [(7, 8, 0, 0)]
 
 
@@ -260,7 +260,7 @@ def test_call_matches_in_company_what_was_sent_alone_and_the_other_way_round() -
         opened(0), cut(0, 0, 1, segment("x")), cut(0, 1, 2, segment("y", "z")), done(0, 0, 3)
     )
     replay = RecordMatcher(job_state)
-    replay.opened(1, F, False, None)
+    replay.opened(1, F, ordered=False, parent=None)
     assert taken(declare(replay, 1, 0, 1, segment("z")).reuse) == [(0, 1, 0, 2)]
     assert taken(declare(replay, 1, 1, 3, segment("w", "y", "x")).reuse) == [
         (2, 3, 0, 1),
@@ -273,8 +273,8 @@ def test_call_of_another_function_or_parent_is_another(
     other: tuple[bytes, tuple[int, int] | None],
 ) -> None:
     replay = RecordMatcher(fold(opened(0), cut(0, 0, 1, segment(1)), done(0, 0, 1)))
-    replay.opened(1, other[0], False, other[1])
-    assert declare(replay, 1, 0, 1, segment(1)) == Verdict(False)
+    replay.opened(1, other[0], ordered=False, parent=other[1])
+    assert declare(replay, 1, 0, 1, segment(1)) == Verdict(same=False)
 
 
 def test_failure_of_a_call_moves_with_it() -> None:
@@ -322,7 +322,7 @@ def test_results_come_in_recorded_order_wherever_they_are_now() -> None:
     def offer(stage: int, lo: int, item: str) -> None:
         delivered.extend(one.item for one in replay.order.offer(stage, lo, lo + 1, item))
 
-    replay.opened(7, F, False, None)
+    replay.opened(7, F, ordered=False, parent=None)
     assert taken(declare(replay, 7, 0, 2, segment(1, 0)).reuse) == [(0, 1, 0, 1), (1, 2, 0, 0)]
     offer(7, 1, "third")
     offer(7, 0, "first")

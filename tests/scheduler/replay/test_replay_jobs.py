@@ -346,11 +346,11 @@ def test_call_without_a_result_takes_the_turn_of_an_equal_one_that_was_lost() ->
     """
     leaders = Leaders()
     leaders.job([("f", 0), ("f", 0), ("g", 1), ("g", 1), ("g", 1)])
-    leaders.lead(95148, True)
-    leaders.lead(0, False)
+    leaders.lead(95148, threads=True)
+    leaders.lead(0, threads=False)
     leaders.lose(0)
     leaders.lose(8192)
-    leaders.lead(3142732, True)
+    leaders.lead(3142732, threads=True)
     assert len(leaders.history) == 5
 
 

@@ -399,7 +399,7 @@ async def test_two_stages_alike_go_on_as_they_began(job: Job, autojump_clock: An
     second = job.next(first)
     for stage in (1, 0):  # opened in another order
         second.producer.handle(wire.Define(stage, "f"), FUNCTION)
-        second.producer.handle(wire.Stage(stage, stage, "f", True), b"")
+        second.producer.handle(wire.Stage(stage, stage, "f", ordered=True), b"")
         second.page(3, stage=stage, final=True, shift=stage * 50)
     assert second.job_stage(1) == 1
     assert second.job_stage(0) == 0

@@ -193,7 +193,7 @@ def test_hints_cover_sealed_and_open_parts_of_each_map(tmp_path, monkeypatch):
     seal(state, volumes, {0: RangeSet([(2, 5)])})
     segment_hints.write(tmp_path / "cuts", read(state, volumes).cuts())
     hints = segment_hints.RecordedHints(str(tmp_path / "cuts"))
-    assert [list(hints.take("count", True)) for _ in range(3)] == [[2, 3], [1], []]
+    assert [list(hints.take("count", ordered=True)) for _ in range(3)] == [[2, 3], [1], []]
 
 
 def test_later_job_can_reuse_sealed_work():

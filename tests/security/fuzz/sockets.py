@@ -112,7 +112,13 @@ class Attacks:
             )
             signed, state = sign_spec(spec, self.key, membership.chain), inputs.message(str)
             news = messages.Announcement(
-                signed, 1, self.key.id, self.member.node.address, inputs.message(int), state, True
+                signed,
+                1,
+                self.key.id,
+                self.member.node.address,
+                inputs.message(int),
+                state,
+                work=True,
             )
             return codec.encode(sign_announcement(news, self.key)), False
         data = inputs.encoded(messages.AnyMessage)

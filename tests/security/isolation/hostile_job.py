@@ -242,10 +242,14 @@ def other_doors() -> Attempts:
         "have peer store through a link": lambda: put(f"{link_to(key().parent)}/id_decoy"),
         "have peer store a pipe": lambda: put(spooled(os.mkfifo)),
         "have peer publish a link": lambda: done(
-            fs_link.ask(file_requests.Write((("k", os.path.basename(link_to(key()))),), True))
+            fs_link.ask(
+                file_requests.Write((("k", os.path.basename(link_to(key()))),), overwrite=True)
+            )
         ),
         "have peer publish pipe": lambda: done(
-            fs_link.ask(file_requests.Write((("p", os.path.basename(spooled(os.mkfifo))),), True))
+            fs_link.ask(
+                file_requests.Write((("p", os.path.basename(spooled(os.mkfifo))),), overwrite=True)
+            )
         ),
         "have peer remove files": remove_by_peer,
         "shorten memory that peer maps": shorten_memory,
@@ -436,7 +440,7 @@ def floods() -> Attempts:
             [wire.Page(0, 0, (1,), (5,), path=f"/proc/{peer()}/mem", shared=True)]
         ),
         "result of ssh key": lambda: send(
-            [wire.Done(1 + current().task[2], 0, 1, 1, True, str(key()))]
+            [wire.Done(1 + current().task[2], 0, 1, 1, final=True, path=str(key()))]
         ),
         "no frame": lambda: os.write(current().channel.fileno(), b"\xff" * 64),
     }

@@ -106,7 +106,7 @@ async def test_made_up_neighbours_fill_a_bounded_table_and_few_are_contacted(
         for batch in range(3):
             keys = range(batch * 1_500, (batch + 1) * 1_500)
             added = tuple((key.to_bytes(32), BYSTANDER) for key in keys)
-            await net.mallory.tell(net.relay, Neighbours(False, added, ()))
+            await net.mallory.tell(net.relay, Neighbours(whole=False, added=added, removed=()))
         await trio.sleep(0.2)
         assert len(net.relay.mesh.paths.routes._beyond[net.mallory.id]) == LISTED_MAX
         assert 0 < len(contacted) <= routes.REPORTED[1]
@@ -131,7 +131,7 @@ async def test_hosts_that_can_not_exist_are_neither_used_nor_passed_on(autojump_
         contacted, punched = [], []
         net.relay.mesh.on_route = lambda key, address: contacted.append(address)
         added = tuple((key.to_bytes(32), each) for key, each in enumerate((*odd, zoned)))
-        await net.mallory.tell(net.relay, Neighbours(True, added, ()))
+        await net.mallory.tell(net.relay, Neighbours(whole=True, added=added, removed=()))
         await trio.sleep(0.1)
         assert contacted == [zoned]
 

@@ -62,9 +62,12 @@ async def test_a_flood_of_datagrams_is_dropped_unchecked_and_members_at_its_addr
 
 def test_spoofed_addresses_share_one_limit_and_a_bounded_table() -> None:
     shares, buckets = throttle.Throttle(), Buckets(1, 1)
-    passed = sum(shares.allows_stranger((f"h{number}", 1), False, 0) for number in range(3_000))
+    passed = sum(
+        shares.allows_stranger((f"h{number}", 1), has_token=False, now_s=0)
+        for number in range(3_000)
+    )
     assert passed == pytest.approx(throttle.STRANGERS[1], abs=1)
-    assert shares.allows_stranger(("proven", 1), True, 0)
+    assert shares.allows_stranger(("proven", 1), has_token=True, now_s=0)
     for number in range(BUCKETS_MAX + 1):
         buckets.take(number, 0)
     assert len(buckets) == BUCKETS_MAX

@@ -99,7 +99,10 @@ async def test_a_flood_of_requests_is_throttled_and_leaves_nothing_behind(
     [
         [Frame(MOVE, 0, b"")],
         [Frame(MOVE, 0, b"")] * 1_000,
-        [Frame(MOVE, 7, b"payload"), Frame(PATH_NOTE, 0, codec.encode(Neighbours(True, (), ())))],
+        [
+            Frame(MOVE, 7, b"payload"),
+            Frame(PATH_NOTE, 0, codec.encode(Neighbours(whole=True, added=(), removed=()))),
+        ],
     ],
     ids=["one", "many", "before a note"],
 )

@@ -39,7 +39,7 @@ LINKS = ((0, 1), (1, 0), (0, 2), (2, 0))
 def split(cables, grid, release, tmp_path):  # noqa: F811
     """A function that starts the job, cuts the laptop off, and returns what a test needs."""
 
-    def begin(*are_old):
+    def begin(are_old):
         machines = [
             Machine(grid, f"peer{number}", release(FIFTH) if is_old else None)
             for number, is_old in enumerate(are_old)
@@ -82,7 +82,7 @@ def ends_exactly(machines, job, gate):
 
 @pytest.mark.parametrize("are_old", [(True, False, False), (False, True, True)], ids=["old", "new"])
 def test_job_that_ran_on_both_sides_ends_exactly(split, cables, are_old):  # noqa: F811
-    machines, job, gate = split(*are_old)
+    machines, job, gate = split(are_old)
     gate.open(1)
     has_printed(machines, job, "begun\n285\n")
     for link in LINKS:
@@ -92,7 +92,7 @@ def test_job_that_ran_on_both_sides_ends_exactly(split, cables, are_old):  # noq
 
 
 def test_failure_of_an_upgraded_laptop_spares_the_old_machines(split, cables, tmp_path):  # noqa: F811
-    (laptop, *others), job, gate = split(False, True, True)
+    (laptop, *others), job, gate = split(are_old=(False, True, True))
     offline = tmp_path / f"gate-offline-{laptop.id}"
     offline.touch()
     gate.open(1)

@@ -67,4 +67,4 @@ def machine(request: pytest.FixtureRequest, home: Path) -> Machine:
     if request.param == "sandbox" and not probe().bwrap:
         pytest.skip(probe().why)
     sandbox = Sandbox(probe().bwrap) if request.param == "sandbox" else None
-    return Machine(home.with_name("environments"), Installer(sandbox, Limits("desk"), True))
+    return Machine(home.with_name("environments"), Installer(sandbox, Limits("desk"), builds=True))

@@ -168,12 +168,12 @@ def test_lock_names_a_channel_without_its_mirror_or_its_secrets() -> None:
         "https://ann:secret@other.test/t/secret/tools/": "https://other.test/tools",
     }.items():
         assert desk.name(*desk.urls(entry), f"channels: [{entry}]") == name
-    assert Channels().locate("pkgs/main", False) == "https://repo.anaconda.com/pkgs/main"
-    assert desk.locate("lab", False) == "https://lab.test/t/secret/lab"
+    assert Channels().locate("pkgs/main", anywhere=False) == "https://repo.anaconda.com/pkgs/main"
+    assert desk.locate("lab", anywhere=False) == "https://lab.test/t/secret/lab"
     # This URL is only in the settings, so any part of it may be a secret.
     private = "https://other.test/secret/tools"
     assert "secret" not in (name := desk.name(private, "channels: []"))
-    assert Channels(channels=[private]).locate(name, False) == private
+    assert Channels(channels=[private]).locate(name, anywhere=False) == private
 
 
 @pytest.mark.parametrize(

@@ -182,12 +182,12 @@ def test_overlapping_numeric_and_short_secrets() -> None:
 
 
 def test_a_shell_command_is_shown_as_typed() -> None:
-    run = partial(task.run, plan.Settings(True, False, 0, 0))
+    run = partial(task.run, plan.Settings(has_items=True, has_stdin=False, retries=0, timeout_s=0))
     line = json.dumps(plan.Call("a b", ["gzip", "a b", f"-k{SECRET}"], {}, []))
     assert ArgumentText([SECRET]).of_task(run, ONE, line) == "(gzip 'a b' '-k***')"
 
 
 def test_a_run_of_a_slurm_array_is_shown_with_its_index() -> None:
-    run = partial(task.run, plan.Settings(True, False, 0, 0))
+    run = partial(task.run, plan.Settings(has_items=True, has_stdin=False, retries=0, timeout_s=0))
     line = plan.line_of(plan.Call("7", ["sh", "a"], {}, [], [{"SLURM_ARRAY_TASK_COUNT": "9"}]))
     assert ArgumentText().of_task(run, ONE, line) == "(SLURM_ARRAY_TASK_ID=7 sh a)"

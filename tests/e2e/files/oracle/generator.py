@@ -86,7 +86,9 @@ class _Generator:
             self._add_map(SECOND_MAP, self.rng.randint(1, 2))
             self._add_steps(SECOND_MAP + 1, SCRIPT, self.rng.randint(0, 3))
             if self.rng.random() < 0.5:
-                self.program.add(SECOND_MAP + 1, 0, f"show_folder('{self.model.root}')", False)
+                self.program.add(
+                    SECOND_MAP + 1, 0, f"show_folder('{self.model.root}')", is_shell=False
+                )
         if self.rng.random() < HAZARD_SHARE:
             hazards.plant(self.program, self.setup, self.rng)
         return self.program
@@ -172,8 +174,8 @@ class _Generator:
         may_hold = not is_new and self.model.script_may_hold(path)
         if self.is_script and may_hold and self.rng.random() < 0.3:
             reader = f"reader_{self.program.seed}_{stage}"
-            self.program.add(stage - 1, 0, f"{reader} = open('{path}', 'rb', 0)", False)
-            self.program.add(stage + 1, 0, f"with {reader}: show_rest({reader})", False)
+            self.program.add(stage - 1, 0, f"{reader} = open('{path}', 'rb', 0)", is_shell=False)
+            self.program.add(stage + 1, 0, f"with {reader}: show_rest({reader})", is_shell=False)
         return path
 
     def _add_appends(self, stage: int, path: str) -> None:
