@@ -302,7 +302,7 @@ class Setup(ToChild, tag=1, frozen=True):
     reuse: str = ""
     """The path of the book of a job with `--reuse` (see `grid.ipc.reuse.book`), or ""."""
     fills_placeholders: bool = False
-    """True if the peer can fetch files on demand (see `grid.platform.placeholders`)."""
+    """True if the peer can fetch files on demand (see `grid.platform.stubs`)."""
     defers_inputs: bool = False
     """True if the job's input files begin as stubs."""
     limits_calls: bool = False

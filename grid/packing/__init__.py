@@ -26,6 +26,6 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `project.py` finds the script's project and the user's environments.
 - `packages/` chooses the job's packages, and packs those that other machines can't download.
 - `terms.py` names the types that these modules share.
-- `archive.py` writes the tarball.
+- `tarball.py` writes the tarball.
 - `locale.py` records the user's language, time zone and umask.
 """

@@ -22,7 +22,7 @@ from typing import Final
 
 from grid.ipc.errors import PackError
 from grid.ipc.patterns import PACK_BYTES
-from grid.packing.archive import BYTES_MAX, FolderSnapshot, first_bytes
+from grid.packing.tarball import BYTES_MAX, FolderSnapshot, first_bytes
 from grid.packing.terms import InputPaths, Sizes
 
 FOLDER: Final = "databases"

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
-from grid.packing import archive, libraries
+from grid.packing import libraries, tarball
 from grid.packing.terms import FileSpec, InputPaths, Notes, Sizes
 
 CODE = frozenset({".py", ".pyi", ".so", ".pyd"})
@@ -97,7 +97,7 @@ def bulky(sizes: Sizes, folder: Path) -> set[str]:
     weights = {
         kind: sum(sizes[path] + MEMBER_BYTES for path in paths) for kind, paths in kinds.items()
     }
-    small, _ = archive.fit(weights, patterns.PACK_BYTES)
+    small, _ = tarball.fit(weights, patterns.PACK_BYTES)
     return {path for kind in kinds.keys() - small for path in kinds[kind]}
 
 

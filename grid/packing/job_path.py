@@ -11,9 +11,9 @@ import os
 from pathlib import Path
 from typing import Final
 
-from grid.packing.archive import FolderSnapshot
 from grid.packing.auto_files import FileCollector
 from grid.packing.imports import Imports
+from grid.packing.tarball import FolderSnapshot
 from grid.worker.child.import_path import DESCRIPTION
 
 SITE: Final = ".grid/site"

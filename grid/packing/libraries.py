@@ -23,7 +23,7 @@ from collections.abc import Container, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from grid.packing.archive import first_bytes
+from grid.packing.tarball import first_bytes
 from grid.packing.terms import Notes
 from grid.platform import executables, loader
 

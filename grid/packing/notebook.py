@@ -30,7 +30,7 @@ from packaging.utils import canonicalize_name
 
 from grid.api.pickling.module_origin import is_installed
 from grid.ipc.errors import PackError
-from grid.packing import archive, imports, libraries
+from grid.packing import imports, libraries, tarball
 from grid.packing.own_code.import_path import is_peergrid
 from grid.packing.packages import pinned
 from grid.packing.packages.resolver import Request, Resolver
@@ -56,8 +56,8 @@ _Pinned: TypeAlias = dict[str, Distribution]
 """The distributions that other machines install from an index, by their names."""
 
 
-def pack(path: Sequence[str], python: str, tarball: Path, *, alone: bool) -> tuple[str, Notes]:
-    """Write a process's modules to `tarball`, and return its lock file and notes for the user.
+def pack(path: Sequence[str], python: str, target: Path, *, alone: bool) -> tuple[str, Notes]:
+    """Write a process's modules to `target`, and return its lock file and notes for the user.
 
     `path` is the process's `sys.path`, and `python` is its Python version (major.minor). If `alone`
     is true, the grid has no other machine, so no time is spent on resolving packages. The lock file
@@ -78,7 +78,7 @@ def pack(path: Sequence[str], python: str, tarball: Path, *, alone: bool) -> tup
     for distribution in own:
         _add_distribution(modules, distribution)
     _add_libraries(modules, notes)
-    _write(modules, tarball, notes)
+    _write(modules, target, notes)
     return lock, notes
 
 
@@ -259,10 +259,10 @@ def _add_libraries(modules: NamedFiles, notes: Notes) -> None:
                 notes.append(f"{library} is not sent to other peers: it lies outside {folder}")
 
 
-def _write(modules: NamedFiles, tarball: Path, notes: Notes) -> None:
+def _write(modules: NamedFiles, target: Path, notes: Notes) -> None:
     """Write the tarball. If there is not enough room, the largest files are left out."""
     sizes = {name: path.stat().st_size for name, path in modules.items()}
-    taken, _ = archive.fit(sizes, archive.BYTES_MAX)
+    taken, _ = tarball.fit(sizes, tarball.BYTES_MAX)
     if omitted := sizes.keys() - taken:
         path = modules[min(omitted, key=lambda name: (sizes[name], name))]
         notes.append(
@@ -270,4 +270,4 @@ def _write(modules: NamedFiles, tarball: Path, notes: Notes) -> None:
             f"so {path} and all larger files are not sent to other peers"
         )
     files = {f"{FOLDER}/{name}": modules[name] for name in sorted(taken)}
-    archive.write(tarball, [FOLDER], files)
+    tarball.write(target, [FOLDER], files)

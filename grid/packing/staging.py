@@ -33,9 +33,9 @@ from grid.ipc.errors import PackError
 from grid.ipc.patterns import MODELS, PACK_BYTES
 from grid.ipc.phrases import format_size
 from grid.packing import borders, databases
-from grid.packing.archive import refuse_key
 from grid.packing.hash_cache import FileState, HashCache
 from grid.packing.submission import Submission
+from grid.packing.tarball import refuse_key
 from grid.packing.terms import InputPaths, PeersIndex, Show
 from grid.platform.files import copy_some
 from grid.storage.blobs.blob import BLOB_ID_BYTES

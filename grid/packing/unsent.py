@@ -38,7 +38,7 @@ from pathlib import Path
 from typing import Final
 
 from grid.ipc.patterns import LINKED, is_peer_home
-from grid.packing.archive import FolderSnapshot
+from grid.packing.tarball import FolderSnapshot
 
 NAMES_MAX: Final = 5_000
 """The scan stops after this many names, and takes no more than this from one folder. A folder that

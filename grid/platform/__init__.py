@@ -23,7 +23,7 @@ daemon.
   `open_monitor.py` answers them with the help of `paused_call.py`, and `open_log.py` is the format
   in which it reports them.
 - `pipes.py` reads a child's stdout and stderr in the order in which they were written.
-- `placeholders.py` records the files whose content has not been fetched yet.
+- `stubs.py` records the files whose content has not been fetched yet.
 - `priority.py` lowers a process's CPU and disk priority.
 - `processes.py` inspects this process and controls its children.
 - `progress.py` waits for a start that is slow, but not stuck.

@@ -9,7 +9,7 @@ calls without which data would be wrong or lost, and never a mere lookup such as
   same inotify events, and only the flags of the call differ. A worker's filter therefore matches
   each `open` that writes to a file and keeps its content. It also matches the two calls that change
   the meaning of a later write: `link`, and another program's `unlink`.
-- A stub must be filled before anything reads it (see `grid.platform.placeholders`). The *wide*
+- A stub must be filled before anything reads it (see `grid.platform.stubs`). The *wide*
   filter also matches every call that reaches a file's content by its path. A process gets it only
   with its first stub. The script's process has no other filter.
 
@@ -92,7 +92,7 @@ class Watched(NamedTuple):
     inputs: str = ""
     """The folder with the input files that the job's processes on this machine share."""
     stubs: str = ""
-    """The folder of the job's `placeholders.Table`, or "" if this machine has no stubs."""
+    """The folder of the job's `stubs.Table`, or "" if this machine has no stubs."""
     copy_bytes_max: int = 0
     """The size of the inputs that a task reads from copies of its own, before it shares them."""
     is_worker: bool = True

@@ -26,7 +26,7 @@ import socket
 from collections.abc import Callable, Container, Iterator
 from typing import Final
 
-from grid.platform import open_filter, open_log, paused_call, placeholders, processes
+from grid.platform import open_filter, open_log, paused_call, processes, stubs
 from grid.platform.open_filter import CHECK_FLAGS, WIDE, Watched
 from grid.platform.open_log import Entry
 from grid.platform.paused_call import LINK, OPEN, PATH_BYTES_MAX, REMOVE, USE, PausedCall
@@ -142,7 +142,7 @@ class _Process:
 
     def __init__(self, watched: Watched, is_wide: bool) -> None:
         self.watched = watched
-        self._table = placeholders.Table(watched.stubs) if is_wide else None
+        self._table = stubs.Table(watched.stubs) if is_wide else None
         self._log = open_log.path_for(watched.root)
         self._logged: set[Entry] = set()
         self._read_bytes = 0
@@ -233,7 +233,7 @@ class _Process:
             return ""
         name = os.path.relpath(path, self.watched.script_folder)
         shared = f"{inputs}/{name}"
-        if content.origin == placeholders.origin_of(name) and self._should_share(call, file):
+        if content.origin == stubs.origin_of(name) and self._should_share(call, file):
             return self._share(call, own, shared)
         if shared in self._shared and not _only_reads(call) and self._is_open(shared, call.pid):
             self._add(Entry(open_log.STALE, self._name(path)))

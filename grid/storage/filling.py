@@ -23,7 +23,7 @@ from typing import Final
 
 import trio
 
-from grid.platform import placeholders
+from grid.platform import stubs
 from grid.protocol.errors import BlobLostError, RefusedError
 from grid.protocol.job import BlobRef
 from grid.storage import trees
@@ -46,7 +46,7 @@ class Filler:
         self,
         data: JobData,
         folder: Path,
-        table: placeholders.Table,
+        table: stubs.Table,
         running: Callable[[], Sequence[tuple[int, ...]]],
     ) -> None:
         self._table = table

@@ -36,7 +36,7 @@ from dht.supervision import Nursery
 from grid.ipc import patterns, secrets, wire
 from grid.ipc.reuse import book
 from grid.platform import executables, open_filter
-from grid.platform.placeholders import Table, can_exist_in
+from grid.platform.stubs import Table, can_exist_in
 from grid.protocol import features
 from grid.protocol.errors import PeerError, RefusedError, in_one_line
 from grid.protocol.job import JobId, JobKind, JobSpec, OutputFile, first_leader, kind_of
@@ -53,7 +53,6 @@ from grid.storage.filling import Filler
 from grid.storage.job_blobs import JobData, Quota
 from grid.storage.loans import Loans
 from grid.worker import gpu_devices, model_cache
-from grid.worker.archive import below, unpack
 from grid.worker.in_place.marker import Marker
 from grid.worker.in_place.ticket import Ticket
 from grid.worker.processes.fork_server import WorkerStartError
@@ -69,6 +68,7 @@ from grid.worker.segment_store import HeldSegment
 from grid.worker.sharing import idle
 from grid.worker.sharing.turns import Party
 from grid.worker.slots import Slots
+from grid.worker.tarball import below, unpack
 
 if TYPE_CHECKING:
     from grid.protocol.messages import Inherited

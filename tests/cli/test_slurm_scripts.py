@@ -17,7 +17,7 @@ from grid.api.commands import plan, slurm
 from grid.api.commands.plan import Call
 from grid.ipc.answers.machines import Gpu, Machine, SlotUse
 from grid.ipc.answers.status import Status
-from grid.packing import archive
+from grid.packing import tarball
 from grid.packing.commands.pack import calls_of, pack_command
 from grid.packing.submission import TARBALL
 
@@ -316,7 +316,7 @@ def test_temporary_files_and_earlier_outputs_are_no_inputs():
 
 
 def test_large_inputs_are_sent_or_named_in_a_warning(monkeypatch):
-    monkeypatch.setattr(archive, "BYTES_MAX", 4000)
+    monkeypatch.setattr(tarball, "BYTES_MAX", 4000)
     write("in/1.csv", "listed.dat", "reads/a_R1.fq", text="x" * 5000)
     write("list", text="a listed.dat")
     job = submit(

@@ -15,7 +15,7 @@ from cli.submitting.command_jobs import command_of
 from cli.submitting.submit_options import SubmitFlags
 from grid.api.commands.plan import JOB_PYTHON, Call
 from grid.ipc.errors import PackError
-from grid.packing import archive
+from grid.packing import tarball
 from grid.packing.commands import items, shell_lines
 from grid.packing.commands.command import Command
 from grid.packing.commands.items import Items
@@ -183,7 +183,7 @@ def test_files_that_a_shell_script_names_are_sent():
 
 
 def test_large_argument_is_sent_outside_the_archive(monkeypatch):
-    monkeypatch.setattr(archive, "BYTES_MAX", 2)
+    monkeypatch.setattr(tarball, "BYTES_MAX", 2)
     write("large")
     (call,), shared, _ = packed(read("gzip", "large"))
     assert ([*call.files], shared) == (["large"], set())

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from grid.packing import archive, notebook
+from grid.packing import notebook, tarball
 from grid.packing.commands import programs
 from grid.packing.commands.command import Command
 from grid.packing.commands.pack import pack_command
 from grid.packing.pack import Submission
-from grid.worker.archive import unpack
+from grid.worker.tarball import unpack
 from tests.compiler import compile_c, compile_library
 from tests.packing.test_pack import desk, members, packed, told, write
 
@@ -107,7 +107,7 @@ def test_neighbour_that_does_not_fit_can_be_sent_as_an_input(
     desk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     front(desk / "libfront.so", needed := core(desk), "-Wl,-rpath,$ORIGIN")
-    monkeypatch.setattr(archive, "BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(tarball, "BYTES_MAX", 1 << 20)
     os.truncate(needed, 2 << 20)
     assert packed(desk, LOADS).notes[-2].endswith("to send it, add --file libcore.so.1")
     submission = packed(desk, LOADS, files=["libcore.so.1"])

@@ -268,7 +268,7 @@ def test_local_module_with_a_syntax_error(desk: Path) -> None:
 
 
 def test_local_package_holds_too_much_data(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("grid.packing.archive.BYTES_MAX", 1000)
+    monkeypatch.setattr("grid.packing.tarball.BYTES_MAX", 1000)
     write(desk, "tools/__init__.py")
     write(desk, "tools/small.bin", "x" * 200)
     write(desk, "tools/big.bin", "x" * 2000)
@@ -381,7 +381,7 @@ def test_inputs_that_are_not_there(desk: Path, spec: str, message: str) -> None:
 def test_inputs_small_ones_share_packs_and_large_ones_have_their_own(
     desk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("grid.packing.archive.BYTES_MAX", 0)
+    monkeypatch.setattr("grid.packing.tarball.BYTES_MAX", 0)
     for number in range(300):
         write(desk, f"corpus/{number:03}.txt", f"{number}" * 4000)
     write(desk, "corpus/large.bin", "x" * 3_000_000)

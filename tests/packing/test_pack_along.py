@@ -186,7 +186,7 @@ def test_hidden_files_that_are_named_are_told(home: Path) -> None:
 
 
 def test_too_much_stays_at_home_and_is_named(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("grid.packing.archive.BYTES_MAX", 3000)
+    monkeypatch.setattr("grid.packing.tarball.BYTES_MAX", 3000)
     write(home, "data/large.bin", "x" * 4000)
     write(home, "photos/large.jpg", "x" * 4000)
     done = packed(home, "open('config.json')\nopen(f'data/{1 + 1}.csv')\nopen('photos/large.jpg')")
@@ -200,7 +200,7 @@ def test_too_much_stays_at_home_and_is_named(home: Path, monkeypatch: pytest.Mon
 def test_folder_that_is_listed_comes_or_the_job_is_refused(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("grid.packing.archive.BYTES_MAX", 3000)
+    monkeypatch.setattr("grid.packing.tarball.BYTES_MAX", 3000)
     write(home, "photos/large.jpg", "x" * 4000)
     for text in (
         "import os\nos.listdir('photos')",
@@ -277,7 +277,7 @@ def test_inputs_lie_at_their_places(home: Path, monkeypatch: pytest.MonkeyPatch)
     ]
     assert sorted(manifest(done)) == named
     assert not done.lay_out
-    monkeypatch.setattr("grid.packing.archive.BYTES_MAX", 1000)
+    monkeypatch.setattr("grid.packing.tarball.BYTES_MAX", 1000)
     write(home, "data/large.bin", "x" * 4000)
     for text, lay_out in (
         ("open('data/large.bin')", True),

@@ -12,7 +12,7 @@ import pytest
 from cli.submitting import slurm_scripts
 from cli.submitting.submit_options import SubmitFlags
 from grid.ipc.patterns import PACK_BYTES, RECOVERY_KEY
-from grid.packing import archive, unsent
+from grid.packing import tarball, unsent
 from grid.packing.pack import PackError, Submission
 from tests.packing.test_commands import read
 from tests.packing.test_pack import desk, manifest, members, packed, refused, write
@@ -114,7 +114,7 @@ def test_scan_that_is_cut_short_says_so(desk: Path, monkeypatch: pytest.MonkeyPa
 def test_file_that_is_too_large_is_counted_but_named_only_once(
     desk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(archive, "BYTES_MAX", 100)
+    monkeypatch.setattr(tarball, "BYTES_MAX", 100)
     write(desk, "big.bin", "x" * 200)
     fill(desk, "small")
     assert offered(packed(desk, "open('big.bin')")) == ("2 files", ["small"])

@@ -14,7 +14,7 @@ import pytest
 
 from cli.submitting import slurm_scripts
 from cli.submitting.submit_options import SubmitFlags
-from grid.packing import archive, unsent
+from grid.packing import tarball, unsent
 from grid.packing.commands.pack import pack_command
 from grid.packing.pack import Submission
 from tests.packing.test_commands import read
@@ -75,7 +75,7 @@ def test_folder_that_a_command_gets_without_its_files(desk: Path) -> None:
 def test_slurm_script_that_starts_in_another_folder(
     desk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(archive, "BYTES_MAX", 100)
+    monkeypatch.setattr(tarball, "BYTES_MAX", 100)
     write(desk, "run/old.dat", "x" * 200)
     fill(desk, "run/in.dat", "top.dat")
     write(desk, "job.sh", "#!/bin/sh\n#SBATCH --chdir=run\ncat in.dat\n")
@@ -104,7 +104,7 @@ def test_linked_folder_that_is_partly_sent(desk: Path) -> None:
 
 
 def test_what_is_too_large_to_send(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(archive, "BYTES_MAX", 100)
+    monkeypatch.setattr(tarball, "BYTES_MAX", 100)
     write(desk, "big.bin", "x" * 200)
     write(desk, "set/big.bin", "x" * 200)
     assert names(packed(desk, "open('big.bin'); open('set')")) == {"./big.bin", "./set/big.bin"}

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from grid.ipc.control_client import plain
-from grid.platform import placeholders
+from grid.platform import stubs
 from grid.protocol import codec, limits, listing
 from grid.protocol.job import FINISHED, BlobRef, Outcome, OutputFile
 from grid.scheduler.output import output_files, output_search
@@ -25,7 +25,7 @@ def workspace(tmp_path: Path, **env: str) -> Any:
     setup = SimpleNamespace(
         workdir=str(tmp_path / "code/job"), code=str(tmp_path / "code"), env=env
     )
-    table = placeholders.Table(str(tmp_path)) if placeholders.can_exist_in(tmp_path) else None
+    table = stubs.Table(str(tmp_path)) if stubs.can_exist_in(tmp_path) else None
     data = SimpleNamespace(inputs=None)
     return SimpleNamespace(
         folder=tmp_path, setup=setup, spool=Spool(tmp_path), stubs=table, data=data
@@ -153,15 +153,15 @@ async def test_too_many_files_are_taken_from_the_fullest_folder(
     )
 
 
-async def test_placeholders_are_named_without_being_read(tmp_path: Path) -> None:
-    if not placeholders.can_exist_in(tmp_path):
+async def test_stubs_are_named_without_being_read(tmp_path: Path) -> None:
+    if not stubs.can_exist_in(tmp_path):
         pytest.skip("this file system has no file handles")
     write(tmp_path, {"a": 1, "z": 1})
     for name, content, size in (
-        ("frame", placeholders.Content(b"f" * 32, 3 << 30), 3 << 30),
-        ("renamed input", placeholders.Content(b"p" * 32, 900, 100), 50),
+        ("frame", stubs.Content(b"f" * 32, 3 << 30), 3 << 30),
+        ("renamed input", stubs.Content(b"p" * 32, 900, 100), 50),
     ):
-        placeholders.Table(str(tmp_path)).create(
+        stubs.Table(str(tmp_path)).create(
             str(tmp_path / "work/driver/job" / name), content, size, 0o644
         )
     store = BlobStore(tmp_path / "blobs", 0)

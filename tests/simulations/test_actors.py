@@ -9,7 +9,7 @@ import trio
 
 from grid.protocol.job import JobId
 from grid.replication.state import actors
-from grid.scheduler.actors import archive, keeping, record, volumes
+from grid.scheduler.actors import keeping, record, volume_store, volumes
 from grid.scheduler.tasks.speculation import Speculator
 from simulations import programs, scenario, world
 from simulations.doubles import actors as doubles
@@ -21,13 +21,13 @@ from tests.simulations import test_takeover
 @pytest.fixture
 def reads(monkeypatch):
     """Make volumes tiny, and return a list that gets the contents of each volume that is read."""
-    found, read = [], archive.VolumeStore.read
+    found, read = [], volume_store.VolumeStore.read
 
     async def noted(self, blob):
         found.append(await read(self, blob))
         return found[-1]
 
-    monkeypatch.setattr(archive.VolumeStore, "read", noted)
+    monkeypatch.setattr(volume_store.VolumeStore, "read", noted)
     monkeypatch.setattr(actors, "RUN_CALLS", 2)
     monkeypatch.setattr(record, "VOLUME_BYTES", 1000)
     monkeypatch.setattr(volumes, "VOLUME_BYTES", 1000)

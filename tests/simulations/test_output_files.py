@@ -11,7 +11,7 @@ import trio
 from blake3 import blake3
 
 from grid.ipc import wire
-from grid.platform import placeholders
+from grid.platform import stubs
 from grid.protocol import features
 from grid.scheduler.output import output_files, pauses
 from grid.storage.blobs.store import RESERVE_BYTES_MIN, BlobStore
@@ -70,7 +70,7 @@ class Story(test_takeover.Story):
                 if not isinstance(script, programs.Serial) and not self.refusals:
                     path = script._folder / self.name_of(number)
                     path.unlink(missing_ok=True)
-                    whole = placeholders.Content(blob(number), SIZE)
+                    whole = stubs.Content(blob(number), SIZE)
                     table_for(path).create(str(path), whole, SIZE, 0o644)
                     script._child.say(wire.Arrived(path.name, whole.blob))
                 number += 1
@@ -80,7 +80,7 @@ class Story(test_takeover.Story):
 
         def table_in(workspace_folder):
             (folder := workspace_folder / "placeholders").mkdir(exist_ok=True)
-            return placeholders.Table(str(folder))
+            return stubs.Table(str(folder))
 
         def table_for(path):
             return table_in(next(each for each in path.parents if each.name == "work").parent)
@@ -114,7 +114,7 @@ class Story(test_takeover.Story):
 
 @pytest.fixture
 def play(monkeypatch, tmp_path):
-    if not placeholders.can_exist_in(tmp_path):
+    if not stubs.can_exist_in(tmp_path):
         pytest.skip("this file system has no file handles")
 
     def play(plot, peers):

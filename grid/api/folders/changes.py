@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from grid.api.channel import requests
 from grid.api.errors import GridError
 from grid.api.folders import large_files, sqlite_wal
-from grid.platform import placeholders
+from grid.platform import stubs
 from grid.platform.files import open_files
 
 WHOLE, APPENDED, EDIT, FOLDER, LINK, REMOVED, DEFERRED = range(7)
@@ -371,7 +371,7 @@ def make(root: str, change: Change | FileChange) -> None:
         assert large_files.table is not None
         remove(path)
         blob, size = change.data
-        content = placeholders.Content(bytes.fromhex(blob), size)
+        content = stubs.Content(bytes.fromhex(blob), size)
         large_files.table.create(path, content, size, stat.S_IMODE(change.mode))
         _keep_order(path, change.time_ns)
     elif isinstance(change.data, tuple):

@@ -5,7 +5,7 @@ can't each have a copy of a large input, or of the large files that their caller
 file must still look like any other, so it is never a symbolic link. There are two ways to do that:
 
 - Where the machine can fetch a file at the moment when it is opened, the file is a stub (see
-  `grid.platform.placeholders`).
+  `grid.platform.stubs`).
 - Any other machine fetches the file first. Each process copies as many files as it has room for,
   and gets hard links to the rest. Those are called *shared* files.
 
@@ -33,7 +33,7 @@ from grid.api.channel import requests
 from grid.api.folders import digests
 from grid.platform import open_filter
 from grid.platform.files import copy_range, open_files
-from grid.platform.placeholders import Content, Table
+from grid.platform.stubs import Content, Table
 
 COPY_BYTES_MAX: Final = 128 << 20
 """A worker has its own copies of at most this much input, if the disk has room."""

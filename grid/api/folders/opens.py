@@ -27,7 +27,7 @@ from grid.api.folders.observer import Action, Event
 from grid.ipc import wire
 from grid.platform import open_filter, open_log
 from grid.platform.open_log import ABSENT, Entry
-from grid.platform.placeholders import Table
+from grid.platform.stubs import Table
 
 PATHS_MAX: Final = 1_000_000
 """The maximum number of paths of each kind that are recorded for one task. A job can't return more

@@ -18,13 +18,13 @@ from grid.api.commands import plan
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import first_few
 from grid.packing import inputs, job_path
-from grid.packing.archive import FolderSnapshot
 from grid.packing.commands import pack as commands
 from grid.packing.commands.command import Command
 from grid.packing.own_code.runnable import Runnable
 from grid.packing.pack import Prepared, add_inputs, prepare
 from grid.packing.staging import Recipient
 from grid.packing.submission import TARBALL, Submission
+from grid.packing.tarball import FolderSnapshot
 from grid.packing.terms import InputPaths, JobOptions, Notes
 from grid.protocol.job import InPlace
 from grid.storage.blobs.manifest import Manifest

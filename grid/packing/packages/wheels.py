@@ -28,7 +28,7 @@ from packaging.utils import canonicalize_name
 from dht.atomic import replacing
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import bar, format_size, series
-from grid.packing import archive
+from grid.packing import tarball
 from grid.packing.packages import pinned
 from grid.packing.packages.pinned import Package
 from grid.packing.packages.resolver import Resolver, cache_key, without_leftovers
@@ -157,7 +157,7 @@ def _write(out: BinaryIO, files: NamedFiles, count: Callable[[int], None]) -> No
     with zipfile.ZipFile(out, "w") as wheel:
         for name, source in sorted(files.items()):
             with source.open("rb") as file:
-                archive.refuse_key(file.fileno(), source)
+                tarball.refuse_key(file.fileno(), source)
                 status = os.fstat(file.fileno())
                 info = zipfile.ZipInfo(name)
                 info.compress_type, info.file_size = zipfile.ZIP_DEFLATED, status.st_size

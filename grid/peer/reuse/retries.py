@@ -36,7 +36,7 @@ from grid.protocol import features, sealing
 from grid.protocol.job import BlobRef, JobId, JobSpec, Steps
 from grid.storage.blobs.blob import BLOB_ERRORS, BlobId
 from grid.storage.blobs.manifest import Manifest
-from grid.worker.archive import members
+from grid.worker.tarball import members
 
 if TYPE_CHECKING:
     from grid.peer.reuse.requests import Kept, ReuseRequests

@@ -29,8 +29,8 @@ from grid.ipc.phrases import first_few
 from grid.protocol.job import JobSpec, Step
 from grid.storage.blobs.blob import BlobId, blob_id_from_hex
 from grid.storage.blobs.manifest import TIME_MAX, InputFile, Manifest
-from grid.worker.archive import members
 from grid.worker.sandbox.mounts import LINKS_MAX
+from grid.worker.tarball import members
 
 SHOWN_MAX: Final = 5
 """A warning names at most this many files."""

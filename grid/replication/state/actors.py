@@ -8,7 +8,7 @@ its calls:
   script, a task, or one call of an actor's method. Long runs of answers are kept compressed.
 
 The table holds only the recent part of both. The leader moves the rest into immutable blobs, called
-volumes, of which the table keeps a short summary (see `grid.scheduler.actors.archive`).
+volumes, of which the table keeps a short summary (see `grid.scheduler.actors.volume_store`).
 
 Every replica applies the committed events to an `ActorTable`. The leader also keeps a copy, to
 which it applies each event at once. Invalid events are ignored. This module does no I/O.

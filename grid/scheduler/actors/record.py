@@ -25,7 +25,7 @@ from grid.protocol import codec
 from grid.protocol.errors import NotLeadingError, RefusedError
 from grid.replication.state.actors import ActorTable, Answer, own_blobs, stored_bytes
 from grid.replication.state.events import ActorEvent, ActorSaved, ActorsTrimmed
-from grid.scheduler.actors.archive import VolumeStore
+from grid.scheduler.actors.volume_store import VolumeStore
 from grid.scheduler.actors.volumes import VOLUME_BYTES, Draft, OpenWork
 from grid.scheduler.extension import DeleteBlobs
 from grid.storage.blobs.blob import StoreFull

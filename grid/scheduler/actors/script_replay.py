@@ -23,8 +23,8 @@ from grid.ipc.ranges import Range, RangeSet
 from grid.replication.state.actors import SCRIPT, Caller, Volume, size_of
 
 if TYPE_CHECKING:
-    from grid.scheduler.actors.archive import VolumeStore
     from grid.scheduler.actors.callers import Link
+    from grid.scheduler.actors.volume_store import VolumeStore
     from grid.scheduler.replay.order import Order
 
 AHEAD_BYTES_MAX: Final = 256 << 10

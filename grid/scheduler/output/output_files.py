@@ -8,7 +8,7 @@ files. If that list is long, it is stored in blobs too (`grid.protocol.listing`)
 can't be stored, the job's error says how many and why.
 
 A task's large file never comes here unless the script opens it. It is a blob on the task's machine
-and on one more, and the script's folder has only a stub (`grid.platform.placeholders`). The list
+and on one more, and the script's folder has only a stub (`grid.platform.stubs`). The list
 names that blob, and the stub is not read.
 
 Other processes of the job may still be running, and could replace a folder with a symbolic link.
@@ -29,7 +29,7 @@ import trio
 
 from grid.ipc import frames
 from grid.platform.notifications import COUNTING
-from grid.platform.placeholders import Content
+from grid.platform.stubs import Content
 from grid.protocol import codec, listing
 from grid.protocol.errors import PeerError, in_one_line
 from grid.protocol.job import BlobRef, OutputFile

@@ -20,7 +20,7 @@ from itertools import count
 from pathlib import Path
 
 from grid.ipc import patterns
-from grid.platform import placeholders
+from grid.platform import stubs
 from grid.platform.files import copy_some
 from grid.storage.blobs.disk import CREATE_FLAGS, FILE_MODE
 from grid.storage.blobs.manifest import InputFile
@@ -50,11 +50,11 @@ class Extractor:
         with self._creating(file) as target, source.open("rb", buffering=0) as pack:
             _copy(pack.fileno(), target, file.offset, file.size)
 
-    def defer(self, file: InputFile, pack_size: int, table: placeholders.Table) -> None:
+    def defer(self, file: InputFile, pack_size: int, table: stubs.Table) -> None:
         """Make an input file a stub. Raises OSError."""
         with self._creating(file) as target:
-            origin = placeholders.origin_of(file.name)
-            content = placeholders.Content(file.pack, pack_size, file.offset, origin)
+            origin = stubs.origin_of(file.name)
+            content = stubs.Content(file.pack, pack_size, file.offset, origin)
             table.mark(target, content, file.size)
 
     def remove(self, file: InputFile) -> None:
@@ -127,7 +127,7 @@ def time_of(file: InputFile) -> int:
     return int(seconds) * 10**9 + int(part * 1e9)
 
 
-def fill(path: Path, source: Path, table: placeholders.Table) -> None:
+def fill(path: Path, source: Path, table: stubs.Table) -> None:
     """Give a stub its content from the blob at `source`, and keep its inode, mode and time.
 
     Do nothing if the file is not a stub. No job may be able to replace `path`. Raises OSError.

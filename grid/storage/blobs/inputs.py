@@ -8,7 +8,7 @@ first opens an input file, `InputTree` fetches the pack and extracts it into the
   request for the file costs one `stat` call.
 - In a sandbox, a large file is a hard link to its pack, so the disk holds it once.
 - If the inputs are large and the system allows it, every file begins as a stub (see
-  `grid.platform.placeholders`). When room runs short, the oldest files become stubs again, so a
+  `grid.platform.stubs`). When room runs short, the oldest files become stubs again, so a
   machine can work through more data than its disk holds.
 - The files of single commands need no stubs, because a task asks for each one by its name. They are
   simply absent until then, and are deleted when room runs short. That spares the commands the
@@ -32,7 +32,7 @@ from typing import Final, Protocol
 import trio
 
 from grid.ipc import patterns
-from grid.platform import placeholders
+from grid.platform import stubs
 from grid.protocol import limits
 from grid.storage.blobs.blob import BlobId, StoreFull
 from grid.storage.blobs.disk import is_full
@@ -79,7 +79,7 @@ class InputTree:
         """True in a job of commands, whose manifest may list `patterns.COMMAND_FILES`."""
         self.placed: dict[str, InputFile] = {}
         """The files that `lay_out` has placed, by their paths there."""
-        self._stubs: placeholders.Table | None = None
+        self._stubs: stubs.Table | None = None
         self._used_bytes = 0
         self._store = store
         self._blobs = blobs
@@ -158,7 +158,7 @@ class InputTree:
         if pack is not None:
             await self._ensure_extracted(pack, pack.files[0])
 
-    async def defer(self, table: placeholders.Table) -> None:
+    async def defer(self, table: stubs.Table) -> None:
         """Create a stub for each input file. Raises OSError."""
         self._stubs = table
         await self._store.disk.run(self._defer, self._own_files())

@@ -53,7 +53,7 @@ from grid.transport.codes.exchange import KeyExchange, SharedKey
 from grid.transport.errors import HandshakeError
 from grid.transport.hello import Hello
 from grid.transport.paths import messages as paths
-from grid.worker import archive, result_hashes
+from grid.worker import result_hashes, tarball
 from tests.security.fuzz.inputs import ESCAPES, Inputs, modules, mutated, structs
 from tests.transport.support import Grid
 from tests.transport.test_codes import CODE
@@ -148,7 +148,7 @@ def _archive(inputs: Inputs) -> bytes:
 def _unpack(folder: Path, data: bytes) -> None:
     (folder / "archive").write_bytes(data)
     try:
-        archive.unpack(folder / "archive", folder / "job" / "code")
+        tarball.unpack(folder / "archive", folder / "job" / "code")
     finally:
         assert [path.name for path in (folder / "job").iterdir()] == ["code"]
         for status in (path.lstat() for path in (folder / "job").rglob("*")):

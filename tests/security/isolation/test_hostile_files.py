@@ -19,7 +19,7 @@ from grid.protocol.errors import RefusedError
 from grid.scheduler.output import output_files
 from grid.storage import payload, trees
 from grid.storage.blobs.store import BlobStore
-from grid.worker import archive, workspace
+from grid.worker import tarball, workspace
 
 
 @pytest.fixture
@@ -106,7 +106,7 @@ def test_compressed_archive_is_not_unpacked(tmp_path: Path) -> None:
     with tarfile.open(tmp_path / "bomb", "w:gz") as tar:
         tar.addfile(tarfile.TarInfo("job.py"), io.BytesIO())
     with pytest.raises(RefusedError, match="damaged"):
-        archive.unpack(tmp_path / "bomb", tmp_path / "code")
+        tarball.unpack(tmp_path / "bomb", tmp_path / "code")
 
 
 def test_archive_with_a_huge_header_is_not_parsed(tmp_path: Path) -> None:
@@ -114,7 +114,7 @@ def test_archive_with_a_huge_header_is_not_parsed(tmp_path: Path) -> None:
     member.pax_headers = {"comment": "x" * (1 << 20)}
     (tmp_path / "bomb").write_bytes(member.tobuf())
     with pytest.raises(RefusedError, match="a header is too long"):
-        archive.unpack(tmp_path / "bomb", tmp_path / "code")
+        tarball.unpack(tmp_path / "bomb", tmp_path / "code")
 
 
 def offered(contents: dict[str, tuple[int, str]]) -> tuple[Any, str, list[File]]:

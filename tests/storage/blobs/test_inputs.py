@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from grid.ipc.patterns import PACK_BYTES
-from grid.platform import placeholders
+from grid.platform import stubs
 from grid.storage.blobs import extract
 from grid.storage.blobs.blob import BlobId, BlobUnavailable, StoreFull, blob_id
 from grid.storage.blobs.inputs import InputTree
@@ -365,9 +365,9 @@ async def test_manifest_that_makes_much_of_few_bytes_meets_the_jobs_limit(job: J
     assert list(job.extracted()) == ["first"]
 
 
-def table_of(tree: InputTree) -> placeholders.Table:
+def table_of(tree: InputTree) -> stubs.Table:
     (folder := tree.folder.with_name("placeholders")).mkdir(exist_ok=True)
-    return placeholders.Table(str(folder))
+    return stubs.Table(str(folder))
 
 
 async def large_tree(job: Job, count: int) -> InputTree:
@@ -375,7 +375,7 @@ async def large_tree(job: Job, count: int) -> InputTree:
     for number in range(count):
         await job.pack(**{f"scans/{number}": bytes_of(PACK_BYTES, number)})
     tree = await job.open()
-    if not placeholders.can_exist_in(tree.folder):
+    if not stubs.can_exist_in(tree.folder):
         pytest.skip("the file system has no file handles")
     tree.links = True
     await tree.defer(table_of(tree))
@@ -405,7 +405,7 @@ async def test_equal_files_keep_their_own_times(job: Job, tmp_path: Path) -> Non
     assert [path.stat().st_mtime for path in paths] == [1000, 2000]
 
 
-async def test_a_placeholder_can_be_filled_in_place(job: Job) -> None:
+async def test_a_stub_can_be_filled_in_place(job: Job) -> None:
     tree = await large_tree(job, 1)
     before = (tree.folder / "scans/0").stat()
     path = await tree.materialize("scans/0", keeps_inode=True)
@@ -414,7 +414,7 @@ async def test_a_placeholder_can_be_filled_in_place(job: Job) -> None:
     assert (path.read_bytes(), table_of(tree).content_of(str(path))) == (job.files["scans/0"], None)
 
 
-async def test_files_of_commands_come_and_go_without_placeholders(job: Job) -> None:
+async def test_files_of_commands_come_and_go_without_stubs(job: Job) -> None:
     await job.pack(shared=b"all commands need this")
     for number in range(12):
         await job.pack(**{f"@/files/{number}": bytes_of(PACK_BYTES, number)})

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from grid.platform import open_log, placeholders
+from grid.platform import open_log, stubs
 from grid.platform.open_log import (
     ABSENT,
     APPENDED,
@@ -17,20 +17,20 @@ from grid.platform.open_log import (
     UNREAD,
 )
 
-CONTENT = placeholders.Content(b"b" * 32, 5000, 7, 9)
+CONTENT = stubs.Content(b"b" * 32, 5000, 7, 9)
 
 
 @pytest.fixture
 def table(tmp_path):
-    if not placeholders.can_exist_in(tmp_path):
+    if not stubs.can_exist_in(tmp_path):
         pytest.skip("this file system has no file handles")
     (tmp_path / "table").mkdir()
-    table = placeholders.Table(str(tmp_path / "table"))
+    table = stubs.Table(str(tmp_path / "table"))
     table.create(str(tmp_path / "input"), CONTENT, 1000, 0o644)
     return table
 
 
-def test_a_placeholder_stays_one_under_any_name(table, tmp_path):
+def test_a_stub_stays_one_under_any_name(table, tmp_path):
     os.link(tmp_path / "input", tmp_path / "link")
     os.rename(tmp_path / "input", tmp_path / "moved")
     table.copy(str(tmp_path / "moved"), str(tmp_path / "second"))
@@ -40,7 +40,7 @@ def test_a_placeholder_stays_one_under_any_name(table, tmp_path):
     assert [table.content_of(str(tmp_path / name)) for name in names] == [None, None, CONTENT]
 
 
-def test_neither_its_copy_nor_the_heir_of_its_inode_is_a_placeholder(table, tmp_path):
+def test_neither_its_copy_nor_the_heir_of_its_inode_is_a_stub(table, tmp_path):
     shutil.copy2(tmp_path / "input", tmp_path / "copy")
     os.remove(tmp_path / "input")
     shutil.copy2(tmp_path / "copy", tmp_path / "input")
