@@ -24,7 +24,6 @@ from typing import NamedTuple
 from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
 from grid.packing import (
-    archive,
     auto_files,
     checks,
     databases,
@@ -34,6 +33,7 @@ from grid.packing import (
     job_path,
     libraries,
     sent_line,
+    tarball,
     unsent,
 )
 from grid.packing.auto_files import FileCollector, Group
@@ -186,7 +186,7 @@ def _snapshot(
     placed: Sizes,
     sent: list[str],
     submission: Submission,
-) -> tuple[archive.FolderSnapshot, Sizes, set[str]]:
+) -> tuple[tarball.FolderSnapshot, Sizes, set[str]]:
     """Choose the files for the tarball. Describe the choice in `sent`, and gaps in `submission`.
 
     The second result has the sizes of the files that go into packs instead (see `inputs.bulky`).
@@ -199,16 +199,16 @@ def _snapshot(
     """
     notes = submission.notes
     code = {path for path in modules if path.suffix in inputs.CODE or path == collector.script}
-    room = archive.BYTES_MAX - sum(map(os.path.getsize, code))
+    room = tarball.BYTES_MAX - sum(map(os.path.getsize, code))
     if room < 0:
         largest = max(code, key=os.path.getsize)
         raise PackError(
-            f"the script and its local modules are more than {archive.BYTES_MAX >> 20} MiB",
+            f"the script and its local modules are more than {tarball.BYTES_MAX >> 20} MiB",
             f"the largest is {os.path.relpath(largest)}",
         )
     bulky = inputs.bulky(placed, collector.script.parent)
-    asked, room = archive.fit({path: placed[path] for path in placed.keys() - bulky}, room)
-    data, room = archive.fit({str(path): path.stat().st_size for path in {*modules} - code}, room)
+    asked, room = tarball.fit({path: placed[path] for path in placed.keys() - bulky}, room)
+    data, room = tarball.fit({str(path): path.stat().st_size for path in {*modules} - code}, room)
     known = {*map(str, code), *asked, *data}
     chosen, included, omitted = collector.choose(room, {*known, *placed})
     mentioned = {path: os.path.getsize(path) for path in chosen}
@@ -242,7 +242,7 @@ def _snapshot(
     left = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
     submission.left = list(map(collector.shown, left))
     oversized = {*map(str, left), *(path for group in omitted for path in group.files or ())}
-    snapshot = archive.FolderSnapshot(
+    snapshot = tarball.FolderSnapshot(
         folders, files, [*collector.folders, *left], "after" in submission.options
     )
     return snapshot, large, oversized
@@ -268,7 +268,7 @@ def add_libraries(
     if not needed:
         return []
     sizes = {path: os.path.getsize(path) for path in needed}
-    taken, _ = archive.fit(sizes, archive.BYTES_MAX - sum(map(os.path.getsize, packed)))
+    taken, _ = tarball.fit(sizes, tarball.BYTES_MAX - sum(map(os.path.getsize, packed)))
     for path, size in sizes.items():
         group = Group(path, collector.shown(path), {path: size})
         (included if path in taken else omitted).append(group)
@@ -281,7 +281,7 @@ def _must_lay_out(collector: FileCollector, large: Sizes) -> bool:
     That is so if the script might open one directly, whereas `grid.files` downloads on demand. Data
     that would fit into the tarball is on every machine, however the script names it.
     """
-    if sum(large.values()) <= archive.BYTES_MAX:
+    if sum(large.values()) <= tarball.BYTES_MAX:
         return bool(large)
     through_grid = [path for path, group in collector.groups.items() if group.is_input]
     by_path = [path for path, group in collector.groups.items() if not group.is_input]

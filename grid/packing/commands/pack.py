@@ -28,7 +28,6 @@ from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import format_size
 from grid.packing import (
-    archive,
     auto_files,
     borders,
     checks,
@@ -37,6 +36,7 @@ from grid.packing import (
     inputs,
     job_path,
     sent_line,
+    tarball,
     unsent,
 )
 from grid.packing.auto_files import FileCollector
@@ -200,7 +200,7 @@ def write_plan(
     return files
 
 
-def add_script(snapshot: archive.FolderSnapshot, staging: Path) -> None:
+def add_script(snapshot: tarball.FolderSnapshot, staging: Path) -> None:
     """Add the script that runs the plan to the tarball."""
     snapshot.substitutes[SCRIPT] = staging / "commands.py"
 
@@ -242,12 +242,12 @@ def _snapshot(
     own: _OwnFiles,
     in_tarball: list[str],
     has_steps: bool,
-) -> archive.FolderSnapshot:
+) -> tarball.FolderSnapshot:
     """Return the tarball's contents, under a root that is above every file of any command."""
     empty = _folders(collector)
     above = [path for path in (*own.files, *own.folders) if path.startswith("..")]
     parents = {os.path.dirname(os.path.abspath(path)) for path in (*own.shared, *above)}
-    return archive.FolderSnapshot(
+    return tarball.FolderSnapshot(
         [collector.cwd, *empty, *found.path, *map(Path, parents)],
         map(Path, in_tarball),
         empty,
@@ -380,7 +380,7 @@ def _choose(
         )
     checks.check_outside(collector, sizes, notes)
     sizes |= {str(path): path.stat().st_size for path in code}
-    in_tarball, room = archive.fit(sizes, archive.BYTES_MAX)
+    in_tarball, room = tarball.fit(sizes, tarball.BYTES_MAX)
     chosen, included, omitted = collector.choose(room, sizes)
     large = dict.fromkeys(sorted(sizes.keys() - in_tarball))
     chosen += add_libraries(collector, {*in_tarball, *chosen}, large, included, omitted, notes)
