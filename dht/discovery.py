@@ -1,6 +1,6 @@
 """Finds members of this grid on the local network, even after DHCP has changed their addresses.
 
-The daemon uses multicast DNS to announce itself and to look for other peers. Some networks block
+A peer uses multicast DNS to announce itself and to look for other peers. Some networks block
 multicast, so a peer that has lost all its contacts (the peers in its routing table) also scans its
 own subnet.
 

@@ -1,4 +1,4 @@
-"""`Node`, the interface through which the daemon uses the distributed hash table (DHT).
+"""`Node`, the interface through which this peer uses the distributed hash table (DHT).
 
 A node finds other members of the grid by their ids, and it publishes and looks up small signed
 records. A contact is another peer's public key and UDP address. A record is stored on the peers

@@ -1,8 +1,8 @@
-"""Isolates the daemon's activities, so that an exception in one does not end the others.
+"""Isolates a peer's activities, so that an exception in one does not end the others.
 
-The daemon does many things concurrently: it leads jobs, runs tasks for other peers, and answers
+A peer does many things concurrently: it leads jobs, runs tasks for other peers, and answers
 messages and commands. In trio, an exception in one task cancels every other task of its nursery, so
-a single bug would stop the whole daemon. Each independent activity is therefore started through an
+a single bug would stop the whole peer. Each independent activity is therefore started through an
 `Overseer` or run inside `contained`. Both log the exception and let the other activities continue.
 
 Within an activity, nurseries propagate exceptions as usual, so the activity ends as a whole.

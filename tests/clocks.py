@@ -65,7 +65,7 @@ def variables(names: frozenset[str]) -> dict[str, str]:
 def stop(is_peer: bool) -> None:
     """Stop the clocks that this process's environment names.
 
-    Other commands than `grid join` don't import the daemon, and this function doesn't make them.
+    Other commands than `grid join` don't import the peer, and this function doesn't make them.
     Raises AttributeError if the product no longer has one of the names in `CLOCKS`.
     """
     for clock in sorted(stopped):

@@ -1,7 +1,7 @@
 """The tunnel, which carries the DHT's datagrams over TCP connections where UDP doesn't get through.
 
 A firewall may block UDP, and two machines behind different NATs can't send each other datagrams at
-all. The daemon's transport can still reach such peers, by their ids. It implements `Tunnel`, and
+all. This peer's transport can still reach such peers, by their ids. It implements `Tunnel`, and
 passes the datagrams that it receives to `dht.node.Node.receive_tunnelled`.
 
 A tunnelled datagram has the same format and signature as any other, and may be lost like any other.

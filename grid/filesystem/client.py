@@ -1,7 +1,7 @@
 """Sends requests to the catalogue, which lists the files in the grid's shared file system
 (grid://).
 
-The catalogue is replicated on a few peers, one of which is its leader. Every peer's daemon has a
+The catalogue is replicated on a few peers, one of which is its leader. Every peer has a
 `CatalogueClient`, which finds that leader by asking all reachable peers for their status. This is
 called a survey.
 

@@ -1,7 +1,7 @@
 """Manages this peer's replica of the catalogue, which lists the grid's shared files.
 
 Users name these files with URLs that start with `grid://`. The catalogue is a replicated log. Up to
-five peers each hold one replica of it, and form a Raft group. Every peer's daemon has one `Group`
+five peers each hold one replica of it, and form a Raft group. Every peer has one `Group`
 object, which creates, loads and deletes the replica on that peer. On the leader, the `Group` object
 also adds and removes members. The object bases its decisions on surveys, in which it asks all
 reachable peers for their status.

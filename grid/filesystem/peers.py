@@ -49,7 +49,7 @@ class NoAnswer(PeerError):
 
 
 class Members(Protocol):
-    """The daemon's knowledge of the grid's members."""
+    """This peer's knowledge of the grid's members."""
 
     def all(self) -> Collection[PeerId]:
         """Return the members that this peer has heard of, including those that are switched off."""
@@ -163,7 +163,7 @@ class Peers:
 
     def cut_off(self) -> dict[PeerId, str]:
         """Return the members that are running but can't be reached, each with the reason."""
-        # A survey may give up on a member before the daemon has finished its own test.
+        # A survey may give up on a member before this peer has finished its own test.
         beyond = self.members.beyond() if self._silent else {}
         return {
             peer: "it does not answer this machine, although other machines are connected to it"

@@ -2,7 +2,7 @@
 
 The catalogue is built from a log of changes. Several peers replicate the log with Raft. This module
 applies that log to a `Catalogue`, and reuses the Raft implementation and log storage of
-`grid.replication`. `group.py` creates and stops replicas in the peer's daemon.
+`grid.replication`. `group.py` creates and stops replicas in the peer.
 
 The catalogue must survive even if a majority of these peers is lost. The survivors then continue
 from their own logs. That leads to two differences from plain Raft:

@@ -1,7 +1,7 @@
 """The helper process that runs a script's tasks when the script is started as `python job.py`.
 
 This "embedded grid" has the same scheduler and workers as a real grid, but it uses only this
-machine and needs no daemon or network. The script's own process is called the driver. The driver
+machine and needs no peer or network. The script's own process is called the driver. The driver
 starts this module as `python -P -m grid.peer.embedded --fd N`, where N is a socket to the driver.
 The driver then writes a JSON description of itself (the `origin`) to this process's stdin.
 `grid.api.session.launch` describes that protocol.

@@ -4,8 +4,7 @@ Each function here uses a Linux facility if this machine and this Python offer i
 fallback otherwise. The code tests for the facility instead of the system's name, because builds of
 Python for Linux differ too. For example, conda-forge's build has no `os.memfd_create`. Outside this
 package, only the sandbox (`grid/worker/sandbox`) makes Linux-specific calls, and it is unavailable
-without them. The callers are users' processes, the command line and the peer, which is the grid's
-daemon.
+without them. The callers are users' processes, the command line and the peer.
 
 - `features.py` detects the facilities, and has the switch that forces every fallback. Start here.
 - `activity.py` finds out whether a person is using the machine, and whether it is on battery.

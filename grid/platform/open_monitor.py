@@ -2,12 +2,12 @@
 
 - A call that says how a file in the job's folder is used is written to its process's log (see
   `grid.platform.open_log`), and continues.
-- A call that opens a stub waits until the daemon has filled the file. If the monitor can't find out
+- A call that opens a stub waits until the peer has filled the file. If the monitor can't find out
   which file a call means, the call fails, so a stub is never read as zeros.
 - A task that reads more inputs than it may copy gets the machine's shared, read-only files in place
   of its stubs. The workers of a machine then need no copies of a large input.
 - A call that reads one of those shared files gets a descriptor that was opened and checked here.
-  The daemon turns such files back into stubs when it needs room. If the call merely continued, that
+  The peer turns such files back into stubs when it needs room. If the call merely continued, that
   could happen between the check and the kernel's own lookup of the path.
 - The kernel numbers the calls of each filter, and withdraws a call that a signal interrupts. A gap
   in the numbers is the only trace of that. A process learns of it when it asks, with a call of its
@@ -32,7 +32,7 @@ from grid.platform.open_log import Entry
 from grid.platform.paused_call import LINK, OPEN, PATH_BYTES_MAX, REMOVE, USE, PausedCall
 
 FILLS_PER_CALL_MAX: Final = 100
-"""A call fails if its file is still a stub after this many answers from the daemon. It
+"""A call fails if its file is still a stub after this many answers from the peer. It
 needs more than one only if the file is renamed or evicted in the meantime.
 """
 LOGGED_MAX: Final = 100_000
@@ -48,7 +48,7 @@ _WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 class OpenMonitor:
     """Handles the paused calls of the fork server's children, whose ids are in `children`.
 
-    `ask` sends the daemon a number, a stub's path, and True if the file must keep its inode.
+    `ask` sends the peer a number, a stub's path, and True if the file must keep its inode.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class OpenMonitor:
         self._listeners: dict[int, _Process] = {}
         """The listeners, each of which stays open until all users of its filter have ended."""
         self._waiting: dict[int, tuple[PausedCall, _Process, int]] = {}
-        """The calls that wait for the daemon, at most one for each thread of the job."""
+        """The calls that wait for the peer, at most one for each thread of the job."""
         self._asked = 0
         self.socket, theirs = socket.socketpair(type=socket.SOCK_DGRAM)
         self.connection = theirs.detach()
@@ -84,7 +84,7 @@ class OpenMonitor:
         return True
 
     def filled(self, number: int) -> None:
-        """Look again at the call for which the daemon was asked under this number."""
+        """Look again at the call for which the peer was asked under this number."""
         self._answer(*self._waiting.pop(number))
 
     def _take(self, call: PausedCall, process: _Process) -> None:

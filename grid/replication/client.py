@@ -2,7 +2,7 @@
 
 A job's log is copied to several peers. Each copy is called a replica, and the replicas form a Raft
 group. This module is the sending side of the protocol between them, and `replicas.py` is the
-receiving side. Both run in the peer's daemon.
+receiving side. Both run in the peer.
 
 Every request has a timeout. A timeout, a refusal and a malformed reply all yield None, because
 callers react to all three in the same way.

@@ -1,7 +1,7 @@
 """Connects one member's Raft state machine to the disk, the network and the clock.
 
 The state machine in `raft/` does no I/O. It takes events and returns effects, such as disk writes
-and outgoing messages. `RaftLoop` is a task in the peer's daemon. It feeds events to the state
+and outgoing messages. `RaftLoop` is a task in the peer. It feeds events to the state
 machine and carries out the effects. Both the jobs' logs and the table of files in the grid's shared
 file system are replicated with this loop.
 

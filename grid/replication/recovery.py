@@ -5,7 +5,7 @@ majority. The survivors can continue in a branch, which is a new group that star
 the log. But the missing machines may merely be cut off, and may still be running the job. Two
 histories of one job would then exist, and the user should not be shown output from both.
 
-The approach: the peer's daemon runs one `QuorumRecovery` task for each replica (its copy of a job's
+The approach: each peer runs one `QuorumRecovery` task for each replica (its copy of a job's
 log). When the replica has heard no leader for `RECOVERY_S`, the task asks the other members about
 their logs, and `survey.py` picks the survivor that opens the branch. The branch is provisional at
 first: it runs tasks, but its output is held back. It is confirmed once most of the old voters have

@@ -1,6 +1,6 @@
 """Keeps the Raft group of a job at full strength, and dissolves the group when the job has ended.
 
-A job's log is replicated on several peers, which form its group. The peer's daemon runs one
+A job's log is replicated on several peers, which form its group. The peer runs one
 `GroupRepair` task for each replica that it holds, but only the leader's task changes the group.
 That task makes one change at a time, using the steps in `membership.py`. A new member starts as a
 learner, which receives the log but has no vote, and becomes a voter once it has caught up.

@@ -3,7 +3,7 @@
 A job's log is a sequence of events, such as "these tasks are done". Several peers hold a replica
 and agree on the log with Raft. The replicas are the members of one Raft group. One replica is the
 Raft leader. Its peer leads the job and proposes new events. `replicas.py` creates and runs replicas
-in the peer's daemon, and `Hooks` reports to the rest of the daemon what happens to them.
+in the peer, and `Hooks` reports to the rest of it what happens to them.
 
 - Every member applies the events in log order. An event is applied a second time only after a
   restart, or after a snapshot has replaced the state.
@@ -91,7 +91,7 @@ class Founding:
 
 
 class Hooks(Protocol):
-    """The callbacks through which the rest of the daemon observes its replicas.
+    """The callbacks through which the rest of this peer observes its replicas.
 
     The callbacks are made in the order in which things happen. A callback must not await or raise.
     No callback is made for a replica after `gone`.

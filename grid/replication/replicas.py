@@ -1,7 +1,7 @@
 """Manages all replicas of job logs on this peer, from their creation to their deletion.
 
 Each job has a log of its tasks, results and output. Several peers each hold a copy, called a
-replica, and form a Raft group. The peer's daemon has one `ReplicaManager`. The manager creates a
+replica, and form a Raft group. Each peer has one `ReplicaManager`. The manager creates a
 group when a job is submitted here, and a replica when another peer asks for one. It also reloads
 replicas after a restart, and routes messages to them.
 

@@ -4,7 +4,7 @@ A *peer* is the daemon on one machine. A *stage* is the set of tasks of one `map
 calls of one function. A *blob* is a stored file or object that is named by the hash of its content.
 
 This package executes tasks through `grid.worker` and writes the job's replicated log through
-`grid.replication`. It knows nothing about the daemon (`grid.peer`) that uses it. Start reading with
+`grid.replication`. It knows nothing about the peer (`grid.peer`) that uses it. Start reading with
 `job_run.py`, and continue with `tasks/dispatcher.py` and `helpers/helpers.py`.
 
 - `job_run.py` takes a job from its specification to its outcome.

@@ -1,6 +1,6 @@
 """Encrypted, authenticated TCP connections between the peers of a grid.
 
-Start with `mesh.py`. The daemon uses it to send messages and requests to other peers, which it
+Start with `mesh.py`. A peer uses it to send messages and requests to other peers, which it
 addresses by their ids.
 
 - `noise.py` implements the Noise handshake. `hello.py` defines the proofs of identity that the
@@ -11,7 +11,7 @@ addresses by their ids.
   `connections.py` runs them until they end, and `blob_reader.py` reads blobs through them.
 - `paths/` reaches peers that can't be dialled, through relays and through NATs.
 - `remote.py` holds each remote peer's connection state, and `twins.py` detects cloned machines.
-- `service.py` passes incoming data to the daemon, which implements the interface in `handler.py`.
+- `service.py` passes incoming data to `grid.peer`, which implements the interface in `handler.py`.
 - `outgoing.py` queues messages for senders that cannot wait.
 - `meter.py` counts bytes and measures the speed of file transfers. `compression.py` compresses the
   data if the link is slow.

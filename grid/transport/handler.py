@@ -1,4 +1,4 @@
-"""The callbacks through which `grid.transport.mesh.Mesh` passes incoming traffic to the daemon."""
+"""The callbacks through which `grid.transport.mesh.Mesh` passes incoming traffic to this peer."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from grid.transport.noise import Buffer
 
 
 class MeshHandler(Protocol):
-    """The daemon's handlers for events on its connections to other peers.
+    """This peer's handlers for events on its connections to other peers.
 
     An exception from `on_up` or `on_message` closes that peer's connection. An exception from
     another callback fails only the request that it was handling.

@@ -77,7 +77,7 @@ They have about 100 bytes each.
 UNREPORTED_LINKS_MAX: Final = 8
 """The maximum number of control connections (those for messages, not blobs) with one peer.
 
-A closed connection still counts until the daemon has received its messages and learned that it
+A closed connection still counts until this peer has received its messages and learned that it
 closed. At the limit, further connections from that peer are refused.
 """
 REQUESTS_RUNNING_MAX: Final = 64

@@ -361,7 +361,7 @@ class Link:
         try:
             with scope:
                 # A request about paths concerns only the transport, so it doesn't wait behind the
-                # daemon's requests.
+                # requests that `MeshHandler` answers.
                 on_path = self.on_path if frame.kind == PATH_REQUEST else None
                 if on_path is None and not self.known.is_set():
                     await self.known.wait()

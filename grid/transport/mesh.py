@@ -1,4 +1,4 @@
-"""The mesh, which manages the daemon's TCP connections to all other peers.
+"""The mesh, which manages this peer's TCP connections to all other peers.
 
 Callers address a peer by its id, and the mesh opens, reuses and closes connections for them.
 Incoming traffic goes to a `MeshHandler`. Each pair of peers has one control connection, which
@@ -179,7 +179,7 @@ class Mesh:
         )
 
     def _offer_methods(self) -> None:
-        """Make the parts' methods that the daemon calls into methods of the mesh."""
+        """Make the parts' methods that this peer calls into methods of the mesh."""
         remotes, connector = self._remotes, self._connector
         self.connected, self.neighbours = remotes.connected, remotes.neighbours
         self.hello, self.path, self.channels = remotes.hello, remotes.path, remotes.channels

@@ -1,4 +1,4 @@
-"""Queues for the messages about jobs that the daemon sends to other peers.
+"""Queues for the messages about jobs that this peer sends to other peers.
 
 `Mesh.send` can block, but much of the code that sends messages is synchronous. `OutgoingQueue.post`
 returns immediately instead. Each peer has a bounded queue, and a background task sends its messages

@@ -1,6 +1,6 @@
 """Accepts incoming connections for `grid.transport.mesh`, and decides whether to keep each one.
 
-The mesh manages this daemon's connections to other peers. `Reception` runs the handshake and then
+The mesh manages this peer's connections to other peers. `Reception` runs the handshake and then
 checks the caller. A member's connection is handed to the mesh. A machine with a valid invite gets a
 certificate, and any other caller is refused. The caller is sent the decision as a `Verdict`.
 

@@ -48,7 +48,7 @@ class Remote:
         """The trio tasks that are waiting for a control link."""
         self.unreported_links: deque[Link] = deque()
         """The control links, open or closed, oldest first. A link stays here until the mesh has
-        reported its end to the rest of the daemon.
+        reported its end to the rest of this peer.
         """
         self.dial: Dial | None = None
         self.wanted = False

@@ -1,4 +1,4 @@
-"""Passes the traffic from this peer's connections (its mesh) to the daemon's `MeshHandler`.
+"""Passes the traffic from this peer's connections (its mesh) to its `MeshHandler`.
 
 An unexpected exception in the handler is logged and affects only the peer that sent the traffic. If
 the handler fails on a message, that peer's connection is closed. If it fails on a request, only

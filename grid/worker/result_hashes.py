@@ -5,7 +5,7 @@ the same tasks batch them differently, so their segments can't be compared direc
 splits a segment into one segment per task and hashes each of them. The module is used both by the
 peer that ran the tasks and by the job's leader.
 
-This module runs in the daemon, which must not run a job's code. Unpickling can run code, so a
+This module runs in the peer, which must not run a job's code. Unpickling can run code, so a
 segment must be split without unpickling it. To make that possible under `--verify`, a worker writes
 only two kinds of segment (see `child/separate.py`). The first kind holds a single result. The
 second holds several *plain* results, which are small, self-contained pickles.

@@ -15,7 +15,7 @@ has been downloaded. `supervisor.py` starts the workers and handles their result
   supervisor's list of reruns. A rerun is a task that waits for a fresh worker to run it again.
 - A worker receives a second bundle in advance only while its tasks are short. If one of them turns
   out to be slow, the tasks behind it return to the queue (see `recall.py`).
-- The runner never unpickles anything, because the daemon must not run a job's code.
+- The runner never unpickles anything, because the peer must not run a job's code.
 - The scheduler, not the runner, decides whether a failed task is retried.
 """
 

@@ -1,6 +1,6 @@
 """Safely unpacks the tarball that holds a job's code.
 
-The daemon unpacks the tarball outside any sandbox, and the tarball may be malicious. This module
+The peer unpacks the tarball outside any sandbox, and the tarball may be malicious. This module
 therefore guarantees three things. Nothing is written outside the target folder. Only regular files
 and folders are created, never links or devices. The files together are no larger than the tarball.
 """
@@ -21,7 +21,7 @@ from grid.protocol.errors import RefusedError
 READ_BYTES_MAX: Final = 16 << 10
 """The largest single read from the tarball, which is enough for the header of any path.
 
-Without this limit, a forged header could stall the daemon. `tarfile` reads as many bytes as a
+Without this limit, a forged header could stall the peer. `tarfile` reads as many bytes as a
 header claims to have, and before Python 3.11.10 it takes quadratic time to parse them.
 """
 

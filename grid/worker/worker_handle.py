@@ -1,4 +1,4 @@
-"""The daemon's record of one worker process: its state and its unfinished tasks.
+"""The peer's record of one worker process: its state and its unfinished tasks.
 
 `TaskRunner` sends tasks to a worker through a `WorkerHandle`, in batches called bundles.
 `WorkerSupervisor` updates the handle as the worker's messages arrive.

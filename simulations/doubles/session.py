@@ -1,4 +1,4 @@
-"""A simulated version of `grid.api.session.session`, a job process's connection to the daemon.
+"""A simulated version of `grid.api.session.session`, a job process's connection to the peer.
 
 It sends the same messages as the real session, but uses no threads. Both the process that runs a
 script and a task that calls `map` use it. It opens stages, sends their arguments in segments
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from simulations.doubles.processes import SimChild
 
 CREDIT_BYTES = 4 << 10
-"""The number of result bytes that are read before they are reported to the daemon for flow control.
+"""The number of result bytes that are read before they are reported to the peer for flow control.
 It is small so that flow control is exercised even in small jobs.
 """
 
@@ -76,7 +76,7 @@ class SimStage:
         )
 
     def close(self) -> None:
-        """Tell the daemon that the stage has no further tasks."""
+        """Tell the peer that the stage has no further tasks."""
         self.total = self.sent
         self.session.child.say(wire.Page(self.number, self.total, (), (), final=True))
         self.wake()
@@ -156,7 +156,7 @@ class Session:
         self._news = trio.Event()
 
     def take(self, message: Any, body: bytes) -> bool:
-        """Handle a message from the daemon. Return False if it is not meant for a session."""
+        """Handle a message from the peer. Return False if it is not meant for a session."""
         match message:
             case wire.Result(number, lo, hi, path):
                 data = Path(path).read_bytes() if path else body

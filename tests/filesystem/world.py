@@ -33,7 +33,7 @@ JOB = b"job"
 
 
 class NoMembers:
-    """The knowledge of a daemon that has heard of no other member."""
+    """The knowledge of a peer that has heard of no other member."""
 
     def all(self) -> list[PeerId]:
         return []

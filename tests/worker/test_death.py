@@ -293,7 +293,7 @@ async def test_child_that_breaks_the_frame_format_is_killed(tasks: Tasks) -> Non
     def babble(x: int) -> None:
         import os
 
-        for fd in range(3, 6):  # one of these is the channel to the daemon
+        for fd in range(3, 6):  # one of these is the channel to the peer
             with contextlib.suppress(OSError):
                 os.write(fd, b"\xff" * 64)
         __import__("time").sleep(1000)

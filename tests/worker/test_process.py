@@ -1,4 +1,4 @@
-"""Tests the daemon's end of the connection to a child process."""
+"""Tests the peer's end of the connection to a child process."""
 
 # ruff: noqa: ASYNC230 - small files and short programs
 from __future__ import annotations
@@ -72,7 +72,7 @@ async def test_cancelled_reader_loses_nothing(pair: tuple[Child, Channel]) -> No
 
 @pytest.mark.real
 async def test_child_nobody_listens_to_blocks(tasks: Tasks) -> None:
-    """A child's unread results must not pile up in the daemon's memory."""
+    """A child's unread results must not pile up in the peer's memory."""
 
     def task(x: int) -> bytes:
         return bytes(100 << 10)

@@ -75,7 +75,7 @@ def _job() -> Session | None:
     session: Session | None = (
         current.attached() if hasattr(current, "is_forked") and not current.is_forked() else None
     )
-    # A script that runs its tasks locally, without a daemon, has a peer id of all zeros.
+    # A script that runs its tasks locally, without a peer, has a peer id of all zeros.
     return session if session is not None and session.setup.peer.strip("0") else None
 
 

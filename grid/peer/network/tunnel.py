@@ -1,4 +1,4 @@
-"""Lets the DHT send its datagrams over the mesh, the daemon's TCP connections to other peers."""
+"""Lets the DHT send its datagrams over the mesh, this peer's TCP connections to other peers."""
 
 from __future__ import annotations
 

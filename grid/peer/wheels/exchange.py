@@ -1,7 +1,7 @@
 """The peer's entry point for exchanging wheels with other members.
 
 Most peers never exchange a wheel. The other modules of this package need an HTTP client and parsers
-that would slow down every start of the daemon, so they are loaded at their first use.
+that would slow down every start of this peer, so they are loaded at their first use.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Provides msgspec to a job whose Python is not the daemon's.
+"""Provides msgspec to a job whose Python is not this peer's.
 
-peergrid's code in a job's processes imports msgspec. It is a compiled package, so the daemon's copy
-loads only under the daemon's version of Python. A machine without an index gets a fitting copy from
+peergrid's code in a job's processes imports msgspec. It is a compiled package, so this peer's copy
+loads only under this peer's version of Python. A machine without an index gets a fitting copy from
 another member, like any wheel. That member may have no index either, but then it can pack its own
 installation, if that fits. The submitter's always has the job's version of Python.
 
@@ -34,7 +34,7 @@ _FILE: Final = re.compile(rf"{OWN_PACKAGE}(/\w[\w.-]*){{1,4}}", re.ASCII)
 
 
 def wanted(*vouchers: bytes) -> Wanted:
-    """Return the package in the daemon's version, or in any other that peergrid supports."""
+    """Return the package in this peer's version, or in any other that peergrid supports."""
     needed = map(Requirement, metadata.requires("peergrid") or ())
     versions = next(str(each.specifier) for each in needed if each.name == OWN_PACKAGE)
     return Wanted(OWN_PACKAGE, metadata.version(OWN_PACKAGE), vouchers=vouchers, versions=versions)
@@ -49,7 +49,7 @@ def installed_name() -> str:
 
 
 def pack(target: Path) -> None:
-    """Write the daemon's installation of the package as a wheel. This blocks. Raises OSError."""
+    """Write this peer's installation of the package as a wheel. This blocks. Raises OSError."""
     folder = libraries()[OWN_PACKAGE]
     installed = metadata.distribution(OWN_PACKAGE)
     files = {

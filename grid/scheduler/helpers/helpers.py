@@ -2,7 +2,7 @@
 
 A *helper* is a peer other than the leader that runs tasks of the job. Work is distributed by
 stealing. An idle peer (the *thief*) asks for tasks and receives a *grant*, which is a signed list
-of tasks. The thief then sends heartbeats, results, and the text that its tasks print. The daemon
+of tasks. The thief then sends heartbeats, results, and the text that its tasks print. The leader
 passes all these messages to the job's `Helpers` object.
 
 - Each leadership has a number, its *epoch*. Requests for tasks and heartbeats count only if they
@@ -83,7 +83,7 @@ DECLARATIONS_CACHED = 256
 
 @dataclass(frozen=True)
 class HelperPolicy:
-    """The decisions that `Helpers` leaves to the leader's daemon. The defaults allow everything."""
+    """The decisions that `Helpers` leaves to the leading peer. The defaults allow everything."""
 
     may_lead: Callable[[], bool] = lambda: True
     """Returns False if this peer might have lost the leadership, for example while its machine was

@@ -27,7 +27,7 @@ FORWARDED: Final = (200.0, 1_000)
 """The number of datagrams that a relay forwards for one member, as (per second, burst size)."""
 QUEUED_FRAMES_MAX: Final = 512
 """A link with this many frames in its queue takes no datagram. Datagrams thus can't fill the queue,
-and crowd out the messages of the daemon.
+and crowd out this peer's other messages.
 """
 
 

@@ -1,7 +1,7 @@
 """The code that runs inside a job's processes, next to the user's own code.
 
 A job has one driver process, which runs its script, and worker processes, which run its tasks. The
-daemon (the peer) starts one fork server for each job. This server is called the zygote, and it
+peer starts one fork server for each job. This server is called the zygote, and it
 forks the driver and the workers. These processes use the job's Python environment, so this code
 must not need any third-party packages except msgspec and cloudpickle.
 
@@ -12,7 +12,7 @@ Starting a process:
 - `start.py` sets up each new process, which then runs `driver.py` or `worker.py`.
 - `pool_hint.py` points scripts with a `multiprocessing.Pool` to `grid.Pool`.
 - `import_path.py` puts the folders of the user's own code on `sys.path`.
-- `stacks.py` lets the daemon ask where the process's threads are.
+- `stacks.py` lets the peer ask where the process's threads are.
 
 Running tasks in a worker:
 

@@ -1,25 +1,25 @@
 """The entry point of a zygote, the process from which a job's workers and the job's script are
 forked.
 
-The daemon runs this file with the job's interpreter:
+The peer runs this file with the job's interpreter:
 
     PYTHON -S -s -P -X utf8 bootstrap.py KEY=VALUE...
 
 The job's environment need not contain this project's package, `peergrid`, and the job must not see
-the daemon's other packages. Before it imports anything else, this script therefore sets up exactly
+the peer's other packages. Before it imports anything else, this script therefore sets up exactly
 what can be imported:
 
 - The standard library, plus either the job's environment (`site=FOLDER`, `prefix=FOLDER`) or the
   import path of the user's own process (`path=FOLDER`).
-- The `grid` package, always from the daemon's installation. `grid=FOLDER` names its parent folder.
-- `cloudpickle`, `msgspec`, `fsspec` and `sqlglot` from the daemon's installation, but only if the
+- The `grid` package, always from the peer's installation. `grid=FOLDER` names its parent folder.
+- `cloudpickle`, `msgspec`, `fsspec` and `sqlglot` from the peer's installation, but only if the
   job's environment lacks them (`fallback=NAME=FOLDER`).
 
 The -S option stops Python from running the `site` module, so this script does that module's work
 itself. Interpreters that a job starts through multiprocessing get the same imports (see
 `Spawning`).
 
-A daemon of an older release may start this file after an upgrade, so its path and arguments must
+A peer of an older release may start this file after an upgrade, so its path and arguments must
 not change.
 """
 
@@ -157,7 +157,7 @@ def install(own: dict[str, str], fallback: dict[str, str], by_task: bool = False
 
 
 def prepare(arguments: list[str]) -> int:
-    """Set up imports as the arguments say. Return the descriptor of the socket to the daemon."""
+    """Set up imports as the arguments say. Return the descriptor of the socket to the peer."""
     given: dict[str, list[str]] = {}
     for argument in arguments:
         key, _, value = argument.partition("=")

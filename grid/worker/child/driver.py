@@ -1,6 +1,6 @@
 """The main function of the driver, the process that runs a job's script.
 
-The driver connects the script's grid calls to the daemon, and otherwise behaves like `python
+The driver connects the script's grid calls to the peer, and otherwise behaves like `python
 job.py`. The script is the real `__main__` module, its folder comes first in `sys.path`, and the
 exit status is the one that Python would return. The process ends through Python's normal shutdown.
 At that point, `grid.api.session.shutdown` waits for unfinished tasks.
@@ -85,11 +85,11 @@ def _fail_if_interrupted(script: int) -> None:
 
 
 def _attach(channel: Channel, setup: wire.Setup) -> Session:
-    """Create the session, which sends the script's grid calls to the daemon.
+    """Create the session, which sends the script's grid calls to the peer.
 
     If another machine takes the job over, that machine runs the script again (a replay). In a
     replay, a call gets the result that the earlier run recorded, provided that its arguments equal
-    the recorded ones. The session of a replay therefore also answers the daemon's requests to
+    the recorded ones. The session of a replay therefore also answers the peer's requests to
     compare those arguments.
     """
     comparer = None

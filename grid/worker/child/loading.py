@@ -1,7 +1,7 @@
 """Unpickles the functions and arguments of a worker's tasks, and caches them for later tasks.
 
 A worker receives tasks in bundles (`wire.Run` messages). Each bundle names a function that the
-daemon has sent before. It also comes with a segment, which holds the pickled arguments of
+peer has sent before. It also comes with a segment, which holds the pickled arguments of
 consecutive tasks. A bundle may cover only a part of its segment.
 """
 

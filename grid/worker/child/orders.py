@@ -1,8 +1,8 @@
-"""The messages between the daemon and a zygote, the process that forks a job's other processes.
+"""The messages between the peer and a zygote, the process that forks a job's other processes.
 
 Those processes are the workers, which run tasks, and the driver, which runs the job's script.
 
-The daemon sends orders over a Unix socket, and the zygote answers with reports. An order to fork
+The peer sends orders over a Unix socket, and the zygote answers with reports. An order to fork
 comes with the new child's file descriptors. The order and its descriptors are sent in one system
 call (with SCM_RIGHTS), so they arrive together.
 """
@@ -24,7 +24,7 @@ class Fork(wire.Message, tag=1, frozen=True):
     """An order to fork a child, which later messages identify by the number `child`.
 
     One descriptor is attached for each name in `fds`. The child keeps "channel", "progress" and
-    "stack" for talking to the daemon. "stdin", "stdout" and "stderr" become its standard streams,
+    "stack" for talking to the peer. "stdin", "stdout" and "stderr" become its standard streams,
     and default to /dev/null.
     """
 
@@ -110,7 +110,7 @@ class OrderReader:
     def read(self) -> list[tuple[Any, list[int]]] | None:
         """Read from the socket once, and return each complete order with its descriptors.
 
-        Return None if the daemon has closed the socket.
+        Return None if the peer has closed the socket.
         """
         data, fds, _, _ = socket.recv_fds(self._control, 64 << 10, FDS_MAX)
         self._fds.extend(fds)

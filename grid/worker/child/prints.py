@@ -5,8 +5,8 @@ therefore redirected to an unnamed file. The worker collects that file's content
 `Prints.take`, and sends them with the task's result.
 
 Separately, the job's log and the users who watch the job get a live copy of both streams, in
-`wire.Print` messages to the daemon. That copy is limited to `TASK_PRINT_BYTES_MAX` per task. Output
-that C code and subprocesses write to stderr bypasses this module, through a pipe that the daemon
+`wire.Print` messages to the peer. That copy is limited to `TASK_PRINT_BYTES_MAX` per task. Output
+that C code and subprocesses write to stderr bypasses this module, through a pipe that the peer
 reads.
 
 A process that a task forks inherits this module's streams and hooks, but must never take its lock.
@@ -50,7 +50,7 @@ Tag = tuple[int, int, int]
 class Prints:
     """The captured output of one worker.
 
-    `send` sends a message to the daemon, and `running` returns the current task. `wrote` is called
+    `send` sends a message to the peer, and `running` returns the current task. `wrote` is called
     when a task may have written to stdout, and `touched` when it closes one of the streams.
     """
 
@@ -84,7 +84,7 @@ class Prints:
         self._base = 0
         """The offset in the stdout file of the first byte that `take` has not returned yet."""
         self._copied = 0
-        """The number of stdout bytes that the daemon has got, but `take` has not returned yet."""
+        """The number of stdout bytes that the peer has got, but `take` has not returned yet."""
         self._seen = 0
         """The value of `size` at the previous call of `tick`."""
         path = os.path.join(setup.spool, f"stdout-{os.getpid()}-{time.monotonic_ns()}")
@@ -165,14 +165,14 @@ class Prints:
     def since(self, mark: int) -> bytes:
         """Return what the running task has written to stdout since a call of `mark`.
 
-        The daemon gets its copy first, because a later attempt won't send that text again.
+        The peer gets its copy first, because a later attempt won't send that text again.
         """
         with self._lock:
             self._copy_pending()
             return self._read(mark, self.size)
 
     def repeat(self, data: bytes) -> None:
-        """Append an earlier attempt's output to stdout. The daemon has had its copy already."""
+        """Append an earlier attempt's output to stdout. The peer has had its copy already."""
         with self._lock:
             self._copy_pending()
             self.write_out(data)
@@ -214,7 +214,7 @@ class Prints:
         return data
 
     def _copy(self, data: bytes) -> None:
-        """Send the daemon a copy of new output on stdout."""
+        """Send the peer a copy of new output on stdout."""
         if data:
             self.flush()
             self._switch_task()
@@ -224,7 +224,7 @@ class Prints:
     def tick(self) -> None:
         """Send copies of pending output. The worker's background thread calls this regularly.
 
-        If the daemon keeps no log of the job, output on stdout is copied only if it was already
+        If the peer keeps no log of the job, output on stdout is copied only if it was already
         pending at the previous call. In such a job, the stdout of short tasks is therefore never
         copied. That output needs no live copy, because it soon reaches the script with the tasks'
         results.

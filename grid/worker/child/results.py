@@ -1,4 +1,4 @@
-"""Collects the results and failures of a worker's tasks, and sends them to the daemon.
+"""Collects the results and failures of a worker's tasks, and sends them to the peer.
 
 A worker receives tasks in bundles (`wire.Run` messages). A message per task would be too slow. The
 results of consecutive tasks are therefore pickled together into a segment and sent in one
@@ -61,7 +61,7 @@ INLINE_BYTES_MAX: Final = 128 << 10
 """The largest segment that is sent through the socket. A larger one is written to a file, and only
 its path is sent.
 
-All results pass through the daemon. Data that comes through the socket costs the daemon two extra
+All results pass through the peer. Data that comes through the socket costs the peer two extra
 copies. A segment that exceeds the socket's buffer would also wake both processes several times.
 """
 STORED_BYTES_MIN: Final = 4 << 20
@@ -167,7 +167,7 @@ class Reporter:
             return group
 
     def give_back(self, first: int) -> None:
-        """End the bundle before task `first`, and return the remaining tasks to the daemon."""
+        """End the bundle before task `first`, and return the remaining tasks to the peer."""
         with self._lock:
             if first < self._hi:
                 self.end, self._hi = min(self.end, first), first

@@ -1,19 +1,19 @@
-"""Makes a worker or a driver write down where its threads are, when the daemon asks for that.
+"""Makes a worker or a driver write down where its threads are, when the peer asks for that.
 
-The stacks go to the process's *stack file*, which it shares with the daemon. The file has a fixed
+The stacks go to the process's *stack file*, which it shares with the peer. The file has a fixed
 size, so writing never blocks. The format is that of `faulthandler`, and `processes/stacks.py` reads
 it. There are three ways to ask:
 
 - After a `wire.DumpStack`, the thread that reads the channel calls `dump`. The user's threads don't
-  notice that, so the daemon always tries it first.
+  notice that, so the peer always tries it first.
 - `DUMP_SIGNAL` works even while C code holds the GIL. It is only the second choice, because any
   signal ends `signal.pause()` and some sleeps in C. Also, `faulthandler` reads the frames without a
   lock, which is safe only while no thread runs Python code.
 - `LAST_SIGNAL` ends the process right after the dump. A task that is woken by the signal therefore
   can't go on to return a result.
 
-Nothing here costs time until the daemon asks. If the user's code installs its own handler for one
-of the signals, that handler stays, and the daemon gets no answer to that signal.
+Nothing here costs time until the peer asks. If the user's code installs its own handler for one
+of the signals, that handler stays, and the peer gets no answer to that signal.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The startup steps shared by a job's workers and its driver (the process that runs the script).
 
-A newly forked process first receives a `wire.Setup` message from the daemon. It uses the message to
+A newly forked process first receives a `wire.Setup` message from the peer. It uses the message to
 recreate the conditions under which the user would have run the script directly: the environment
 variables, the working directory, `sys.argv` and `sys.path`.
 """
@@ -28,7 +28,7 @@ from grid.worker.child import import_path
 
 
 def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
-    """Receive and apply the setup, and report to the daemon that we are ready."""
+    """Receive and apply the setup, and report to the peer that we are ready."""
     channel = Channel(sock, wire.to_child_decoder)
     setup, _ = channel.receive()
     assert isinstance(setup, wire.Setup), (

@@ -1,4 +1,4 @@
-"""Times single tasks, and describes the slow and the failed ones to the daemon in `wire.Slow`.
+"""Times single tasks, and describes the slow and the failed ones to the peer in `wire.Slow`.
 
 The loop in `tasks.py` reads the clock only between groups of tasks. Any task of about a millisecond
 or more forms a group of its own, and is therefore timed exactly. A larger group consists of tasks
@@ -45,7 +45,7 @@ class Stopwatch:
     """The timer of the tasks that one worker runs."""
 
     def __init__(self, cell: memoryview, send: Callable[[wire.Slow], None] | None = None) -> None:
-        """`cell` is the progress cell. `send` is None if the daemon keeps no traces."""
+        """`cell` is the progress cell. `send` is None if the peer keeps no traces."""
         self._send = send
         self._cell = cell
         self._lock = threading.RLock()
@@ -151,7 +151,7 @@ class Stopwatch:
                 # late, the new task has held the GIL, so the delay belongs to it.
                 self._stop(min(now_ns, self._read_ns + SAMPLE_NS // 2), self._read_cpu_us)
             if self._task == _NONE:
-                # The daemon reads the running task's age from the cell.
+                # The peer reads the running task's age from the cell.
                 self._task, self._cell[1] = index, self._since_ns
             self._read_ns, self._read_cpu_us = now_ns, own_cpu_us()
             if self._arguments is None and now_ns - self._since_ns >= SLOW_NS:

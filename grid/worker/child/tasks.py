@@ -6,9 +6,9 @@ limit. It runs tasks in groups that take about `CHECK_INTERVAL_NS`. Between two 
 results, collects the tasks' files and output, and restores the process's settings.
 
 Before each task, the loop writes the task's index to the progress cell, a few bytes of memory that
-it shares with the daemon. After a crash, the cell shows the daemon which task was running. The cell
+it shares with the peer. After a crash, the cell shows the peer which task was running. The cell
 holds four integers: the running task's index or -1, its start time, the bundle's number, and the
-index of the last task that ran. The loop then reads whether the daemon has recalled the bundle. It
+index of the last task that ran. The loop then reads whether the peer has recalled the bundle. It
 must write before it reads, because `grid.worker.recall` relies on that order.
 """
 
@@ -67,8 +67,8 @@ class TaskLoop:
         """Prepare this process for running tasks.
 
         `cell` is the progress cell. Tasks may make grid calls of their own, such as `grid.map`, and
-        `self.session` handles the daemon's replies to those calls. The session passes every other
-        message from the daemon to `take`.
+        `self.session` handles the peer's replies to those calls. The session passes every other
+        message from the peer to `take`.
         """
         self.loader = Loader()
         self._cell = cell
@@ -126,7 +126,7 @@ class TaskLoop:
         self._seeder.watch(lambda: self._seeder.of(self.session.seed_stage, self.session.task[1]))
 
     def claim(self, bundle: int) -> bool:
-        """Show the daemon that a bundle begins here. Return False if it has been recalled."""
+        """Show the peer that a bundle begins here. Return False if it has been recalled."""
         before, self._cell[2] = self._cell[2], bundle
         if bundle <= self._recall[1] and bundle != self._recall[0]:
             self._cell[2] = before
@@ -226,7 +226,7 @@ class TaskLoop:
         one_at_a_time = run.timed
         step = 1
         while not self._must_exit and (group := reporter.take(step)):
-            # Write the start time before the index. If the daemon reads between the two writes, it
+            # Write the start time before the index. If the peer reads between the two writes, it
             # then underestimates the task's age, and never kills a task too early.
             cell[1] = began_ns = stopwatch.start(group.start, len(group))
             # This is the hot loop, so every line adds to each task's cost.
@@ -362,7 +362,7 @@ class TaskLoop:
         self._cleanup_reasons.clear()
 
     def _end(self) -> None:
-        """Send the finished results and exit. The daemon gives the remaining tasks to another
+        """Send the finished results and exit. The peer gives the remaining tasks to another
         worker.
         """
         self._cell[0] = -1

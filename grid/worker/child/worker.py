@@ -1,7 +1,7 @@
 """The main loop of a worker, the process that runs a job's tasks.
 
-The daemon on this machine sends tasks in batches called bundles. The worker runs the tasks one at a
-time in its main thread, and reports each task exactly once. It exits when the daemon disconnects.
+The peer on this machine sends tasks in batches called bundles. The worker runs the tasks one at a
+time in its main thread, and reports each task exactly once. It exits when the peer disconnects.
 
 Bundles that arrive while a task is running are queued. While it runs a task, the main thread reads
 the socket only if the task waits for a call of its own, such as a nested `grid.map`. A background
@@ -33,7 +33,7 @@ from grid.worker.child.tasks import TaskLoop
 
 TICK_S: Final = 0.1
 """The clock thread's interval. It limits how long a running task can delay earlier results, printed
-output, or the answer to a `wire.Revoke` (the daemon's request to return a queued bundle).
+output, or the answer to a `wire.Revoke` (the peer's request to return a queued bundle).
 """
 TICK_SHARE: Final = 0.05
 TICK_S_MAX: Final = 0.5
@@ -44,14 +44,14 @@ must give up its core, because the subtasks may need that core in order to run. 
 lets the clock thread notice the wait, and free the core, sooner.
 """
 IDLE_S: Final = 1.0
-"""The interval at which an idle worker checks whether the daemon is still connected."""
+"""The interval at which an idle worker checks whether the peer is still connected."""
 
 
 def main(sock: socket.socket, progress_fd: int) -> NoReturn:
-    """Run tasks until the daemon disconnects.
+    """Run tasks until the peer disconnects.
 
     `progress_fd` is shared memory in which the worker writes the index of the running task, so that
-    the daemon can read it.
+    the peer can read it.
     """
     # A process that a task forks is not a worker, and must not keep the socket open. If it
     # forks in turn, this runs again, and must not close a file that has got the same descriptor.
@@ -64,7 +64,7 @@ def main(sock: socket.socket, progress_fd: int) -> NoReturn:
         with memoryview(cell).cast("q") as view:
             Worker(channel, setup, view).serve()
     except (ChannelClosed, frames.FrameError):
-        # The daemon is gone, so the error can't be reported.
+        # The peer is gone, so the error can't be reported.
         os._exit(1)
 
 
@@ -85,7 +85,7 @@ class Worker:
         self._session = self._tasks.session
 
     def serve(self) -> NoReturn:
-        """Run bundles as they arrive. Raises ChannelClosed when the daemon disconnects."""
+        """Run bundles as they arrive. Raises ChannelClosed when the peer disconnects."""
         # Give the clock thread a small stack, because stacks count against the memory limit.
         before = threading.stack_size(256 << 10)
         threading.Thread(target=self._clock, name="grid-clock", daemon=True).start()

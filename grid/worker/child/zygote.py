@@ -1,8 +1,8 @@
-"""The zygote, a process that forks a job's other processes on the daemon's orders.
+"""The zygote, a process that forks a job's other processes on the peer's orders.
 
 Those children are the workers, which run tasks, and the driver, which runs the script. Starting
 Python and importing modules is slow. The zygote does both once for each job, so a new child starts
-in the time of a fork and shares the zygote's memory. The daemon's side is
+in the time of a fork and shares the zygote's memory. The peer's side is
 `processes/fork_server.py`, and the messages are in `orders.py`.
 
 - The zygote has one thread and never runs the user's script or tasks, so it is always safe to fork.
@@ -10,10 +10,10 @@ in the time of a fork and shares the zygote's memory. The daemon's side is
 - A child's tasks and GPUs go to another one as soon as its exit is reported. The report therefore
   waits until all its descendants are dead, even those that have left its session. On other systems
   than Linux, only its process group can be found.
-- When the daemon closes the control socket, all children are killed. On Linux, that includes
-  orphans that have left their group. If the zygote itself is killed, the kernel or the daemon kills
+- When the peer closes the control socket, all children are killed. On Linux, that includes
+  orphans that have left their group. If the zygote itself is killed, the kernel or the peer kills
   the children.
-- The daemon may set a time at which all children are killed, even if it is frozen by then.
+- The peer may set a time at which all children are killed, even if it is frozen by then.
 - The zygote also watches which files its children open (see `grid.platform.open_monitor`). A child
   is paused until the zygote has answered, so the zygote must never block for long.
 """
@@ -61,7 +61,7 @@ def preload() -> None:
 
 
 def serve(control_fd: int) -> Callable[[], int]:
-    """Run the zygote, and exit the process when the daemon disconnects.
+    """Run the zygote, and exit the process when the peer disconnects.
 
     This function returns only in a forked child. It then returns the child's main function.
     """
@@ -103,7 +103,7 @@ class Zygote:
         )
 
     def run(self) -> Callable[[], int] | None:
-        """Execute orders until the daemon disconnects or the time is up, and then return None.
+        """Execute orders until the peer disconnects or the time is up, and then return None.
 
         In a forked child, return the child's main function instead.
         """
@@ -251,7 +251,7 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     kept = _arrange_descriptors(fds)
-    # A daemon of an earlier release may still be running after an upgrade. It sends no stack file.
+    # A peer of an earlier release may still be running after an upgrade. It sends no stack file.
     if "stack" in kept:
         stacks.install(kept["stack"])
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))

@@ -1,6 +1,6 @@
 """Installs a job's packages, and starts, monitors and kills the job's processes.
 
-This code runs in the daemon. A job's processes are its workers, which run tasks, and its driver,
+This code runs in the peer. A job's processes are its workers, which run tasks, and its driver,
 which runs the script. The code inside them is in `grid.worker.child`. Start reading at `pool.py`.
 
 - `pool.py` owns all of these processes.
@@ -18,5 +18,5 @@ which runs the script. The code inside them is in `grid.worker.child`. Start rea
 - `low_priority.py` makes workers and installers yield to the user of the machine.
 - `bytecode.py` precompiles the modules that every job imports, and `package_bytecode.py` a job's
   packages.
-- `installation.py` detects that peergrid was reinstalled while the daemon was running.
+- `installation.py` detects that peergrid was reinstalled while the peer was running.
 """

@@ -2,7 +2,7 @@
 
 uv installs packages and interpreters without bytecode. A sandbox sees them read-only, and can't
 cache what it compiles. Without bytecode, every process of every job would take a second to start.
-The daemon therefore compiles the modules in the background when it starts its first sandbox. It
+The peer therefore compiles the modules in the background when it starts its first sandbox. It
 compiles only its own installation, never a job's files.
 """
 
@@ -22,7 +22,7 @@ import trio
 from grid.worker.processes.sandbox_spec import libraries
 
 # This program reads paths from stdin and compiles those files. It compiles no more files once the
-# daemon that started it has exited.
+# peer that started it has exited.
 COMPILE: Final = """
 import compileall, os, sys
 peer = os.getppid()

@@ -1,10 +1,10 @@
-"""The daemon's end of the connection to a child process.
+"""The peer's end of the connection to a child process.
 
 The child is either a worker, which runs a job's tasks, or a driver, which runs a job's script.
 
 The connection has up to three parts. A Unix socket carries frames in both directions. A frame is a
 message with a body. A worker also has a pipe for its stderr, and a progress cell. The cell is a few
-bytes of shared memory in which the worker notes the task that it is running. The daemon can read
+bytes of shared memory in which the worker notes the task that it is running. The peer can read
 the cell even after the worker has crashed.
 
 - Only one trio task may iterate over `frames`. The socket is read only on demand, so a child blocks
@@ -35,7 +35,7 @@ handling a small frame.
 TURN_FRAMES = 256
 """The number of frames after which the reader yields to other trio tasks. The smallest frames have
 about a dozen bytes, so one read can return 20,000 of them. Handling them all without yielding would
-stall the daemon.
+stall the peer.
 """
 LINGER_S = 0.2
 """The maximum time to wait for a dead child's last output. The limit is needed because a subprocess

@@ -1,6 +1,6 @@
 """Builds and caches the Python environments in which jobs run.
 
-A job lists its packages in a lock, a requirements file with pinned versions and hashes. The daemon
+A job lists its packages in a lock, a requirements file with pinned versions and hashes. The peer
 calls `ensure`, which has uv build a virtual environment from the lock. Jobs with the same lock
 share one read-only environment.
 
@@ -140,7 +140,7 @@ class Environment:
 
     @classmethod
     def bare(cls) -> Environment:
-        """Return an environment with this daemon's interpreter and only the standard library."""
+        """Return an environment with this peer's interpreter and only the standard library."""
         return cls(base_python())
 
     @classmethod
@@ -164,7 +164,7 @@ class Environment:
     def start_variables(self) -> dict[str, str]:
         """Return the environment variables with which the interpreter is started.
 
-        A daemon passes as few as possible, because a job can read them. Under `python job.py`,
+        A peer passes as few as possible, because a job can read them. Under `python job.py`,
         workers get the script's own variables, because a library named in `LD_PRELOAD` may read any
         of them at startup.
         """
@@ -229,7 +229,7 @@ async def ensure(
     """Return the environment for the packages in `lock_text`, building it first if it is not in
     `cache_dir`.
 
-    `python` is the job's Python version, such as "3.11". If this daemon runs another version, uv
+    `python` is the job's Python version, such as "3.11". If this peer runs another version, uv
     finds or installs the job's version. Without an `installer`, the packages are trusted and
     installed without a sandbox. `wheels` are those that travel with the job. One is fetched only if
     it fits this machine and the environment has to be built.
@@ -244,7 +244,7 @@ async def ensure(
         raise EnvironmentFailed(f"{python[:40]!r} is not a valid version of Python")
     if lock_text.startswith(REFUSED):
         raise EnvironmentFailed(lock_text.removeprefix(REFUSED).strip())
-    # These imports are late because they would slow down every start of the daemon.
+    # These imports are late because they would slow down every start of the peer.
     from grid.worker.processes.conda import lock
     from grid.worker.processes.installer import Installer
     from grid.worker.processes.wheels import Wheel

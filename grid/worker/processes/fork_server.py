@@ -2,7 +2,7 @@
 
 Those processes are the workers, which run tasks, and the driver, which runs the job's script. The
 zygote, or fork server, imports the common modules once, so that each new process starts quickly.
-The zygote's own code is in `child/zygote.py`. This module is the daemon's side. It uses a control
+The zygote's own code is in `child/zygote.py`. This module is the peer's side. It uses a control
 socket to send fork and kill orders, and to receive reports of exits.
 
 When the control socket closes, the zygote and all its children are killed. A sandbox dies with the
@@ -69,7 +69,7 @@ def command(environment: Environment, control_fd: int) -> list[str]:
 
 
 class ForkServer:
-    """The daemon's handle on one zygote.
+    """The peer's handle on one zygote.
 
     Create it with `start`, and then call `run` in a nursery. `close` kills the zygote and its
     children.

@@ -1,4 +1,4 @@
-"""Detects that this package (peergrid) was reinstalled or upgraded while the daemon was running.
+"""Detects that this package (peergrid) was reinstalled or upgraded while the peer was running.
 
 A job's processes import peergrid from disk, and import some modules only when a worker starts.
 After an upgrade, those processes may mix modules from two releases, or find the package's folder

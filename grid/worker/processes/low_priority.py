@@ -1,7 +1,7 @@
 """Keeps a worker or an installer, and all that it starts, at low CPU and disk priority.
 
 A child inherits its parent's priority, unless it starts a session of its own (see
-`grid.platform.priority`). Bubblewrap does that, and so may a task. The daemon therefore looks for
+`grid.platform.priority`). Bubblewrap does that, and so may a task. The peer therefore looks for
 such children from time to time. It does so from outside, because /proc is read-only in a sandbox.
 """
 
@@ -16,13 +16,13 @@ from dht.core.backoff import Backoff
 from grid.platform import priority, resources
 
 WANTED: Final = ContextVar("low_priority", default=False)
-"""True in all trio tasks of a daemon. `python job.py` and `grid run` start workers and installers
+"""True in all trio tasks of a peer. `python job.py` and `grid run` start workers and installers
 with the same code, but their user is waiting for them, so they keep the normal priority.
 """
 LOOK_S_MIN: Final = 0.1
 """The first pause between two looks, and the pause after the kernel has asked us to try again."""
 LOOK_S_MAX: Final = 3.2
-"""The pause doubles up to this value, so that a long task costs the daemon almost nothing."""
+"""The pause doubles up to this value, so that a long task costs the peer almost nothing."""
 
 
 def keep_low(nursery: trio.Nursery, pid: int, exited: trio.Event) -> None:

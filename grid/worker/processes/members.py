@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 OWN_PACKAGE: Final = "msgspec"
 """The only compiled package that this project itself needs in a job's processes. A job may use
-another Python version than the daemon, and then needs another copy of it.
+another Python version than the peer, and then needs another copy of it.
 """
 _LACKING: Final = re.compile(r"No solution found|Hash mismatch|404 Not Found")
 _UNREACHABLE: Final = re.compile(r"Failed to (fetch|download)|error sending request")

@@ -1,7 +1,7 @@
 """Starts and owns all worker and driver processes on this machine, and limits their memory.
 
 A worker runs a job's tasks, and the driver runs its script. Both are called children here. The
-daemon has one `WorkerPool`, which has a `JobProcesses` for each job. A job's children are forked by
+peer has one `WorkerPool`, which has a `JobProcesses` for each job. A job's children are forked by
 its fork server (or zygote), a process that has already imported what they need. Cancelling
 `WorkerPool.run` kills them all.
 
@@ -59,7 +59,7 @@ GROWTH_BYTES_MIN: Final = 1 << 20
 """Children that have grown by more than this since the last measurement are measured again soon."""
 AVAILABLE_SHARE_MIN: Final = 0.04
 """The fraction of the machine's memory that must stay available. If less is available, the pool
-kills the largest child, because the kernel might otherwise kill the daemon.
+kills the largest child, because the kernel might otherwise kill the peer.
 """
 RELIEF_S: Final = 1.0
 """The pause between two kills for lack of memory, which lets the first one take effect."""
@@ -589,7 +589,7 @@ async def _open_child(
     A worker also gets a stderr pipe, and a cell of shared memory for reporting its progress.
 
     Yield the `Child`, the descriptors to pass to the process, and a list with the pipe's read end.
-    On exit, this function closes the daemon's copies of the descriptors that it created for the
+    On exit, this function closes the peer's copies of the descriptors that it created for the
     child. It also closes any pipe that is still in the list.
     """
     ours, theirs = socket.socketpair()

@@ -1,4 +1,4 @@
-"""The daemon's handle on one process of a job: its identity, its memory limit and its exit status.
+"""The peer's handle on one process of a job: its identity, its memory limit and its exit status.
 
 The process is either a worker, which runs tasks, or the driver, which runs the job's script.
 `pool.py` creates these handles and keeps them up to date. The base class in `channel.py` exchanges
@@ -145,7 +145,7 @@ class Child(ChildChannel):
         return self.stack_file.threads() if self.stack_file is not None else []
 
     def _signal(self, number: int) -> None:
-        # The id is 0 if it is unknown, and `os.kill` would take that for the daemon's own group.
+        # The id is 0 if it is unknown, and `os.kill` would take that for the peer's own group.
         if self.pid > 0 and not self.exited.is_set():
             with contextlib.suppress(OSError):
                 os.kill(self.pid, number)

@@ -2,7 +2,7 @@
 
 `Sandbox` holds the settings that all sandboxes on this machine share. A `SandboxSpec` adds the
 parts that are specific to a job, namely its folder, its Python interpreter and packages, and
-peergrid's own code. The daemon uses it to build the command that starts the job's processes.
+peergrid's own code. The peer uses it to build the command that starts the job's processes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from grid.worker.sandbox import visible
 from grid.worker.sandbox.sandbox import Command, Sandbox
 
 WRITABLE: Final = "spool", "work", "placeholders"
-"""The subfolders of a job's folder to which the job can write. The daemon must not trust their
+"""The subfolders of a job's folder to which the job can write. The peer must not trust their
 contents. Nor must it trust the subfolder `private`, which holds the job's /tmp and home folder.
 """
 

@@ -1,7 +1,7 @@
 """Starts fork servers in advance, so that a job without extra packages can begin at once.
 
 A fork server is the process from which a job's workers are forked. Starting one means creating a
-sandbox and importing modules, so the daemon keeps one spare server for each kind of sandbox. A
+sandbox and importing modules, so the peer keeps one spare server for each kind of sandbox. A
 spare starts before its job is known, so it has none of the packages that a job may declare.
 
 A sandbox's mounts can't change after it starts. Each spare therefore comes with the folder that its
@@ -27,7 +27,7 @@ PAUSE_S: Final = 2.0, 10.0
 """The range of the random delay between the start of a job and the start of a new spare.
 
 A spare's imports take 0.1 s of processor time, and the job's first workers need the processor more
-urgently. The delay is random so that daemons on one machine don't all start their spares together.
+urgently. The delay is random so that peers on one machine don't all start their spares together.
 If a job ends, the delay is cut short.
 """
 SpareKinds = Callable[[], Awaitable[list[SandboxSpec | None]]]
@@ -40,7 +40,7 @@ async def without_sandbox() -> list[SandboxSpec | None]:
 
 
 class Spares:
-    """The spare fork servers of this daemon. There are none until `run` is started."""
+    """The spare fork servers of this peer. There are none until `run` is started."""
 
     def __init__(
         self, start: Callable[[Environment, SandboxSpec | None], ForkServer], is_wanted: bool

@@ -26,7 +26,7 @@ TEXT_CHARS_MAX: Final = 200
 """The length to which a name or a line of source code is cut."""
 SOURCES_MAX: Final = 20
 SOURCE_BYTES_MAX: Final = 1 << 20
-"""The number and size of the source files that are read for one process, in the daemon's thread."""
+"""The number and size of the source files that are read for one process, in the peer's thread."""
 
 _OWN_CODE: Final = sys.modules["grid"].__path__[0] + os.sep
 _THREAD: Final = re.compile(r"(?:Current t|T)hread 0x\w+(?: \[(.*)\])? \(most recent call first\):")
@@ -50,7 +50,7 @@ _WAITS: Final = {
 
 
 class StackFile:
-    """The daemon's end of one process's stack file. The two ends share the file's position."""
+    """The peer's end of one process's stack file. The two ends share the file's position."""
 
     def __init__(self, setup: wire.Setup, code: str) -> None:
         """`setup` is the process's own, and `code` is the folder of the job's original files."""

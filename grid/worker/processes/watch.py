@@ -1,6 +1,6 @@
 """Enforces a sandboxed job's limits on memory, processes, cores and disk space.
 
-The daemon runs a `Watch` for each job, and for each sandboxed installation of packages. The watch
+The peer runs a `Watch` for each job, and for each sandboxed installation of packages. The watch
 polls the processes' use of resources, and kills them all if they exceed a limit.
 
 - The job is untrusted. The watch measures it from outside, in threads, and can kill it without its
@@ -62,7 +62,7 @@ enough, because other programs may free as much space as the job takes.
 """
 DENIALS_MAX: Final = 8
 """The job is killed once this many consecutive measurements of its files have failed for lack of
-permission. That happens if the job keeps removing a folder's permissions just after the daemon has
+permission. That happens if the job keeps removing a folder's permissions just after the peer has
 restored them.
 """
 RELIEF_S: Final = 2.0
@@ -93,10 +93,10 @@ that forks its workers.
 KERNEL_MARGIN: Final = 17 / 16
 """The factor by which the kernel's limit on a job's memory exceeds ours."""
 PEER_BYTES: Final = 512 << 20
-"""A job may make the daemon's own memory grow by this much, plus half of the job's memory limit."""
+"""A job may make the peer's own memory grow by this much, plus half of the job's memory limit."""
 GROWTH_PER_BYTE_MAX: Final = 500
-"""The maximum number of bytes by which the daemon's memory can grow for each byte that a job sends.
-In the worst case, two bytes of a message declare a block of task arguments, and the daemon needs
+"""The maximum number of bytes by which the peer's memory can grow for each byte that a job sends.
+In the worst case, two bytes of a message declare a block of task arguments, and the peer needs
 about a thousand bytes to track that block.
 """
 FREE_BYTES_MIN: Final = 1 << 30
@@ -107,7 +107,7 @@ WRITTEN_BYTES_MAX: Final = 64 << 20
 """The maximum number of bytes that a job may write while the disk is nearly full."""
 RUNNING_PER_CORE_MAX: Final = 16
 """The number of busy threads per core above which a job gets the lowest priority. Otherwise the
-daemon would get too little processor time to send its heartbeats.
+peer would get too little processor time to send its heartbeats.
 """
 
 
@@ -142,7 +142,7 @@ class Limits:
     def pid_max(self) -> int:
         """The number of process ids for a sandbox, or 0 for no limit.
 
-        The kernel's per-user limit on processes does not apply to root. If the daemon runs as root
+        The kernel's per-user limit on processes does not apply to root. If the peer runs as root
         without a cgroup, we therefore limit the number of ids instead. That requires Linux 6.14 or
         later. The number is generous, so that ids are seldom reused.
         """
@@ -157,7 +157,7 @@ def take_limits(limits: Limits) -> Limits:
     """Pin this process and its future children to the allowed cores, and take over its cgroup.
 
     Workers and installers get a low priority from now on. Return `limits` with `cgroup` filled in,
-    if the daemon has a cgroup of its own.
+    if the peer has a cgroup of its own.
     """
     low_priority.WANTED.set(True)
     if limits.cores:
@@ -499,7 +499,7 @@ class Watch:
                 due_s = self._due_s(max(POLL_S_MAX, pause_s), self._disk_max - at_most, WALK_S)
 
     def _count_files(self) -> int:
-        # `lent/` holds data that the daemon provides to the job, so it never counts. Input files
+        # `lent/` holds data that the peer provides to the job, so it never counts. Input files
         # count only against an explicit limit, because the default limit is based on the space that
         # was free after they were written.
         skipped = ("lent/",) if self._limits.scratch_bytes else ("lent/", "inputs/")
@@ -529,10 +529,10 @@ class Watch:
         return used
 
     async def _watch_peer(self) -> None:
-        """Raise LimitError if the job's messages make the daemon's own memory grow too much.
+        """Raise LimitError if the job's messages make the peer's own memory grow too much.
 
-        The job is charged with the daemon's growth, up to the amount that its recent messages could
-        explain. This one check limits every table that a job can fill in the daemon. Those tables
+        The job is charged with the peer's growth, up to the amount that its recent messages could
+        explain. This one check limits every table that a job can fill in the peer. Those tables
         hold, for example, the job's functions, its arguments and its unread replies.
         """
         charged, credit, size = 0, 0, resources.own_bytes(os.getpid())
@@ -561,9 +561,9 @@ async def next_poll(room_bytes: int) -> None:
 
 
 async def shrink() -> None:
-    """Return the daemon's freed memory to the system, after a job has exceeded a limit.
+    """Return the peer's freed memory to the system, after a job has exceeded a limit.
 
-    Otherwise each such job could leave the daemon larger. The job's data is freed gradually, so
+    Otherwise each such job could leave the peer larger. The job's data is freed gradually, so
     this function tries three times.
     """
     for pause_s in (1, 4, 16):

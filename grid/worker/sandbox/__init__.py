@@ -2,7 +2,7 @@
 
 **The problem.** A machine in a grid runs Python code that other members submit. That code must be
 able to use the installed software. It must not read the files of the machine's owner or the
-daemon's keys, change the system, or exhaust the machine. The daemon usually has no special
+peer's keys, change the system, or exhaust the machine. The peer usually has no special
 privileges, so jobs run under its own user id, and file permissions protect nothing.
 
 **The approach.** Each job runs under bubblewrap, a tool that creates Linux namespaces without
@@ -14,17 +14,17 @@ privileges. There are three layers:
    access only if it asks for access and the machine allows it.
 2. A seccomp filter refuses the system calls that would bypass the namespaces or hide the job's use
    of resources.
-3. The daemon measures the job's memory, disk and processes from outside, and kills the job if it
+3. The peer measures the job's memory, disk and processes from outside, and kills the job if it
    exceeds a limit (see `grid/worker/processes/watch.py`). Where possible, the kernel also enforces
    those limits between measurements.
 
 **The invariant.** A job can write only to its own folders and to folders that the owner has shared
-as writable. The daemon treats everything in those folders as untrusted. It never relies on a job's
+as writable. The peer treats everything in those folders as untrusted. It never relies on a job's
 cooperation in order to measure or stop the job.
 
 **An example.** A task imports numpy, writes /tmp/out.csv and then opens ~/.ssh/id_rsa. The import
 works, because the job's packages are mounted read-only. The CSV file lands in the job's folder on
-the daemon's disk, not in the machine's /tmp. The last step raises FileNotFoundError, because the
+the peer's disk, not in the machine's /tmp. The last step raises FileNotFoundError, because the
 job's home folder has no such file.
 
 The files:

@@ -7,7 +7,7 @@ them alive. A handle is an open descriptor, a memory mapping, or a descriptor qu
 socket.
 
 - The measurement never consumes data from a pipe or socket, and never waits for the job.
-- Only root can get the size of a file that is mapped but not open. If the daemon does not run as
+- Only root can get the size of a file that is mapped but not open. If the peer does not run as
   root, the highest mapped offset serves as an estimate.
 """
 
@@ -39,7 +39,7 @@ holds fewer.
 """
 NESTING_MAX: Final = 2
 """A socket's descriptor can be queued inside another socket. We follow such nesting to this depth.
-Each level can use as many as 253 of the daemon's descriptors, because Linux allows that many in one
+Each level can use as many as 253 of the peer's descriptors, because Linux allows that many in one
 message.
 """
 _PIDFD_OPEN, _PIDFD_GETFD, _SO_PEEK_OFF, _SO_MEMINFO, _SCM_PIDFD = 434, 438, 42, 55, 4

@@ -1,9 +1,9 @@
 """Sets the resource limits that the kernel enforces on a sandboxed job: cgroup v2 and rlimits.
 
-The daemon's `Watch` measures each job periodically, and kills it if it uses too much. A job could
+The peer's `Watch` measures each job periodically, and kills it if it uses too much. A job could
 do damage between two measurements, so the kernel's limits serve as a backstop.
 
-A cgroup is modified only if it was delegated to this daemon and contains no other process. Errors
+A cgroup is modified only if it was delegated to this peer and contains no other process. Errors
 from the kernel are ignored, because the `Watch` still enforces the limits.
 """
 
@@ -22,11 +22,11 @@ from grid.worker.sandbox.usage import read, total
 
 CGROUPS: Final = Path("/sys/fs/cgroup")
 CONTROLLERS: Final = ("cpu", "memory", "pids")
-"""The cgroup controllers to enable. With "cpu", the daemon and each job get fixed shares of the
+"""The cgroup controllers to enable. With "cpu", the peer and each job get fixed shares of the
 processor, however many processes a job starts.
 """
 JOB_CPU_WEIGHT: Final = 10
-"""A job's share. The daemon has the default of 100, so that its heartbeats stay prompt."""
+"""A job's share. The peer has the default of 100, so that its heartbeats stay prompt."""
 
 
 def own_cgroup() -> Path | None:
@@ -49,12 +49,12 @@ def take_cgroup(folder: Path | None) -> Path | None:
     ]
     with suppress(OSError):
         # An ordinary user owns a cgroup only if it was delegated to that user. Root owns cgroups by
-        # default, so a daemon that runs as root needs one of these extended attributes as proof of
+        # default, so a peer that runs as root needs one of these extended attributes as proof of
         # delegation.
         marked = not {"trusted.delegate", "user.delegate"}.isdisjoint(os.listxattr(folder))
         if wanted and (marked or folder.stat().st_uid == os.getuid() != 0):
             # If a cgroup enables controllers for its children, it can't contain processes itself.
-            # The daemon therefore first moves into a child cgroup.
+            # The peer therefore first moves into a child cgroup.
             (folder / "peer").mkdir(exist_ok=True)
             (folder / "peer/cgroup.procs").write_text(str(os.getpid()))
             (folder / "cgroup.subtree_control").write_text(" ".join(wanted))

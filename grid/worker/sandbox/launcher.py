@@ -1,10 +1,10 @@
 """A script that does the sandbox setup which bubblewrap can't do, and then executes bubblewrap.
 
-The daemon starts it for every sandbox, with the command line that `sandbox.py` builds:
+The peer starts it for every sandbox, with the command line that `sandbox.py` builds:
 
     python -I -S launcher.py PARENT PID_MAX [DEVICE...] [PLAN...] -- BWRAP...
 
-A daemon of an earlier release may start this file after an upgrade, and gives no PLAN.
+A peer of an earlier release may start this file after an upgrade, and gives no PLAN.
 
 - It mounts each DEVICE read-only. Root owns the devices, so a job that runs as root could otherwise
   run `chmod 0 /dev/null` for the whole machine. Bubblewrap's own read-only mounts would make the
@@ -102,7 +102,7 @@ def start_helper(parent: int, pid_max: int, plan: list[str]) -> list[str]:
     bwrap = os.getpid()
     if os.fork() == 0:
         try:
-            # Fork twice, so that the helper is not killed together with the daemon's process tree.
+            # Fork twice, so that the helper is not killed together with the peer's process tree.
             if os.fork() == 0:
                 os.close(info_writer)
                 os.close(wait)

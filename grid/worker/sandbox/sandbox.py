@@ -1,11 +1,11 @@
 """Builds the bubblewrap command line that runs a program in the sandbox.
 
-The daemon creates one `Sandbox` at startup. That object supplies the commands that start a job's
+The peer creates one `Sandbox` at startup. That object supplies the commands that start a job's
 processes and install its packages. A sandboxed program gets its own namespaces, no capabilities, a
-seccomp filter, and the daemon's user id. The program is killed when the thread that started it
+seccomp filter, and the peer's user id. The program is killed when the thread that started it
 exits, so start it from a long-lived thread.
 
-- The program sees only those parts of the daemon's data folder that the caller names explicitly.
+- The program sees only those parts of the peer's data folder that the caller names explicitly.
 - No mount path passes through a folder that a previous sandbox could write to. A job could have
   planted a symbolic link there.
 """

@@ -4,7 +4,7 @@ sandbox.
 Namespaces provide most of a job's isolation. The filter blocks three more kinds of system call:
 
 - calls that reach resources outside any namespace, such as keyrings, vsock and the terminal;
-- calls that would hide a job's memory or disk use from the daemon's periodic measurements;
+- calls that would hide a job's memory or disk use from the peer's periodic measurements;
 - calls into the parts of the kernel where most exploits begin.
 
 A refused call returns an error, so that libraries can fall back to another method. Only a call that
@@ -42,7 +42,7 @@ ABSENT: Final = {
     # These calls fail with ENOSYS, as if the kernel lacked them. The first three pass their
     # arguments in memory, where a filter can't inspect them.
     "clone3": (435, 435), "openat2": (437, 437), "io_uring_setup": (425, 425),
-    # These calls allocate memory that the daemon can't measure.
+    # These calls allocate memory that the peer can't measure.
     "shmget": (29, 194), "semget": (64, 190), "msgget": (68, 186), "memfd_secret": (447, 447),
     # With this call, a single byte in a pipe could keep a whole huge page allocated.
     "vmsplice": (278, 75),
@@ -97,8 +97,8 @@ def _rules(refuses_setgid: bool) -> Iterator[tuple[str, int, list[_If]]]:
 
     A rule matches if all its conditions hold. The first matching rule determines the call's error.
     """
-    # A job's files belong to the user who runs the daemon. If a job left a setuid or setgid program
-    # in a folder that other users can read, they could run it with the daemon's rights. A filter
+    # A job's files belong to the user who runs the peer. If a job left a setuid or setgid program
+    # in a folder that other users can read, they could run it with the peer's rights. A filter
     # can't tell a folder from a file, so a group's folders can't get their setgid bit either.
     bits = _SETUID | (_SETGID if refuses_setgid else 0)
     for name, flags in (("openat", 2), ("open", 1)):
@@ -115,13 +115,13 @@ def _rules(refuses_setgid: bool) -> Iterator[tuple[str, int, list[_If]]]:
         yield name, errno.EPERM, [_If(mode, _ANY_BIT, bits)]
     for request in (*_TERMINAL_INPUT, *_PREALLOCATE):
         yield "ioctl", errno.EPERM, [_If(1, _EQUAL, request)]
-    # File leases (F_SETLEASE) are refused, because a lease would block the daemon when it opens
+    # File leases (F_SETLEASE) are refused, because a lease would block the peer when it opens
     # that file.
     yield "fcntl", errno.EINVAL, [_If(1, _EQUAL, _SET_LEASE)]
-    # fallocate is so fast that it could fill the disk between two of the daemon's measurements.
+    # fallocate is so fast that it could fill the disk between two of the peer's measurements.
     yield "fallocate", errno.EOPNOTSUPP, []
     yield "clone", errno.EPERM, [_If(0, _ANY_BIT, _NEW_NAMESPACES)]
-    # The daemon lists the open files of only one thread per process. The next two rules therefore
+    # The peer lists the open files of only one thread per process. The next two rules therefore
     # stop a thread from getting a descriptor table of its own.
     yield (
         "clone",
@@ -129,13 +129,13 @@ def _rules(refuses_setgid: bool) -> Iterator[tuple[str, int, list[_If]]]:
         [_If(0, _ANY_BIT, _CLONE_THREAD), _If(0, _ANY_BIT, _CLONE_FILES, holds=False)],
     )
     yield "close_range", errno.EINVAL, [_If(2, _ANY_BIT, _CLOSE_RANGE_UNSHARE)]
-    # Closing a socket with SO_LINGER can block. A job could send such a socket to the daemon and so
+    # Closing a socket with SO_LINGER can block. A job could send such a socket to the peer and so
     # stall it. Setting the option is therefore ignored.
     yield "setsockopt", _IGNORED, [_If(1, _EQUAL, _SOL_SOCKET), _If(2, _EQUAL, _SO_LINGER)]
-    # When the daemon can't inspect a socket, it charges the job for the default buffer size. A
+    # When the peer can't inspect a socket, it charges the job for the default buffer size. A
     # larger buffer would escape that accounting, so requests to change the size are ignored.
     yield "setsockopt", _IGNORED, [_If(1, _EQUAL, _SOL_SOCKET), _If(2, _EQUAL, _SO_SNDBUF)]
-    # A process that is not dumpable hides its open files from the daemon.
+    # A process that is not dumpable hides its open files from the peer.
     yield "prctl", errno.EPERM, [_If(0, _EQUAL, _SET_DUMPABLE), _If(1, _EQUAL, 0)]
     yield "socket", errno.EAFNOSUPPORT, _none_of(0, _UNIX, _INET, _INET6, _NETLINK)
     yield "socket", errno.EPROTONOSUPPORT, _none_of(2, *_PROTOCOLS)

@@ -1,6 +1,6 @@
 """Measures the memory, disk space and threads that a job's process tree uses.
 
-The daemon calls these functions periodically to enforce a sandboxed job's limits (see
+The peer calls these functions periodically to enforce a sandboxed job's limits (see
 `grid.worker.processes.watch`). The functions block, so the slow ones are called in threads.
 
 - The job is untrusted, so all figures come from /proc and the file system, never from the job.

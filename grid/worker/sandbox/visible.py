@@ -1,6 +1,6 @@
 """Lists the files of this machine that a sandboxed job may see.
 
-A job needs the installed software and a few system settings. It runs under the daemon's user id,
+A job needs the installed software and a few system settings. It runs under the peer's user id,
 which may be root, so file permissions can't keep it out of other files. This module is therefore an
 allowlist: `sandbox.py` mounts the paths that are listed here, and no other part of the machine.
 """

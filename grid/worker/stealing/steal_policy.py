@@ -1,6 +1,6 @@
 """Decides when a machine with spare capacity asks for tasks, and which machine it asks.
 
-`Helper`, the part of the daemon that runs other machines' tasks, reports events to a `StealPolicy`.
+`Helper`, the part of this peer that runs other machines' tasks, reports events to a `StealPolicy`.
 It calls `next` to learn which request to send. The policy follows these rules:
 
 - Each job has at most one request in flight for its current leader.

@@ -36,7 +36,7 @@ async def until(condition: Callable[[], object], within_s: float = 30) -> None:
 
 
 class Machine(Peer):
-    """A mesh that describes itself as the daemon does. It connects only when a test says so."""
+    """A mesh that describes itself as the peer does. It connects only when a test says so."""
 
     def __init__(
         self,

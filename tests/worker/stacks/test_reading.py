@@ -1,4 +1,4 @@
-"""Tests what the daemon makes of the text in a stack file."""
+"""Tests what the peer makes of the text in a stack file."""
 
 from __future__ import annotations
 
