@@ -16,7 +16,8 @@ import inspect
 import re
 import textwrap
 import typing
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Container, Iterator
 from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Any
@@ -31,6 +32,12 @@ NOTICE = f"<!-- Generated from the code. Do not edit this page; run: {COMMAND} -
 WIDTH = 100
 INTERNAL = {"File.extents", "File.from_blobs", "Options.send", "Options.start", "Ref.__init__"}
 """Members that only the grid itself uses, although their names are public."""
+COMMON_USES_MIN = 5
+"""A parameter that this many commands share is described once, at the top of the page."""
+TAKE_SETTINGS = {"grid add", "grid set"}
+"""The commands that share most options of `grid join`."""
+PARAMETER_HEADER = ("Argument or option", "Meaning")
+Row = tuple[str, str]
 
 COMMANDS_INTRODUCTION = """\
 Every command also takes `-h` or `--help`, and `--debug`, which shows tracebacks. The formats of
@@ -77,25 +84,52 @@ def commands_page() -> Iterator[str]:
     """Yield the paragraphs of the command reference."""
     root = application.build()
     yield from ("# Commands", NOTICE, COMMANDS_INTRODUCTION)
-    for panel, group in groupby(root.commands.items(), lambda item: item[1].rich_help_panel):
-        rows = [(link(f"grid {name}"), escaped(each.help.split("\n\n")[0])) for name, each in group]
-        yield table((panel, "Purpose"), *rows)
-    yield from command_section("grid", root)
-    for name, command in root.commands.items():
-        yield from command_section(f"grid {name}", command)
+    panels = groupby(root.commands.items(), lambda item: item[1].rich_help_panel)
+    index = [(panel, ", ".join(link(f"grid {name}") for name, _ in each)) for panel, each in panels]
+    yield table(("Topic", "Commands"), *index)
+    commands = {"grid": root} | {f"grid {name}": each for name, each in root.commands.items()}
+    uses = Counter(row for command in commands.values() for row in parameter_rows(command))
+    common = [row for row, count in uses.items() if count >= COMMON_USES_MIN]
+    yield "These arguments and options mean the same in each command whose usage line has them:"
+    yield table(PARAMETER_HEADER, *common)
+    for title, command in commands.items():
+        yield from command_section(title, command, common, parameter_rows(commands["grid join"]))
 
 
-def command_section(title: str, command: Any) -> Iterator[str]:
-    """Yield the usage line, the help and the table of parameters of one command."""
-    shown = [parameter for parameter in command.params if not parameter.hidden]
-    usage = [title, "[OPTIONS]", *(spelling(each) for each in shown if is_argument(each))]
+def parameter_rows(command: Any) -> dict[Row, Any]:
+    """Return a command's visible parameters, by their rows in its table."""
+    hints = typing.get_type_hints(inspect.unwrap(command.callback))
+    shown = (parameter for parameter in command.params if not parameter.hidden)
+    return {(f"`{spelling(each)}`", meaning(each, hints.get(each.name))): each for each in shown}
+
+
+def command_section(
+    title: str, command: Any, common: Container[Row], of_join: Container[Row]
+) -> Iterator[str]:
+    """Yield the usage line, the help and the table of parameters of one command.
+
+    The table leaves out the `common` rows, which the usage line names. A command that takes a
+    machine's settings only names those whose rows are among the rows `of_join`.
+    """
+    parameters = parameter_rows(command)
+    options = {row: each for row, each in parameters.items() if not is_argument(each)}
+    usage = [title, *(f"[{spelling(each)}]" for row, each in options.items() if row in common)]
+    if any(row not in common for row in options):
+        usage.append("[OPTIONS]")
+    usage += [spelling(each) for each in parameters.values() if is_argument(each)]
     yield f"## `{title}`"
     yield f"```text\n{' '.join(usage)}{' COMMAND ...' if title == 'grid' else ''}\n```"
     yield from wrapped(command.help)
-    hints = typing.get_type_hints(inspect.unwrap(command.callback))
-    rows = [(f"`{spelling(each)}`", meaning(each, hints.get(each.name))) for each in shown]
-    yield table(("Argument or option", "Meaning"), *rows)
-    yield from wrapped(command.epilog or "")
+    rows = [row for row in parameters if row not in common]
+    if title in TAKE_SETTINGS:
+        names = ", ".join(f"`{options[row].opts[0]}`" for row in rows if row in of_join)
+        yield from wrapped(f"These options are as for {link('grid join')}: {names}.")
+        rows = [row for row in rows if row not in of_join]
+    if rows:
+        yield table(PARAMETER_HEADER, *rows)
+    # The introduction links to the exit statuses.
+    if not (command.epilog or "").startswith("Exit status:"):
+        yield from wrapped(command.epilog or "")
 
 
 def is_argument(parameter: Any) -> bool:
@@ -170,7 +204,8 @@ def class_section(node: ast.ClassDef, scope: dict[str, Any]) -> Iterator[str]:
     `scope` holds the global names of the class's module.
     """
     bases = [base for base in map(ast.unparse, node.bases) if not base.startswith("_")]
-    yield f"```python fragment\nclass {node.name}({', '.join(bases)}): ...\n```".replace("()", "")
+    if bases:
+        yield f"Derived from {' and '.join(f'`{base}`' for base in bases)}."
     yield from paragraphs(ast.get_docstring(node))
     attributes, methods = [], []
     for member, following in pairwise([*node.body, None]):
@@ -199,8 +234,12 @@ def class_section(node: ast.ClassDef, scope: dict[str, Any]) -> Iterator[str]:
             yield f"#### `{node.name}.{method.name}`"
         elif node.name not in grid.__all__:
             continue
+        text = ast.get_docstring(method)
+        if method.name in grid.__all__ and text == inspect.getdoc(getattr(grid, method.name)):
+            yield f"See {link(f'grid.{method.name}')}."
+            continue
         yield signature(method, scope)
-        yield from paragraphs(ast.get_docstring(method))
+        yield from paragraphs(text)
 
 
 def signature(node: ast.FunctionDef, scope: dict[str, Any]) -> str:

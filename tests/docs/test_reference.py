@@ -49,9 +49,12 @@ def json_keys(page: dict[str, str], heading: str, prefix: str = "") -> dict[str,
     """Return the type of each key in a section of json.md, by the key's path.
 
     A key whose type links to another section, such as "array of [Job](#job)", has that section's
-    keys below it.
+    keys below it. The keys of the sections that a section "also has" count as its own.
     """
     found = {}
+    for sentence in re.findall(r"also has the keys of .+", page[heading]):
+        for other in re.findall(r"\[(.+?)\]", sentence):
+            found |= json_keys(page, other, prefix)
     for key, kind in rows(page[heading]).items():
         found[prefix + key] = kind
         if linked := re.search(r"\[(.+)\]\(#", kind):
