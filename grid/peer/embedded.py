@@ -59,7 +59,8 @@ from grid.worker.processes.process import Child
 from grid.worker.runner import TaskRunner
 from grid.worker.sharing.turns import Party
 from grid.worker.slots import Slots
-from grid.worker.workspace import Workspace, fetch_segment
+from grid.worker.workspace import Workspace
+from grid.worker.workspace_builder import fetch_segment
 
 STORE_SHARE = 0.9
 """The fraction of the disk's free space that the script's stored data may occupy."""

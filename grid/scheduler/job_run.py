@@ -72,7 +72,8 @@ from grid.storage.disk_health import has_room
 from grid.storage.job_blobs import JobData
 from grid.storage.job_output import JobOutput
 from grid.storage.stored_blobs import Task
-from grid.worker.workspace import Caller, Services, Workspace, open_workspace
+from grid.worker.workspace import Caller, Services, Workspace
+from grid.worker.workspace_builder import open_workspace
 
 if TYPE_CHECKING:
     from grid.protocol.messages import Inherited, Message

@@ -7,7 +7,8 @@ one leads the job. Start reading at `runner.py`.
 A job's *leader* is the peer that runs its script. A *stage* is the set of tasks of one `map`, or
 the submitted calls of one function. A *blob* is a file that is named by the hash of its content.
 
-- `workspace.py` prepares a job's folder, packages and processes. `tarball.py` unpacks its code.
+- `workspace.py` holds a job's folder, packages and processes, and `workspace_builder.py` prepares
+  them. `tarball.py` unpacks the job's code.
 - `in_place/` lets a job work in the user's own folder, which the machines share.
 - `model_cache.py` presents the job's models as a Hugging Face cache.
 - `runner.py` gives one job's queued tasks to its worker processes.

@@ -1,102 +1,61 @@
-"""Sets up everything that a job needs on one machine, and removes it afterwards.
+"""A job's `Workspace` on one machine, and the peer's `Services` that all workspaces share.
 
-Every peer that runs a job's script or its tasks calls `open_workspace`. The resulting workspace
-consists of a folder with the job's code and input files, a Python environment with its packages,
-its sandboxed processes, and a `TaskRunner` that feeds them tasks.
-
-- Each workspace gets a new folder, because a previous workspace of the same job may still be
-  closing. The job's log and records are stored elsewhere, because they have a different lifetime.
-- Paths from the job are untrusted, and none of them may lead outside that folder.
-- A job with `--in-place` works in the user's folder instead, and only while it has a ticket.
-- The job's code never runs in the peer's own process.
-- Closing the workspace kills all of the job's processes on this machine.
+A workspace consists of a folder with the job's code and input files, a Python environment with its
+packages, its sandboxed processes, and a `TaskRunner` that feeds them tasks. `workspace_builder.py`
+creates and removes it.
 """
 
 from __future__ import annotations
 
 import itertools
-import json
-import logging
-import math
-import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
-import msgspec
 import trio
 
 from dht.core.callbacks import Clock, NameOf
 from dht.core.identity import PeerId, short_id
 from dht.supervision import Nursery
-from grid.ipc import patterns, secrets, wire
-from grid.ipc.reuse import book
-from grid.platform import executables, open_filter
-from grid.platform.stubs import Table, can_exist_in
-from grid.protocol import features
-from grid.protocol.errors import PeerError, RefusedError, in_one_line
-from grid.protocol.job import JobId, JobKind, JobSpec, OutputFile, first_leader, kind_of
-from grid.protocol.limits import HEARTBEAT_S
+from grid.ipc import secrets, wire
+from grid.platform.stubs import Table
+from grid.protocol.job import JobId, JobSpec, OutputFile
 from grid.protocol.policy import Refusal
-from grid.protocol.reports import trace
 from grid.protocol.reports.lane_recorder import LaneRecorder
-from grid.protocol.sealing import unseal
 from grid.storage import payload as payloads
-from grid.storage import trees
-from grid.storage.blobs.blob import StoreFull
 from grid.storage.exchange import Exchange
-from grid.storage.filling import Filler
-from grid.storage.job_blobs import JobData, Quota
-from grid.storage.loans import Loans
-from grid.worker import gpu_devices, model_cache
+from grid.storage.job_blobs import JobData
 from grid.worker.in_place.marker import Marker
 from grid.worker.in_place.ticket import Ticket
-from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.watch import Limits
 from grid.worker.runner import TaskRunner
 from grid.worker.sandbox import network as network_settings
-from grid.worker.sandbox import visible
 from grid.worker.sandbox.sandbox import Sandbox
 from grid.worker.sandbox.shares import Share, unanswered
-from grid.worker.scheduler_link import SchedulerLink
-from grid.worker.segment_store import HeldSegment
-from grid.worker.sharing import idle
-from grid.worker.sharing.turns import Party
 from grid.worker.slots import Slots
-from grid.worker.tarball import below, unpack
 
 if TYPE_CHECKING:
-    from grid.protocol.messages import Inherited
     from grid.storage.blobs.fetch import Fetcher
     from grid.storage.blobs.store import BlobStore
     from grid.worker.processes.environment import Environment
-    from grid.worker.processes.fork_server import ForkServer
     from grid.worker.processes.members import Members
     from grid.worker.processes.pool import JobProcesses
 
 
-log = logging.getLogger(__name__)
-
 STAT_S_MAX = 10.0
-"""The time limit for looking up the paths that the sandbox shows. One that is no share, such as a
-folder on PATH, may be on a file server that is down. In that case the sandbox later fails to start,
-and the job reports that error.
-"""
-COPY_SHARE = 0.25
-"""The script's process may fill this share of the job's room with its own copies of input files,
-and so may all workers together.
+"""The time limit for looking up the paths that the sandbox shows.
+
+Shares are checked separately, but another path, such as a folder on PATH, may be on a file server
+that is down too. In that case the sandbox later fails to start, and the job reports that error.
 """
 LANES_KEPT_MAX = 64
 """The number of jobs whose lane stays in memory after they have left this machine, so that their
 leaders can still collect it.
 """
-_Variables: TypeAlias = dict[str, str]
-"""Environment variables by name."""
 
 
 @dataclass
@@ -156,8 +115,8 @@ class Services:
     """This machine's part of the traces of its recent jobs, with the most recent job last."""
     open: dict[JobId, Workspace] = field(default_factory=dict)
     """The workspace of each job that runs here."""
-    _numbers: Iterator[int] = field(default_factory=itertools.count)
-    _stats: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
+    _folder_numbers: Iterator[int] = field(default_factory=itertools.count)
+    _stat_limiter: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
 
     def lane(self, job: JobId) -> LaneRecorder:
         """Return the recorder of this machine's part of a job's trace."""
@@ -174,7 +133,7 @@ class Services:
 
     def new_folder(self) -> Path:
         """Return an unused path for a workspace's folder, without creating the folder."""
-        return self.workspaces / str(next(self._numbers))
+        return self.workspaces / str(next(self._folder_numbers))
 
     async def unanswered_shares(self) -> tuple[str, ...]:
         """Return the paths of the shares whose file servers are silent."""
@@ -195,16 +154,16 @@ class Services:
             return None
         # A job without network access has no legitimate use for secrets such as passwords.
         if network and trusted:
-            kept = secrets.folder(self.jobs.parent)
+            secrets_folder = secrets.folder(self.jobs.parent)
             # Create the folder even if it is empty, so that the job sees secrets that are added
             # later.
-            kept.mkdir(mode=0o700, exist_ok=True)
-            readable += (str(kept),)
+            secrets_folder.mkdir(mode=0o700, exist_ok=True)
+            readable += (str(secrets_folder),)
         silent = await self.unanswered_shares()
         identities: tuple[object, ...] = ()
         with trio.move_on_after(STAT_S_MAX):
             in_thread = partial(
-                trio.to_thread.run_sync, abandon_on_cancel=True, limiter=self._stats
+                trio.to_thread.run_sync, abandon_on_cancel=True, limiter=self._stat_limiter
             )
             certificates: tuple[str, ...] = ()
             if network:
@@ -261,472 +220,3 @@ class Caller:
     environment: Environment
     script: str
     workdir: str
-
-
-@asynccontextmanager
-async def open_workspace(
-    job: JobId,
-    spec: JobSpec,
-    services: Services,
-    scheduler: SchedulerLink,
-    data: JobData,
-    epoch: int,
-    nursery: trio.Nursery,
-    caller: Caller | None = None,
-    *,
-    leads: bool = False,
-    key: bytes = b"",
-    inherited: Inherited | None = None,
-) -> AsyncIterator[Workspace]:
-    """Set up a job on this machine. On exit, kill its processes and delete its folder.
-
-    The job may open any file in its folder, so all its inputs are downloaded first, unless they can
-    be fetched on demand. `leads` is True if the job's script runs here too. `key` decrypts the
-    job's secret variables. `inherited` names the files of a job with steps. An `epoch` of 0 means
-    that the workspace is only a trial, in which neither the script nor a task will run.
-
-    Raises:
-
-    - RefusedError if this peer refuses the job, or can't load its compiled code.
-    - EnvironmentFailed if the job's packages can't be installed.
-    - WorkerStartError if the job's processes can't start, or its commands' program is missing.
-    - FolderError if this machine can't work in the folder of a job with `--in-place`.
-    - PeerError if a file can't be downloaded.
-    - OSError if the disk fails.
-    """
-    _check_accepted(spec, services, caller)
-    if marker := services.marker(job, spec):
-        await marker.holders()
-    if inherited is not None:
-        spec = msgspec.structs.replace(spec, inputs=inherited.inputs, lay_out=True)
-    sealed = unseal(spec, key)
-    sandbox_spec, spare = await _choose_sandbox(spec, services, caller)
-    builder = _Builder(job, spec, services, data, sandbox_spec, spare)
-    try:
-        environment = (
-            caller.environment
-            if caller
-            else await _environment(spec, services, data, builder.folder)
-        )
-        # The sandbox hides places for private data, such as the user's home folder. It also hides
-        # any folder that contains such a place, unless the machine's owner has shared that folder.
-        # The caller may import modules from a hidden folder. The workers then use the copies in the
-        # job's code tarball, as they do on other machines.
-        if sandbox_spec is not None and any(map(visible.is_personal, environment.path)):
-            caller = None
-        await builder.place_files(leads, inherited)
-        variables = await builder.variables(environment, sealed)
-        setup = await builder.setup(epoch, caller, variables, sealed)
-        processes = await builder.start_processes(setup, environment)
-        if marker and epoch:
-            builder.ticket = Ticket(marker, services.me, leads)
-            await builder.ticket.take()
-            nursery.start_soon(builder.ticket.keep, processes.expire_after)
-        runner = builder.start_runner(processes, scheduler, nursery)
-        parts = builder.folder, builder.spool, data, processes, runner, setup
-        place = Workspace(job, *parts, builder.stubs, builder.ticket)
-        if epoch:
-            services.open[job] = place
-        yield place
-    finally:
-        # A later workspace of the job may have opened already.
-        if job in services.open and services.open[job].folder == builder.folder:
-            del services.open[job]
-        await builder.aclose()
-
-
-class _Builder:
-    """The steps of `open_workspace`, in their order. `aclose` undoes those that were taken."""
-
-    def __init__(
-        self,
-        job: JobId,
-        spec: JobSpec,
-        services: Services,
-        data: JobData,
-        sandbox_spec: SandboxSpec | None,
-        spare: ForkServer | None,
-    ) -> None:
-        """Create the workspace's folder, and connect the job's `data` to it."""
-        self._job, self._spec, self._services, self._data = job, spec, services, data
-        self._kind = kind_of(spec)
-        self._sandbox_spec, self._spare = sandbox_spec, spare
-        self._processes: JobProcesses | None = None
-        self._runner: TaskRunner | None = None
-        self._loans: Loans | None = None
-        self.ticket: Ticket | None = None
-        folder = self.folder = (
-            services.new_folder() if sandbox_spec is None else sandbox_spec.folder
-        )
-        self._code = folder / "code"
-        self._models = model_cache.folder_in(folder) if features.MODELS in spec.needs else None
-        self.spool = payloads.Spool(
-            folder / "held", folder / "spool", hostile=sandbox_spec is not None
-        )
-        for made in (self.spool.folder, self.spool.exchange.folder):
-            made.mkdir(parents=True, exist_ok=True)
-        data.exchange = self.spool.exchange
-        data.quota = Quota(services.name, services.limits.scratch_bytes)
-        data.lane = services.lane(job)
-        data.exposure |= _exposure(spec, sandbox_spec)
-
-    async def place_files(self, leads: bool, inherited: Inherited | None) -> None:
-        """Unpack the job's code, and place its input files where the script expects them."""
-        spec, services, data = self._spec, self._services, self._data
-        # Models are lent even without a sandbox. ONNX Runtime requires the real files of a model to
-        # share a folder, as they do in Hugging Face's own cache.
-        if self._sandbox_spec is not None or self._models is not None:
-            self._loans = data.loans = Loans(self.folder / "lent", services.relinked)
-        tarball = await data.path(spec.code.id, spec.code.size)
-        await trio.to_thread.run_sync(unpack, tarball, self._code)
-        if inherited is not None:
-            layout = await data.read(inherited.layout)
-            await trio.to_thread.run_sync(_rearrange, self._code, layout)
-        if spec.inputs is None:
-            return
-        from grid.storage.blobs.inputs import InputTree
-
-        data.manifest = await data.path(spec.inputs.id, spec.inputs.size)
-        # Without stubs, the job's processes make hard links to large inputs. Those can't cross the
-        # sandbox's mounts, and must not lead to a blob, since the job can write to them.
-        is_writable = self._sandbox_spec is not None and self.stubs is None
-        folder = self.folder / ("work/.inputs" if is_writable else "inputs")
-        inputs = data.inputs = await InputTree.open(services.store, data, data.manifest, folder)
-        inputs.room_bytes = min(
-            services.limits.scratch_bytes or math.inf, services.store.quota_bytes
-        )
-        inputs.has_commands = self._kind is JobKind.COMMANDS
-        inputs.links = self.stubs is not None
-        is_large = await trio.to_thread.run_sync(lambda: inputs.is_large)
-        if is_large and self.stubs is not None:
-            await inputs.defer(self.stubs)
-        # The tasks of `grid sql` ask for each of their files, and never look into the folder.
-        if leads or inputs.is_deferred or self._kind is not JobKind.QUERY:
-            place = partial(_place, self._code, os.path.dirname(spec.script).lstrip("/"))
-            await inputs.lay_out(place, replaces=inherited is not None)
-
-    async def variables(self, environment: Environment, sealed: _Variables) -> _Variables:
-        """Return the environment variables of the job's processes, and fill the model cache."""
-        spec = self._spec
-        # Nobody watches a notebook that a job executes, so it gets no progress bars.
-        variables = environment.variables() | {"GRID_PROGRESS": "0"}
-        if self._sandbox_spec is not None:
-            variables = self._sandbox_spec.sandbox.variables(variables, environment.python)
-        if spec.options.network:
-            given = [*dict(spec.env), *sealed]
-            variables |= network_settings.variables(self._services.trusts(spec), given)
-        if self._models is not None:
-            await model_cache.fill(self._models, self._data, self._services.name)
-            variables |= model_cache.variables(self._models, spec.options.network)
-        return variables | dict(spec.env) | sealed
-
-    async def setup(
-        self, epoch: int, caller: Caller | None, variables: _Variables, sealed: _Variables
-    ) -> wire.Setup:
-        """Return the first message to each of the job's processes."""
-        spec, services, data = self._spec, self._services, self._data
-        copy_bytes = self._copy_bytes()
-        if caller is not None:
-            script = caller.script
-        elif spec.in_place and os.path.isabs(spec.script):
-            script = spec.script
-        else:
-            script = str(below(self._code, spec.script))
-        workdir = spec.in_place.path if spec.in_place else str(below(self._code, spec.cwd))
-        unsent = ""
-        if spec.unsent:
-            unsent = str(await data.lend(await data.path(spec.unsent.id, spec.unsent.size)))
-        return wire.Setup(
-            role="worker",
-            job=self._job.hex(),
-            job_name=spec.name,
-            peer=services.me.hex(),
-            seed=spec.seed,
-            script=script,
-            argv=spec.argv,
-            workdir=workdir,
-            spool=str(self.spool.exchange.folder),
-            inputs=str(data.inputs.folder) if data.inputs else "",
-            unsent_folders=spec.left,
-            unsent=unsent,
-            env=variables,
-            sealed=tuple(sealed),
-            traces=True,
-            epoch=epoch,
-            verify=bool(spec.options.verify),
-            name=services.name,
-            code=str(self._code),
-            is_remote=services.me != first_leader(spec),
-            origin=first_leader(spec).hex(),
-            home=str(services.jobs.parent),
-            loans_folder=str(self._loans.folder) if self._loans else "",
-            models=str(self._models or ""),
-            counts_ended=True,
-            counts_commands=True,
-            limits_calls=not spec.options.verify,
-            notes_reads=not spec.options.verify,
-            resumes_tasks=True,
-            fills_placeholders=self.stubs is not None,
-            placeholders=self.stubs.folder if self.stubs else "",
-            script_copy_bytes=copy_bytes,
-            worker_copy_bytes=copy_bytes // max(services.slots.total, 1),
-            defers_inputs=data.inputs is not None and data.inputs.is_deferred,
-            in_place=spec.in_place is not None,
-            kind=self._kind,
-            keeps_records=features.RECORDS in spec.needs,
-            stdin_path=spec.stdin_path,
-        )
-
-    def _copy_bytes(self) -> int:
-        """Return `COPY_SHARE` of the room that the job has on this machine."""
-        if self._data.inputs is None:
-            return 0
-        free_bytes = self._services.store.disk.available_bytes(self.folder)
-        return int(COPY_SHARE * min(self._data.inputs.room_bytes, free_bytes))
-
-    async def start_processes(self, setup: wire.Setup, environment: Environment) -> JobProcesses:
-        """Start the job's fork server, and check that the program of its commands exists."""
-        services, all_see_gpus = self._services, self._all_see_gpus
-
-        # The callback must not refer to `self`. It outlives the job, and would keep the job's data
-        # in memory.
-        def gpu_variables(leased: tuple[str, ...], asked: bool) -> _Variables:
-            return gpu_devices.variables(services.slots.gpus, leased, asked or all_see_gpus)
-
-        self._processes = await services.slots.pool.open_job(
-            setup=setup,
-            environment=environment,
-            memory_bytes_max=services.worker_bytes_max or None,
-            # The limits may have changed while the job's packages were being installed.
-            sandbox_spec=self._sandbox_spec
-            and replace(self._sandbox_spec, gpu=all_see_gpus, limits=services.limits),
-            spare=self._spare,
-            gpu_variables=gpu_variables,
-        )
-        if self._kind is JobKind.COMMANDS:
-            await self._processes.require(self._spec.argv)
-        return self._processes
-
-    def start_runner(
-        self, processes: JobProcesses, scheduler: SchedulerLink, nursery: trio.Nursery
-    ) -> TaskRunner:
-        """Serve the requests of the job's processes, and let the job compete for slots."""
-        spec, services, data = self._spec, self._services, self._data
-        if services.files is not None:
-            data.files = partial(services.files, self._job, self.spool.exchange)
-            if self._loans is not None:
-                data.files = partial(self._loans.answer, data.files)
-        stores_results: Callable[[], bool] = bool
-        # The leader must compare verified results, and can't restart a connected process in order
-        # to compute a lost one again.
-        if not spec.options.verify and self._kind is not JobKind.SESSION:
-            stores_results = partial(_needs_futures, services, spec)
-        runner = self._runner = TaskRunner(
-            services.slots,
-            processes,
-            self.spool,
-            scheduler,
-            nursery,
-            partial(fetch_segment, data),
-            data.serve,
-            Party.of(self._job, spec),
-            stores_results,
-        )
-        runner.tracer.open(data.lane)
-        runner.is_exclusive = spec.in_place is not None
-        runner.runs_commands = self._kind is JobKind.COMMANDS
-        runner.separates_gpu_tasks = not self._all_see_gpus
-        processes.free_idle = partial(idle.free, runner.workers)
-        processes.on_exceeded = lambda error: nursery.start_soon(_give_up, error)
-        if self.stubs is not None:
-            filler = Filler(data, self.folder, self.stubs, runner.running)
-            processes.fill = partial(_fill, filler, nursery)
-        services.slots.runners.append(runner)
-        return runner
-
-    @cached_property
-    def stubs(self) -> Table | None:
-        """The table of the job's stubs, or None if this machine can't fetch on demand."""
-        can_pause = self._sandbox_spec is not None and open_filter.is_supported()
-        if self._spec.in_place or not can_pause or not can_exist_in(self.folder):
-            return None
-        folder = self.folder / "placeholders"
-        folder.mkdir(exist_ok=True)
-        return Table(str(folder))
-
-    @cached_property
-    def _all_see_gpus(self) -> bool:
-        """True if all processes have the GPUs, as with a GPU tag or in a `grid.connect` session."""
-        return visible.asks_for_gpu(self._services.slots.tags) and (
-            self._kind is JobKind.SESSION or visible.asks_for_gpu(self._spec.options.tags)
-        )
-
-    async def aclose(self) -> None:
-        """Kill the job's processes and delete its folder, even if the caller is cancelled."""
-        runner, slots = self._runner, self._services.slots
-        if runner is not None:
-            runner.closed = True
-            runner.tracer.close()
-            slots.runners.remove(runner)
-        with trio.CancelScope(shield=True):
-            if self._processes is not None:
-                await self._processes.aclose()
-            elif self._spare is not None:
-                self._spare.close()
-            if self.ticket is not None:
-                await self.ticket.give_back()
-            if runner is not None:
-                slots.gpus.release(runner.supervisor.leases)
-            if self._loans is not None:
-                await self._loans.aclose()
-            self._data.close()
-            self.spool.close()
-            await trio.to_thread.run_sync(trees.remove, self.folder)
-        slots.fill()
-
-
-def _check_accepted(spec: JobSpec, services: Services, caller: Caller | None) -> None:
-    """Raise RefusedError if this peer refuses the job, or can't load its compiled code."""
-    if (refusal := services.refusal(spec)) and (caller is None or services.slots.total):
-        raise RefusedError(refusal.reason)
-    foreign = [executables.why_foreign(each, "the job's code") for each in spec.platforms]
-    if foreign and all(foreign):
-        raise RefusedError(foreign[0])
-
-
-def _needs_futures(services: Services, spec: JobSpec) -> bool:
-    return features.FUTURES in services.needs(spec)
-
-
-def _exposure(spec: JobSpec, sandbox_spec: SandboxSpec | None) -> int:
-    """Return the flags for what a job's tasks can reach on this machine, outside the job."""
-    if sandbox_spec is None:
-        return book.UNSANDBOXED
-    shared = book.SHARED if sandbox_spec.sandbox.shares else 0
-    network = book.NETWORK if spec.options.network else 0
-    return shared | network
-
-
-async def _give_up(error: Exception) -> None:
-    """Raise `error` to close the workspace.
-
-    A short delay comes first. It lets the leader receive the reports of why the tasks were killed.
-    """
-    await trio.sleep(HEARTBEAT_S)
-    raise error
-
-
-async def _fill(filler: Filler, nursery: trio.Nursery, path: Path, keeps_inode: bool) -> None:
-    """Fill a stub. If that fails, close the workspace, so that another machine goes on."""
-    try:
-        await filler.fill(path, keeps_inode)
-    except (PeerError, StoreFull, OSError) as error:
-        why = f"the job's file {path.name!r} can't be fetched: {in_one_line(error)}"
-        nursery.start_soon(_give_up, WorkerStartError(why))
-        await trio.sleep_forever()
-
-
-async def fetch_segment(data: JobData, held: HeldSegment) -> None:
-    """Download a segment (the pickled arguments of some tasks) and those tasks' input files.
-
-    If the segment itself can't be downloaded, `held.body` stays None. Errors are only logged,
-    unless the segment doesn't fit on this disk. This peer would take and drop its tasks forever.
-    """
-    try:
-        if held.body is None:
-            path = await data.path(held.blob, held.segment.size, held.holders)
-            held.body = payloads.whole_file(str(await data.lend(path)), owned=False)
-        # A segment may name hundreds of files, of which this peer's tasks open only a few.
-        if data.inputs is not None and not data.inputs.is_deferred:
-            for ref in held.segment.refs:
-                await data.inputs.prefetch(ref)
-    # Logging the error is enough. This peer drops tasks whose arguments are missing, and the leader
-    # then assigns them again.
-    except Exception as error:
-        if held.body is None and isinstance(error.__cause__, StoreFull):
-            raise
-        log.debug("job %s: a segment can't be fetched: %s", short_id(data.job), error)
-
-
-async def _choose_sandbox(
-    spec: JobSpec, services: Services, caller: Caller | None
-) -> tuple[SandboxSpec | None, ForkServer | None]:
-    """Return the job's sandbox settings, and a prestarted fork server if a suitable one exists.
-
-    A fork server is the process from which a job's workers are forked. Prestarted servers use the
-    peer's own Python, so they suit only jobs without extra packages.
-    """
-    from grid.worker.processes.environment import python_minor
-
-    sandbox_spec = await services.sandbox_spec(
-        spec.options.network, services.trusts(spec), () if caller is None else (caller.workdir,)
-    )
-    is_bare = (
-        sandbox_spec is not None
-        and caller is None
-        and spec.lock is None
-        and spec.python == python_minor()
-    )
-    spare = services.slots.pool.spares.take(sandbox_spec) if is_bare else None
-    return sandbox_spec if spare is None else spare.sandbox_spec, spare
-
-
-async def _environment(
-    spec: JobSpec, services: Services, data: JobData, folder: Path
-) -> Environment:
-    """Return the job's Python environment, installing its packages first if necessary."""
-    from grid.worker.processes import environment
-    from grid.worker.processes.installer import Installer
-    from grid.worker.processes.members import OWN_PACKAGE
-    from grid.worker.processes.wheels import Wheel
-
-    if spec.lock is None and spec.python == environment.python_minor():
-        return environment.Environment.bare()
-    lock = (await data.read(spec.lock)).decode() if spec.lock is not None else ""
-    builds = services.allows_network or services.trusts(spec)
-    members = services.members(data.job, spec)
-    installer = Installer(services.sandbox, services.limits, builds, members)
-    wheels = [
-        Wheel(each.name, partial(data.copy, each.blob), each.blob.id.hex()) for each in spec.wheels
-    ]
-    services.installing[data.job] = spec.name
-    data.lane.begin(trace.INSTALL)
-    try:
-        found = await environment.ensure(
-            lock, spec.python, services.environments, services.nursery, installer, wheels
-        )
-        # The lock has that package for conda's Python, which must not run outside the sandbox.
-        if found.is_conda:
-            return found
-        is_complete = spec.python == environment.python_minor() or (
-            await trio.Path(found.sites[0], OWN_PACKAGE).exists()
-        )
-        if is_complete or members is None:
-            return found
-        # A copy from another member must stay out of the environment, which other jobs share.
-        site = folder / "site-packages"
-        await members.unpack_own_package(os.readlink(found.python), site)
-        return replace(found, sites=(*found.sites, str(site)))
-    finally:
-        data.lane.end(trace.INSTALL)
-        services.installing.pop(data.job, None)
-
-
-def _place(code: Path, script_folder: str, name: str) -> Path | None:
-    """Return the path of an input file below `code`, or None if it belongs outside that folder."""
-    plain = patterns.plain_name(name)
-    place = os.path.normpath(os.path.join(script_folder, plain))
-    return (
-        None
-        if plain.startswith(("/", patterns.STDLIB)) or place.startswith("../")
-        else below(code, place)
-    )
-
-
-def _rearrange(code: Path, layout: bytes) -> None:
-    """Apply an `Inherited.layout` to `code`. Raises ValueError, RefusedError or OSError."""
-    removed, folders = json.loads(layout)
-    for name in removed:
-        trees.remove(below(code, name))
-    for name in folders:
-        below(code, name).mkdir(parents=True, exist_ok=True)

@@ -15,7 +15,7 @@ from grid.platform import stubs
 from grid.protocol import features
 from grid.scheduler.output import output_files, pauses
 from grid.storage.blobs.store import RESERVE_BYTES_MIN, BlobStore
-from grid.worker import workspace
+from grid.worker import workspace_builder
 from simulations import programs, world
 from simulations.doubles import children
 from simulations.doubles.session import TaskFailedError
@@ -87,7 +87,7 @@ class Story(test_takeover.Story):
 
         # Simulated peers have no sandbox, so they would otherwise have no stubs.
         table = property(lambda builder: table_in(builder.folder))
-        monkeypatch.setattr(workspace._Builder, "stubs", table)
+        monkeypatch.setattr(workspace_builder._Builder, "stubs", table)
         monkeypatch.setattr(children._Worker, "_task", write)
         monkeypatch.setitem(programs.PROGRAMS, "frames", frames)
         monkeypatch.setattr(test_takeover, "JOB", Job("frames", TASKS, 0.1))

@@ -12,7 +12,7 @@ import trio
 from grid.peer.rest import departure
 from grid.platform.activity import Activity
 from grid.protocol.job import JobId
-from grid.worker.workspace import open_workspace
+from grid.worker.workspace_builder import open_workspace
 from simulations.doubles import children
 from simulations.doubles.sources import here
 from simulations.scenario import Job

@@ -14,7 +14,8 @@ import trio
 
 from grid.worker.processes.environment import python_minor
 from grid.worker.slots import Slots
-from grid.worker.workspace import Services, open_workspace
+from grid.worker.workspace import Services
+from grid.worker.workspace_builder import open_workspace
 from tests.doubles.fakes import JOB, FakeData, FakeProcesses, FakeScheduler
 from tests.doubles.material import THIEF, spec
 

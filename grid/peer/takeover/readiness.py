@@ -45,7 +45,8 @@ from grid.scheduler.job_run import reason_for
 from grid.storage.disk_health import has_room, require_room
 from grid.storage.job_blobs import JobData
 from grid.worker.scheduler_link import SchedulerLink
-from grid.worker.workspace import Services, open_workspace
+from grid.worker.workspace import Services
+from grid.worker.workspace_builder import open_workspace
 
 RETRY_S_MIN: Final = 10.0
 """The pause after the first failed trial. It is long enough for a brief network outage to end."""

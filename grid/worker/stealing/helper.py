@@ -86,7 +86,8 @@ from grid.worker.sharing.bids import Bid
 from grid.worker.sharing.turns import Party
 from grid.worker.stealing.remote_scheduler import RemoteScheduler
 from grid.worker.stealing.steal_policy import Ask, StealPolicy
-from grid.worker.workspace import Services, open_workspace
+from grid.worker.workspace import Services
+from grid.worker.workspace_builder import open_workspace
 
 if TYPE_CHECKING:
     from grid.transport.mesh import Mesh

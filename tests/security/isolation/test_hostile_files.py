@@ -19,7 +19,7 @@ from grid.protocol.errors import RefusedError
 from grid.scheduler.output import output_files
 from grid.storage import payload, trees
 from grid.storage.blobs.store import BlobStore
-from grid.worker import tarball, workspace
+from grid.worker import tarball, workspace_builder
 
 
 @pytest.fixture
@@ -99,7 +99,7 @@ async def test_output_that_becomes_a_link_after_it_was_listed(
 
 def test_script_with_an_absolute_name_places_no_input(tmp_path: Path, secret: Path) -> None:
     with pytest.raises(RefusedError):
-        workspace._place(tmp_path / "code", str(secret.parent), "authorized_keys")
+        workspace_builder._input_path(tmp_path / "code", str(secret.parent), "authorized_keys")
 
 
 def test_compressed_archive_is_not_unpacked(tmp_path: Path) -> None:

@@ -1,0 +1,556 @@
+"""Sets up everything that a job needs on one machine, and removes it afterwards.
+
+Every peer that runs a job's script or its tasks calls `open_workspace`. That function chooses a
+sandbox, installs the packages, places the files, starts the processes, and yields a `Workspace`.
+
+- Each workspace gets a new folder, because a previous workspace of the same job may still be
+  closing. The job's log and records are stored elsewhere, because they have a different lifetime.
+- Paths from the job are untrusted, and none of them may lead outside that folder.
+- A job with `--in-place` works in the user's folder instead, and only while it has a ticket.
+- The job's code never runs in the peer's own process.
+- Closing the workspace kills all of the job's processes on this machine.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeAlias
+
+import msgspec
+import trio
+
+from dht.core.identity import short_id
+from grid.ipc import patterns, wire
+from grid.ipc.reuse import book
+from grid.platform import executables, open_filter
+from grid.platform.stubs import Table, can_exist_in
+from grid.protocol import features
+from grid.protocol.errors import PeerError, RefusedError, in_one_line
+from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, kind_of
+from grid.protocol.limits import HEARTBEAT_S
+from grid.protocol.reports import trace
+from grid.protocol.sealing import unseal
+from grid.storage import payload as payloads
+from grid.storage import trees
+from grid.storage.blobs.blob import StoreFull
+from grid.storage.filling import Filler
+from grid.storage.job_blobs import JobData, Quota
+from grid.storage.loans import Loans
+from grid.worker import gpu_devices, model_cache
+from grid.worker.in_place.ticket import Ticket
+from grid.worker.processes.fork_server import WorkerStartError
+from grid.worker.processes.sandbox_spec import SandboxSpec
+from grid.worker.runner import TaskRunner
+from grid.worker.sandbox import network as network_settings
+from grid.worker.sandbox import visible
+from grid.worker.scheduler_link import SchedulerLink
+from grid.worker.segment_store import HeldSegment
+from grid.worker.sharing import idle
+from grid.worker.sharing.turns import Party
+from grid.worker.tarball import below, unpack
+from grid.worker.workspace import Caller, Services, Workspace
+
+if TYPE_CHECKING:
+    from grid.protocol.messages import Inherited
+    from grid.worker.processes.environment import Environment
+    from grid.worker.processes.fork_server import ForkServer
+    from grid.worker.processes.pool import JobProcesses
+
+
+log = logging.getLogger(__name__)
+
+COPY_SHARE = 0.25
+"""The script's process may fill this share of the job's room with its own copies of input files,
+and so may all workers together.
+"""
+_Variables: TypeAlias = dict[str, str]
+"""Environment variables by name."""
+
+
+@asynccontextmanager
+async def open_workspace(
+    job: JobId,
+    spec: JobSpec,
+    services: Services,
+    scheduler: SchedulerLink,
+    data: JobData,
+    epoch: int,
+    nursery: trio.Nursery,
+    caller: Caller | None = None,
+    *,
+    leads: bool = False,
+    key: bytes = b"",
+    inherited: Inherited | None = None,
+) -> AsyncIterator[Workspace]:
+    """Set up a job on this machine. On exit, kill its processes and delete its folder.
+
+    The job may open any file in its folder, so all its inputs are downloaded first, unless they can
+    be fetched on demand. `leads` is True if the job's script runs here too. `key` decrypts the
+    job's secret variables. `inherited` names the files of a job with steps. An `epoch` of 0 means
+    that the workspace is only a trial, in which neither the script nor a task will run.
+
+    Raises:
+
+    - RefusedError if this peer refuses the job, or can't load its compiled code.
+    - EnvironmentFailed if the job's packages can't be installed.
+    - WorkerStartError if the job's processes can't start, or its commands' program is missing.
+    - FolderError if this machine can't work in the folder of a job with `--in-place`.
+    - PeerError if a file can't be downloaded.
+    - OSError if the disk fails.
+    """
+    _check_accepted(spec, services, caller)
+    is_trial = epoch == 0
+    if marker := services.marker(job, spec):
+        await marker.holders()
+    if inherited is not None:
+        spec = msgspec.structs.replace(spec, inputs=inherited.inputs, lay_out=True)
+    sealed = unseal(spec, key)
+    sandbox_spec, spare = await _choose_sandbox(spec, services, caller)
+    builder = _Builder(job, spec, services, data, sandbox_spec, spare)
+    try:
+        environment = (
+            caller.environment
+            if caller
+            else await _prepare_environment(spec, services, data, builder.folder)
+        )
+        # The sandbox hides places for private data, such as the user's home folder. It also hides
+        # any folder that contains such a place, unless the machine's owner has shared that folder.
+        # The caller may import modules from a hidden folder. The workers then use the copies in the
+        # job's code tarball, as they do on other machines.
+        if sandbox_spec is not None and any(map(visible.is_personal, environment.path)):
+            caller = None
+        await builder.place_files(leads, inherited)
+        variables = await builder.prepare_variables(environment, sealed)
+        setup = await builder.setup_message(epoch, caller, variables, sealed)
+        processes = await builder.start_processes(setup, environment)
+        if marker and not is_trial:
+            builder.ticket = Ticket(marker, services.me, leads)
+            await builder.ticket.take()
+            nursery.start_soon(builder.ticket.keep, processes.expire_after)
+        runner = builder.start_runner(processes, scheduler, nursery)
+        workspace = Workspace(
+            job,
+            builder.folder,
+            builder.spool,
+            data,
+            processes,
+            runner,
+            setup,
+            builder.stubs,
+            builder.ticket,
+        )
+        if not is_trial:
+            services.open[job] = workspace
+        yield workspace
+    finally:
+        # A later workspace of the job may have opened already.
+        if job in services.open and services.open[job].folder == builder.folder:
+            del services.open[job]
+        await builder.aclose()
+
+
+class _Builder:
+    """The steps of `open_workspace`, in their order. `aclose` undoes those that were taken."""
+
+    def __init__(
+        self,
+        job: JobId,
+        spec: JobSpec,
+        services: Services,
+        data: JobData,
+        sandbox_spec: SandboxSpec | None,
+        spare: ForkServer | None,
+    ) -> None:
+        """Create the workspace's folder, and connect the job's `data` to it."""
+        self._job, self._spec, self._services, self._data = job, spec, services, data
+        self._kind = kind_of(spec)
+        self._sandbox_spec, self._spare = sandbox_spec, spare
+        self._processes: JobProcesses | None = None
+        self._runner: TaskRunner | None = None
+        self._loans: Loans | None = None
+        self.ticket: Ticket | None = None
+        folder = self.folder = (
+            services.new_folder() if sandbox_spec is None else sandbox_spec.folder
+        )
+        self._code = folder / "code"
+        self._models = model_cache.folder_in(folder) if features.MODELS in spec.needs else None
+        self.spool = payloads.Spool(
+            folder / "held", folder / "spool", hostile=sandbox_spec is not None
+        )
+        for made in (self.spool.folder, self.spool.exchange.folder):
+            made.mkdir(parents=True, exist_ok=True)
+        data.exchange = self.spool.exchange
+        data.quota = Quota(services.name, services.limits.scratch_bytes)
+        data.lane = services.lane(job)
+        data.exposure |= _exposure(spec, sandbox_spec)
+
+    async def place_files(self, leads: bool, inherited: Inherited | None) -> None:
+        """Unpack the job's code, and place its input files where the script expects them."""
+        spec, services, data = self._spec, self._services, self._data
+        # Models are lent even without a sandbox. ONNX Runtime requires the real files of a model to
+        # share a folder, as they do in Hugging Face's own cache.
+        if self._sandbox_spec is not None or self._models is not None:
+            self._loans = data.loans = Loans(self.folder / "lent", services.relinked)
+        tarball = await data.path(spec.code.id, spec.code.size)
+        await trio.to_thread.run_sync(unpack, tarball, self._code)
+        if inherited is not None:
+            layout = await data.read(inherited.layout)
+            await trio.to_thread.run_sync(_apply_layout, self._code, layout)
+        if spec.inputs is not None:
+            data.manifest = await data.path(spec.inputs.id, spec.inputs.size)
+            await self._place_inputs(data.manifest, leads=leads, replaces=inherited is not None)
+
+    async def _place_inputs(self, manifest: Path, *, leads: bool, replaces: bool) -> None:
+        """Put the input files among the code, as stubs if they are large and that is possible."""
+        from grid.storage.blobs.inputs import InputTree
+
+        spec, services, data = self._spec, self._services, self._data
+        # Without stubs, the job's processes make hard links to large inputs. Those can't cross the
+        # sandbox's mounts, and must not lead to a blob, since the job can write to them.
+        is_writable = self._sandbox_spec is not None and self.stubs is None
+        folder = self.folder / ("work/.inputs" if is_writable else "inputs")
+        inputs = data.inputs = await InputTree.open(services.store, data, manifest, folder)
+        inputs.room_bytes = min(
+            services.limits.scratch_bytes or math.inf, services.store.quota_bytes
+        )
+        inputs.has_commands = self._kind is JobKind.COMMANDS
+        inputs.links = self.stubs is not None
+        is_large = await trio.to_thread.run_sync(lambda: inputs.is_large)
+        if is_large and self.stubs is not None:
+            await inputs.defer(self.stubs)
+        # The tasks of `grid sql` ask for each of their files, and never look into the folder.
+        if leads or inputs.is_deferred or self._kind is not JobKind.QUERY:
+            place = partial(_input_path, self._code, os.path.dirname(spec.script).lstrip("/"))
+            await inputs.lay_out(place, replaces=replaces)
+
+    async def prepare_variables(self, environment: Environment, sealed: _Variables) -> _Variables:
+        """Return the environment variables of the job's processes, and fill the model cache."""
+        spec = self._spec
+        # Nobody watches a notebook that a job executes, so it gets no progress bars.
+        variables = environment.variables() | {"GRID_PROGRESS": "0"}
+        if self._sandbox_spec is not None:
+            variables = self._sandbox_spec.sandbox.variables(variables, environment.python)
+        if spec.options.network:
+            given = [*dict(spec.env), *sealed]
+            variables |= network_settings.variables(self._services.trusts(spec), given)
+        if self._models is not None:
+            await model_cache.fill(self._models, self._data, self._services.name)
+            variables |= model_cache.variables(self._models, spec.options.network)
+        return variables | dict(spec.env) | sealed
+
+    async def setup_message(
+        self, epoch: int, caller: Caller | None, variables: _Variables, sealed: _Variables
+    ) -> wire.Setup:
+        """Return the first message to each of the job's processes."""
+        spec, services, data = self._spec, self._services, self._data
+        copy_bytes = self._copy_bytes()
+        if caller is not None:
+            script = caller.script
+        elif spec.in_place and os.path.isabs(spec.script):
+            script = spec.script
+        else:
+            script = str(below(self._code, spec.script))
+        workdir = spec.in_place.path if spec.in_place else str(below(self._code, spec.cwd))
+        unsent = ""
+        if spec.unsent:
+            unsent = str(await data.lend(await data.path(spec.unsent.id, spec.unsent.size)))
+        return wire.Setup(
+            role="worker",
+            job=self._job.hex(),
+            job_name=spec.name,
+            peer=services.me.hex(),
+            seed=spec.seed,
+            script=script,
+            argv=spec.argv,
+            workdir=workdir,
+            spool=str(self.spool.exchange.folder),
+            inputs=str(data.inputs.folder) if data.inputs else "",
+            unsent_folders=spec.left,
+            unsent=unsent,
+            env=variables,
+            sealed=tuple(sealed),
+            traces=True,
+            epoch=epoch,
+            verify=bool(spec.options.verify),
+            name=services.name,
+            code=str(self._code),
+            is_remote=services.me != first_leader(spec),
+            origin=first_leader(spec).hex(),
+            home=str(services.jobs.parent),
+            loans_folder=str(self._loans.folder) if self._loans else "",
+            models=str(self._models or ""),
+            counts_ended=True,
+            counts_commands=True,
+            limits_calls=not spec.options.verify,
+            notes_reads=not spec.options.verify,
+            resumes_tasks=True,
+            fills_placeholders=self.stubs is not None,
+            placeholders=self.stubs.folder if self.stubs else "",
+            script_copy_bytes=copy_bytes,
+            worker_copy_bytes=copy_bytes // max(services.slots.total, 1),
+            defers_inputs=data.inputs is not None and data.inputs.is_deferred,
+            in_place=spec.in_place is not None,
+            kind=self._kind,
+            keeps_records=features.RECORDS in spec.needs,
+            stdin_path=spec.stdin_path,
+        )
+
+    def _copy_bytes(self) -> int:
+        """Return `COPY_SHARE` of the room that the job has on this machine."""
+        if self._data.inputs is None:
+            return 0
+        free_bytes = self._services.store.disk.available_bytes(self.folder)
+        return int(COPY_SHARE * min(self._data.inputs.room_bytes, free_bytes))
+
+    async def start_processes(self, setup: wire.Setup, environment: Environment) -> JobProcesses:
+        """Start the job's fork server, and check that the program of its commands exists."""
+        services, all_see_gpus = self._services, self._all_see_gpus
+
+        # The callback must not refer to `self`. It outlives the job, and would keep the job's data
+        # in memory.
+        def gpu_variables(leased: tuple[str, ...], asked: bool) -> _Variables:
+            return gpu_devices.variables(services.slots.gpus, leased, asked or all_see_gpus)
+
+        self._processes = await services.slots.pool.open_job(
+            setup=setup,
+            environment=environment,
+            memory_bytes_max=services.worker_bytes_max or None,
+            # The limits may have changed while the job's packages were being installed.
+            sandbox_spec=self._sandbox_spec
+            and replace(self._sandbox_spec, gpu=all_see_gpus, limits=services.limits),
+            spare=self._spare,
+            gpu_variables=gpu_variables,
+        )
+        if self._kind is JobKind.COMMANDS:
+            await self._processes.require(self._spec.argv)
+        return self._processes
+
+    def start_runner(
+        self, processes: JobProcesses, scheduler: SchedulerLink, nursery: trio.Nursery
+    ) -> TaskRunner:
+        """Serve the requests of the job's processes, and let the job compete for slots."""
+        spec, services, data = self._spec, self._services, self._data
+        if services.files is not None:
+            data.files = partial(services.files, self._job, self.spool.exchange)
+            if self._loans is not None:
+                data.files = partial(self._loans.answer, data.files)
+        runner = self._runner = TaskRunner(
+            services.slots,
+            processes,
+            self.spool,
+            scheduler,
+            nursery,
+            partial(fetch_segment, data),
+            data.serve,
+            Party.of(self._job, spec),
+            partial(_stores_results, services, spec),
+        )
+        runner.tracer.open(data.lane)
+        runner.is_exclusive = spec.in_place is not None
+        runner.runs_commands = self._kind is JobKind.COMMANDS
+        runner.separates_gpu_tasks = not self._all_see_gpus
+        processes.free_idle = partial(idle.free, runner.workers)
+        processes.on_exceeded = lambda error: nursery.start_soon(_close_with, error)
+        if self.stubs is not None:
+            filler = Filler(data, self.folder, self.stubs, runner.running)
+            processes.fill = partial(_fill_stub, filler, nursery)
+        services.slots.runners.append(runner)
+        return runner
+
+    @cached_property
+    def stubs(self) -> Table | None:
+        """The table of the job's stubs, or None if this machine can't fetch on demand."""
+        can_pause = self._sandbox_spec is not None and open_filter.is_supported()
+        if self._spec.in_place or not can_pause or not can_exist_in(self.folder):
+            return None
+        folder = self.folder / "placeholders"
+        folder.mkdir(exist_ok=True)
+        return Table(str(folder))
+
+    @cached_property
+    def _all_see_gpus(self) -> bool:
+        """True if all processes have the GPUs, as with a GPU tag or in a `grid.connect` session."""
+        return visible.asks_for_gpu(self._services.slots.tags) and (
+            self._kind is JobKind.SESSION or visible.asks_for_gpu(self._spec.options.tags)
+        )
+
+    async def aclose(self) -> None:
+        """Kill the job's processes and delete its folder, even if the caller is cancelled."""
+        runner, slots = self._runner, self._services.slots
+        if runner is not None:
+            runner.closed = True
+            runner.tracer.close()
+            slots.runners.remove(runner)
+        with trio.CancelScope(shield=True):
+            if self._processes is not None:
+                await self._processes.aclose()
+            elif self._spare is not None:
+                self._spare.close()
+            if self.ticket is not None:
+                await self.ticket.give_back()
+            if runner is not None:
+                slots.gpus.release(runner.supervisor.leases)
+            if self._loans is not None:
+                await self._loans.aclose()
+            self._data.close()
+            self.spool.close()
+            await trio.to_thread.run_sync(trees.remove, self.folder)
+        slots.fill()
+
+
+def _check_accepted(spec: JobSpec, services: Services, caller: Caller | None) -> None:
+    """Raise RefusedError if this peer refuses the job, or can't load its compiled code."""
+    if (refusal := services.refusal(spec)) and (caller is None or services.slots.total):
+        raise RefusedError(refusal.reason)
+    foreign = [executables.why_foreign(each, "the job's code") for each in spec.platforms]
+    if foreign and all(foreign):
+        raise RefusedError(foreign[0])
+
+
+def _stores_results(services: Services, spec: JobSpec) -> bool:
+    """Return whether large results may stay on this machine. That can change as the job runs."""
+    # The leader must compare verified results, and can't restart a connected process in order to
+    # compute a lost one again.
+    if spec.options.verify or kind_of(spec) is JobKind.SESSION:
+        return False
+    return features.FUTURES in services.needs(spec)
+
+
+def _exposure(spec: JobSpec, sandbox_spec: SandboxSpec | None) -> int:
+    """Return the flags for what a job's tasks can reach on this machine, outside the job."""
+    if sandbox_spec is None:
+        return book.UNSANDBOXED
+    shared = book.SHARED if sandbox_spec.sandbox.shares else 0
+    network = book.NETWORK if spec.options.network else 0
+    return shared | network
+
+
+async def _close_with(error: Exception) -> None:
+    """Raise `error` to close the workspace.
+
+    A short delay comes first. It lets the leader receive the reports of why the tasks were killed.
+    """
+    await trio.sleep(HEARTBEAT_S)
+    raise error
+
+
+async def _fill_stub(filler: Filler, nursery: trio.Nursery, path: Path, keeps_inode: bool) -> None:
+    """Fill a stub. If that fails, close the workspace, so that another machine goes on."""
+    try:
+        await filler.fill(path, keeps_inode)
+    except (PeerError, StoreFull, OSError) as error:
+        why = f"the job's file {path.name!r} can't be fetched: {in_one_line(error)}"
+        nursery.start_soon(_close_with, WorkerStartError(why))
+        await trio.sleep_forever()
+
+
+async def fetch_segment(data: JobData, held: HeldSegment) -> None:
+    """Download a segment (the pickled arguments of some tasks) and those tasks' input files.
+
+    If the segment itself can't be downloaded, `held.body` stays None. Errors are only logged,
+    unless the segment doesn't fit on this disk. This peer would take and drop its tasks forever.
+    """
+    try:
+        if held.body is None:
+            path = await data.path(held.blob, held.segment.size, held.holders)
+            held.body = payloads.whole_file(str(await data.lend(path)), owned=False)
+        # A segment may name hundreds of files, of which this peer's tasks open only a few.
+        if data.inputs is not None and not data.inputs.is_deferred:
+            for ref in held.segment.refs:
+                await data.inputs.prefetch(ref)
+    # Logging the error is enough. This peer drops tasks whose arguments are missing, and the leader
+    # then assigns them again.
+    except Exception as error:
+        if held.body is None and isinstance(error.__cause__, StoreFull):
+            raise
+        log.debug("job %s: a segment can't be fetched: %s", short_id(data.job), error)
+
+
+async def _choose_sandbox(
+    spec: JobSpec, services: Services, caller: Caller | None
+) -> tuple[SandboxSpec | None, ForkServer | None]:
+    """Return the job's sandbox settings, and a prestarted fork server if a suitable one exists.
+
+    A fork server is the process from which a job's workers are forked. Prestarted servers use the
+    peer's own Python, so they suit only jobs without extra packages.
+    """
+    from grid.worker.processes.environment import python_minor
+
+    sandbox_spec = await services.sandbox_spec(
+        spec.options.network, services.trusts(spec), () if caller is None else (caller.workdir,)
+    )
+    is_bare = (
+        sandbox_spec is not None
+        and caller is None
+        and spec.lock is None
+        and spec.python == python_minor()
+    )
+    spare = services.slots.pool.spares.take(sandbox_spec) if is_bare else None
+    return sandbox_spec if spare is None else spare.sandbox_spec, spare
+
+
+async def _prepare_environment(
+    spec: JobSpec, services: Services, data: JobData, folder: Path
+) -> Environment:
+    """Return the job's Python environment, installing its packages first if necessary."""
+    from grid.worker.processes import environment
+    from grid.worker.processes.installer import Installer
+    from grid.worker.processes.members import OWN_PACKAGE
+    from grid.worker.processes.wheels import Wheel
+
+    if spec.lock is None and spec.python == environment.python_minor():
+        return environment.Environment.bare()
+    lock = (await data.read(spec.lock)).decode() if spec.lock is not None else ""
+    may_build = services.allows_network or services.trusts(spec)
+    members = services.members(data.job, spec)
+    installer = Installer(services.sandbox, services.limits, may_build, members)
+    wheels = [
+        Wheel(each.name, partial(data.copy, each.blob), each.blob.id.hex()) for each in spec.wheels
+    ]
+    services.installing[data.job] = spec.name
+    data.lane.begin(trace.INSTALL)
+    try:
+        found = await environment.ensure(
+            lock, spec.python, services.environments, services.nursery, installer, wheels
+        )
+        # Another Python than the peer's needs its own copy of `OWN_PACKAGE`. For conda's Python,
+        # which must not run outside the sandbox, the lock includes that package.
+        if found.is_conda:
+            return found
+        is_complete = spec.python == environment.python_minor() or (
+            await trio.Path(found.sites[0], OWN_PACKAGE).exists()
+        )
+        if is_complete or members is None:
+            return found
+        # A copy from another member must stay out of the environment, which other jobs share.
+        site = folder / "site-packages"
+        await members.unpack_own_package(os.readlink(found.python), site)
+        return replace(found, sites=(*found.sites, str(site)))
+    finally:
+        data.lane.end(trace.INSTALL)
+        services.installing.pop(data.job, None)
+
+
+def _input_path(code: Path, script_folder: str, name: str) -> Path | None:
+    """Return the path of an input file below `code`, or None if it belongs outside that folder."""
+    plain = patterns.plain_name(name)
+    place = os.path.normpath(os.path.join(script_folder, plain))
+    is_outside = plain.startswith(("/", patterns.STDLIB)) or place.startswith("../")
+    return None if is_outside else below(code, place)
+
+
+def _apply_layout(code: Path, layout: bytes) -> None:
+    """Apply an `Inherited.layout` to `code`. Raises ValueError, RefusedError or OSError."""
+    removed, folders = json.loads(layout)
+    for name in removed:
+        trees.remove(below(code, name))
+    for name in folders:
+        below(code, name).mkdir(parents=True, exist_ok=True)
