@@ -180,11 +180,11 @@ def settle_class(class_: type, state: Any) -> None:
     A class is left unchanged if this process defined it. It is also left unchanged if `state`
     merely repeats a state that was loaded earlier. Such a repeat occurs when a worker loads the
     script's global variables in two parts, and both parts contain the class (see
-    `main_module.keeps`).
+    `main_module.must_keep_state`).
     """
     if loading.states is not None:
         loading.states.setdefault(class_, []).append(state)
-    if class_ not in _own and not main_module.keeps(class_):
+    if class_ not in _own and not main_module.must_keep_state(class_):
         _contents.pop(class_, None)
         # ctypes lets a structure's fields be set only once.
         if isinstance(class_, tuple(foreign.NAMELESS_TYPES)) and "_fields_" in vars(class_):

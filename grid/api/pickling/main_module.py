@@ -3,7 +3,7 @@
 A worker receives pickled functions and never runs the script. But pickle, multiprocessing, typing
 and `eval` all look up names in `sys.modules["__main__"]`. The worker therefore builds a substitute
 module, a `TaskMain`, from a snapshot of the script's globals. `definitions.py` takes that snapshot
-in the script's process.
+in the script's process, and `function_state.py` chooses what is sent with each function.
 
 - The module's `__dict__` serves as the globals of the script's functions.
 - At first the module holds only the function to be called and the globals that the function uses.
@@ -36,7 +36,6 @@ from typing import Any, TypeAlias
 from cloudpickle import cloudpickle
 
 from grid.api.call_types import Args, Function, Reduced
-from grid.api.pickling import paths
 from grid.api.pickling.reducers import ImportName, constant_name, is_bare
 
 Namespace: TypeAlias = dict[str, Any]
@@ -45,8 +44,9 @@ Missing: TypeAlias = dict[str, str]
 """The reason why each global is unavailable in a task, by the global's name."""
 
 _dict_of: Callable[[types.ModuleType], Namespace] = vars(types.ModuleType)["__dict__"].__get__
-_REDUCE: Any = object.__reduce__
-_NAMED = (
+"""Returns a module's dictionary directly, whereas `TaskMain.__dict__` would load the rest."""
+_DEFAULT_REDUCE: Any = object.__reduce__
+_NAMED_TYPES = (
     types.FunctionType,
     type(functools.lru_cache(len)),
     typing.NewType,
@@ -68,12 +68,18 @@ CALLED, DEFINITIONS, DATA = (
 - `DEFINITIONS` is all of the script's functions and classes, without their globals.
 - `DATA` is a global variable, whose pickle refers to functions and classes by name only.
 """
-
-
 INITIALIZED = "__grid_initialized__"
 """A key in the globals with which an executor's initializer has run. A class that arrives later
 with an argument must not replace the values in those globals.
 """
+NEEDS_ALL_GLOBALS = b"_looks_names_up"
+"""A marker in the pickle of a function that uses one of the `LOOKUPS` or `SUBCLASSES`. All globals
+must be loaded before such a function runs.
+"""
+LOOKUPS = frozenset({"dir", "eval", "exec", "globals", "locals", "vars"})
+"""The built-ins through which a function can reach globals that its code doesn't name."""
+SUBCLASSES = "__subclasses__"
+"""The method through which a function can reach classes that its code doesn't name."""
 
 
 class Rest(typing.NamedTuple):
@@ -140,11 +146,11 @@ class TaskMain(types.ModuleType):
     __slots__ = (
         "classes",
         "definitions",
+        "existing_ids",
         "loaded_classes",
-        "loading",
         "missing",
         "named",
-        "needs_all_names",
+        "needs_all_globals",
         "script",
     )
 
@@ -160,11 +166,11 @@ class TaskMain(types.ModuleType):
         self.loaded_classes: weakref.WeakValueDictionary[bytes, type] = (
             weakref.WeakValueDictionary()
         )
-        self.needs_all_names = False
+        self.needs_all_globals = False
         """True if a loaded function uses a built-in such as `eval`. Such lookups bypass
         `__getattr__`, so all globals must be loaded before the function runs.
         """
-        self.loading: set[int] | None = None
+        self.existing_ids: set[int] | None = None
         """The ids of the objects that existed before the remaining globals (the `Rest`) began to
         load. These objects must keep their state. The attribute is None except during that loading.
         """
@@ -183,13 +189,13 @@ class TaskMain(types.ModuleType):
         """Return all of the script's globals. The caller may look for any name, so the rest is
         loaded first.
         """
-        self.complete()
+        self.load_rest()
         return _dict_of(self)
 
     def __getattr__(self, name: str) -> Any:
         if name[:2] != "__":
-            self.complete()
-            self._define()
+            self.load_rest()
+            self._load_definitions()
         values = _dict_of(self)
         if name in values:
             return values[name]
@@ -197,7 +203,7 @@ class TaskMain(types.ModuleType):
         message = f"module '__main__' has no attribute {name!r} in this task"
         raise AttributeError(f"{message}: {why}" if why else message)
 
-    def complete(self) -> None:
+    def load_rest(self) -> None:
         """Load the rest of the script's globals, once. Failures are recorded in `missing` instead
         of being raised.
         """
@@ -205,17 +211,17 @@ class TaskMain(types.ModuleType):
             return
         rest = Rest(*pickle.loads(self.script.rest))
         self.missing = rest.missing
-        outer, self.loading = self.loading, set()
+        outer, self.existing_ids = self.existing_ids, set()
         self.definitions = rest.definitions
         try:
             for name in rest.submodules:
                 with contextlib.suppress(Exception):
                     importlib.import_module(name)
             for name, (module, attribute) in rest.imported.items():
-                self._add(name, functools.partial(_imported, module, attribute))
+                self._load_global(name, functools.partial(_imported, module, attribute))
             for name, data in rest.values.items():
-                self._add(name, functools.partial(pickle.loads, data))
-            self._define()
+                self._load_global(name, functools.partial(pickle.loads, data))
+            self._load_definitions()
         except Exception as error:
             # Loading fails if a module is missing on this machine, or if the script's own code
             # raises an exception.
@@ -223,12 +229,12 @@ class TaskMain(types.ModuleType):
                 self.script.names, f"it can't be loaded in this worker: {error}"
             )
         finally:
-            self.loading = outer
+            self.existing_ids = outer
 
-    def _define(self) -> None:
+    def _load_definitions(self) -> None:
         """Load the script's functions and classes, unless they are loaded already.
 
-        `complete` calls this method after it has loaded the global variables. But a variable may
+        `load_rest` calls this method after it has loaded the global variables. But a variable may
         refer to one of the functions or classes. Unpickling that variable calls this method
         earlier, through `__getattr__`.
         """
@@ -237,7 +243,8 @@ class TaskMain(types.ModuleType):
             for name, value in pickle.loads(data).items():
                 _dict_of(self).setdefault(name, value)
 
-    def _add(self, name: str, load: Callable[[], Any]) -> None:
+    def _load_global(self, name: str, load: Callable[[], Any]) -> None:
+        """Bind `name` to the result of `load` unless it is bound. Note a failure in `missing`."""
         assert self.missing is not None
         values = _dict_of(self)
         if name not in values:
@@ -295,11 +302,11 @@ def after_initializer() -> Iterator[None]:
     if module is None or INITIALIZED not in _dict_of(module):
         yield
         return
-    module.loading = set()
+    module.existing_ids = set()
     try:
         yield
     finally:
-        module.loading = None
+        module.existing_ids = None
 
 
 def import_submodules() -> None:
@@ -333,12 +340,12 @@ def name_of(thing: Any) -> str:
     """
     kind: Any = type(thing)
     values = namespace()
-    if kind in _NAMED:
+    if kind in _NAMED_TYPES:
         name = getattr(thing, "__qualname__", None) or thing.__name__
         return name if thing.__module__ == "__main__" and values.get(name) is thing else ""
     if getattr(thing, "__dict__", None) or (kind is not object and kind.__module__ != "__main__"):
         return ""
-    if kind.__reduce__ is not _REDUCE:
+    if kind.__reduce__ is not _DEFAULT_REDUCE:
         try:
             own = thing.__reduce__()
         except Exception:
@@ -350,7 +357,7 @@ def name_of(thing: Any) -> str:
     return next((name for name, value in values.items() if value is thing), "")
 
 
-# ---- called by pickles ----
+# ---- Loading. Pickles name `_globals`, `named`, `define` and `settle_function`. ----
 
 
 class Globals:
@@ -386,8 +393,8 @@ def define(name: str, make: Function, arguments: Args) -> Any:
     module = current()
     if module is None:
         return make(*arguments)
-    if module.loading is not None and name in module.named:
-        module.loading.add(id(module.named[name]))
+    if module.existing_ids is not None and name in module.named:
+        module.existing_ids.add(id(module.named[name]))
         return module.named[name]
     made = make(*arguments)
     module.named[name] = _dict_of(module)[name] = made
@@ -398,12 +405,12 @@ def define_class(name: str, class_: type, known: bool = True) -> None:
     """Bind a class to `name` in a worker's `__main__`, unless the name is empty or dotted.
 
     `known` is True if the class existed before the current pickle began to load. The `Rest` holds a
-    copy of the class. `keeps` stops that copy from overwriting the state of a known class.
+    copy of the class. `must_keep_state` stops that copy from overwriting a known class's state.
     """
     module = current()
     if module is not None:
-        if known and module.loading is not None:
-            module.loading.add(id(class_))
+        if known and module.existing_ids is not None:
+            module.existing_ids.add(id(class_))
         if name and "." not in name:
             _dict_of(module)[name] = class_
 
@@ -424,66 +431,16 @@ def explain(error: BaseException) -> None:
         )
 
 
-def keeps(thing: Any) -> bool:
+def must_keep_state(thing: Any) -> bool:
     """Return True if the `Rest` is being loaded and `thing` existed before that began.
 
     The `Rest` contains a second copy of such an object. The copy's state must not overwrite the
     state that tasks are already using.
     """
     module = current()
-    return module is not None and module.loading is not None and id(thing) in module.loading
-
-
-def annotations_of(thing: Any) -> Namespace:
-    """Return the annotations of a function or class.
-
-    Python 3.14 allows undefined names in annotations. In that case, return the annotations as
-    strings.
-    """
-    try:
-        return thing.__annotations__  # type: ignore[no-any-return]
-    except NameError:
-        import annotationlib  # type: ignore[import-not-found]
-
-        return annotationlib.get_annotations(thing, format=annotationlib.Format.STRING)  # type: ignore[no-any-return]
-
-
-def state_of(function: types.FunctionType, used: Namespace) -> tuple[Namespace, Namespace]:
-    """Return a function's state in the format of cloudpickle's `_function_setstate`.
-
-    `used` holds the globals to send with the function.
-    """
-    cells = function.__closure__ or ()
-    captured = [*used.values(), *map(cloudpickle._get_cell_contents, cells)]
-    submodules = cloudpickle._find_imported_submodules(function.__code__, captured) if used else []
-    slots = {
-        # Pickle writes a back reference when it meets the same string object twice. Copying the
-        # names makes the bytes independent of which strings happen to be shared.
-        "__name__": "".join(function.__name__),
-        "__qualname__": "".join(function.__qualname__),
-        "__annotations__": annotations_of(function),
-        "__kwdefaults__": function.__kwdefaults__,
-        "__defaults__": function.__defaults__ and tuple(map(paths.portable, function.__defaults__)),
-        "__module__": function.__module__,
-        "__doc__": function.__doc__,
-        "__closure__": function.__closure__,
-        "_cloudpickle_submodules": sorted(submodules, key=lambda module: str(module.__name__)),
-        "__globals__": {name: paths.portable(value) for name, value in used.items()},
-    }
-    if getattr(function, "__type_params__", ()):  # Python 3.12
-        slots["__type_params__"] = function.__type_params__  # type: ignore[attr-defined]
-    return {"".join(name): value for name, value in vars(function).items()}, slots
-
-
-ASKS = b"_looks_names_up"
-"""A marker in the pickle of a function that uses one of the `LOOKUPS` or `SUBCLASSES`. All globals
-must be loaded before such a function runs.
-"""
-LOOKUPS = frozenset({"dir", "eval", "exec", "globals", "locals", "vars"})
-"""The built-ins through which a function can reach globals that its code doesn't name."""
-SUBCLASSES = "__subclasses__"
-"""The method through which a function can reach classes that its code doesn't name."""
-_WORD = r"[^\W\d]\w*"
+    return (
+        module is not None and module.existing_ids is not None and id(thing) in module.existing_ids
+    )
 
 
 def nested(code: types.CodeType) -> Iterator[types.CodeType]:
@@ -494,43 +451,6 @@ def nested(code: types.CodeType) -> Iterator[types.CodeType]:
             yield from nested(constant)
 
 
-def add_looked_up(function: types.FunctionType, slots: Namespace) -> None:
-    """Prepare a function's pickled state, `slots`, so that the function can look up globals at run
-    time.
-
-    This sets the `ASKS` marker if necessary. It also adds the globals that are named in string
-    annotations, and the modules that are named in formula strings.
-    """
-    used = slots["__globals__"]
-    # A helper that lists subclasses is often imported, so its code is not in the pickle.
-    helpers = [each for each in used.values() if type(each) is types.FunctionType]
-    if not LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(function.__code__)) or any(
-        SUBCLASSES in code.co_names
-        for each in (function, *helpers)
-        for code in nested(each.__code__)
-    ):
-        slots[ASKS.decode()] = True
-    add_named_in_text(function, slots.get("__annotations__") or {}, used)
-
-
-def add_named_in_text(
-    function: types.FunctionType, annotations: Namespace, used: Namespace
-) -> None:
-    """Add the globals that string annotations and formulas name to `used`."""
-    values = function.__globals__
-    for text in annotations.values():
-        if isinstance(text, str):
-            for name in re.findall(_WORD, text):
-                if name in values:
-                    used.setdefault(name, values[name])
-    for text in function.__code__.co_consts:
-        # statsmodels evaluates a formula such as "y ~ np.log(x)" in its caller's globals.
-        if isinstance(text, str) and "~" in text:
-            for name in re.findall(rf"\b({_WORD})\.\w+\(", text):
-                if isinstance(values.get(name), types.ModuleType):
-                    used.setdefault(name, values[name])
-
-
 def prepare_subclasses(pickled: memoryview) -> None:
     """Create all of the script's classes first, if the function in `pickled` may list subclasses.
 
@@ -538,7 +458,7 @@ def prepare_subclasses(pickled: memoryview) -> None:
     imported class would list every copy of a subclass, so later functions reuse these copies.
     """
     if (module := current()) is not None and re.search(SUBCLASSES.encode(), pickled):
-        module.complete()
+        module.load_rest()
         share_classes()
 
 
@@ -547,18 +467,18 @@ def complete_if_needed() -> None:
     unpickling a task's function.
     """
     module = current()
-    if module is not None and module.needs_all_names:
-        module.complete()
+    if module is not None and module.needs_all_globals:
+        module.load_rest()
 
 
 def settle_function(function: types.FunctionType, state: tuple[Namespace, Namespace]) -> None:
-    """Restore the state of an unpickled function, unless `keeps` protects the function."""
-    looks_names_up = state[1].pop(ASKS.decode(), False)
-    if keeps(function):
+    """Restore the state of an unpickled function, unless `must_keep_state` protects it."""
+    needs_all_globals = state[1].pop(NEEDS_ALL_GLOBALS.decode(), False)
+    if must_keep_state(function):
         return
     module = current()
-    if looks_names_up and module is not None:
-        module.needs_all_names = True
+    if needs_all_globals and module is not None:
+        module.needs_all_globals = True
     if INITIALIZED in (values := function.__globals__):
         sent = state[1]["__globals__"]
         state[1]["__globals__"] = {name: sent[name] for name in sent if name not in values}

@@ -38,6 +38,7 @@ from grid.api.pickling import (
     classes,
     exceptions,
     foreign,
+    function_state,
     libraries,
     main_module,
     own_variables,
@@ -254,7 +255,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         # compute them again. We put them back explicitly.
         if sys.version_info >= (3, 14):
             attributes.pop("__annotations_cache__", None)
-            attributes["__annotations__"] = main_module.annotations_of(obj)
+            attributes["__annotations__"] = function_state.annotations_of(obj)
         if "." in obj.__qualname__:
             attributes["__qualname__"] = "".join(obj.__qualname__)
         if obj in copyreg.dispatch_table:
@@ -339,7 +340,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 for name in cloudpickle._extract_code_globals(func.__code__)
                 if name in values
             }
-        state = main_module.state_of(func, used)
+        state = function_state.state_of(func, used)
         code, base, *others = self._function_getnewargs(func)
         for name in ("__file__", "__path__"):
             if name in base:
@@ -349,7 +350,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             if self._globals is None:
                 self._globals = main_module.Globals(base)
             if self.part is not main_module.DEFINITIONS:
-                main_module.add_looked_up(func, state[1])
+                function_state.add_looked_up(func, state[1])
             base, settle = self._globals, main_module.settle_function
         return cloudpickle._make_function, (code, base, *others), state, None, None, settle
 

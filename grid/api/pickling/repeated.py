@@ -17,7 +17,7 @@ from typing import Any, Final
 from cloudpickle import cloudpickle
 
 from grid.api.call_types import Function
-from grid.api.pickling import main_module, own_variables
+from grid.api.pickling import function_state, main_module, own_variables
 from grid.api.pickling.definitions import SCALARS, same_objects
 from grid.api.pickling.pickler import cloud_dumps
 
@@ -91,10 +91,10 @@ def _is_pickled_by_name(part: Any) -> bool:
 def _parts_of(function: types.FunctionType) -> list[Any]:
     """Return all that `CloudPickler` writes for one of the script's functions."""
     values, code = function.__globals__, function.__code__
-    annotations = main_module.annotations_of(function)
+    annotations = function_state.annotations_of(function)
     names = cloudpickle._extract_code_globals(code)
     used = {name: values[name] for name in names if name in values}
-    main_module.add_named_in_text(function, annotations, used)
+    function_state.add_named_in_text(function, annotations, used)
     tables = used, annotations, vars(function), function.__kwdefaults__ or {}
     return [
         code,

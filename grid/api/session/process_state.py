@@ -125,7 +125,7 @@ def identify(data: bytes, states: States) -> bytes:
     if SETUPS.name in lasting:
         # A set-up's key is a hash of its function.
         lasting[SETUPS.name] = [key for key, *_ in lasting[SETUPS.name]]
-    if "main" in lasting and main_module.ASKS not in function:
+    if "main" in lasting and main_module.NEEDS_ALL_GLOBALS not in function:
         lasting["main"] = lasting["main"].code
     return hashlib.blake2b(
         wrap(function, {name: state for name, state in lasting.items() if state}), digest_size=32

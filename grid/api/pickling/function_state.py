@@ -1,0 +1,97 @@
+"""Builds the state with which a function is pickled, including the globals that go with it.
+
+A function's code names most of the globals that it needs. It can reach others through `eval`, a
+string annotation or a formula, and this module provides for those too. The worker restores the
+state with `main_module.settle_function`.
+"""
+
+from __future__ import annotations
+
+import re
+import types
+from typing import Any
+
+from cloudpickle import cloudpickle
+
+from grid.api.pickling import paths
+from grid.api.pickling.main_module import LOOKUPS, NEEDS_ALL_GLOBALS, SUBCLASSES, Namespace, nested
+
+_WORD = r"[^\W\d]\w*"
+
+
+def annotations_of(thing: Any) -> Namespace:
+    """Return the annotations of a function or class.
+
+    Python 3.14 allows undefined names in annotations. In that case, return the annotations as
+    strings.
+    """
+    try:
+        return thing.__annotations__  # type: ignore[no-any-return]
+    except NameError:
+        import annotationlib  # type: ignore[import-not-found]
+
+        return annotationlib.get_annotations(thing, format=annotationlib.Format.STRING)  # type: ignore[no-any-return]
+
+
+def state_of(function: types.FunctionType, used: Namespace) -> tuple[Namespace, Namespace]:
+    """Return a function's state in the format of cloudpickle's `_function_setstate`.
+
+    `used` holds the globals to send with the function.
+    """
+    cells = function.__closure__ or ()
+    captured = [*used.values(), *map(cloudpickle._get_cell_contents, cells)]
+    submodules = cloudpickle._find_imported_submodules(function.__code__, captured) if used else []
+    slots = {
+        # Pickle writes a back reference when it meets the same string object twice. Copying the
+        # names makes the bytes independent of which strings happen to be shared.
+        "__name__": "".join(function.__name__),
+        "__qualname__": "".join(function.__qualname__),
+        "__annotations__": annotations_of(function),
+        "__kwdefaults__": function.__kwdefaults__,
+        "__defaults__": function.__defaults__ and tuple(map(paths.portable, function.__defaults__)),
+        "__module__": function.__module__,
+        "__doc__": function.__doc__,
+        "__closure__": function.__closure__,
+        "_cloudpickle_submodules": sorted(submodules, key=lambda module: str(module.__name__)),
+        "__globals__": {name: paths.portable(value) for name, value in used.items()},
+    }
+    if getattr(function, "__type_params__", ()):  # Python 3.12
+        slots["__type_params__"] = function.__type_params__  # type: ignore[attr-defined]
+    return {"".join(name): value for name, value in vars(function).items()}, slots
+
+
+def add_looked_up(function: types.FunctionType, slots: Namespace) -> None:
+    """Prepare a function's pickled state, `slots`, so that the function can look up globals at run
+    time.
+
+    This sets the `NEEDS_ALL_GLOBALS` marker if necessary. It also adds the globals that are named
+    in string annotations, and the modules that are named in formula strings.
+    """
+    used = slots["__globals__"]
+    # A helper that lists subclasses is often imported, so its code is not in the pickle.
+    helpers = [each for each in used.values() if type(each) is types.FunctionType]
+    if not LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(function.__code__)) or any(
+        SUBCLASSES in code.co_names
+        for each in (function, *helpers)
+        for code in nested(each.__code__)
+    ):
+        slots[NEEDS_ALL_GLOBALS.decode()] = True
+    add_named_in_text(function, slots.get("__annotations__") or {}, used)
+
+
+def add_named_in_text(
+    function: types.FunctionType, annotations: Namespace, used: Namespace
+) -> None:
+    """Add the globals that string annotations and formulas name to `used`."""
+    values = function.__globals__
+    for text in annotations.values():
+        if isinstance(text, str):
+            for name in re.findall(_WORD, text):
+                if name in values:
+                    used.setdefault(name, values[name])
+    for text in function.__code__.co_consts:
+        # statsmodels evaluates a formula such as "y ~ np.log(x)" in its caller's globals.
+        if isinstance(text, str) and "~" in text:
+            for name in re.findall(rf"\b({_WORD})\.\w+\(", text):
+                if isinstance(values.get(name), types.ModuleType):
+                    used.setdefault(name, values[name])
