@@ -9,7 +9,10 @@ printed are attached to its result. Large files stay on this machine, and are on
 - Results are sent when `FLUSH_NS` has passed or `FLUSH_BYTES` have accumulated.
 - The worker's background thread (the clock thread) sends them too, so that a long task does not
   delay earlier results. All state is therefore guarded by a lock, with one exception for speed: the
-  main thread appends to `Reporter.tiny` without it.
+  main thread appends to `Reporter.scalars` without it.
+
+For each bundle, `tasks.py` calls `begin`, and then `next_tasks` until no task is left. Each task
+ends with `add_result`, `fail` or an append to `scalars`. A last `flush` sends what remains.
 """
 
 from __future__ import annotations
@@ -65,16 +68,16 @@ All results pass through the peer. Data that comes through the socket costs the 
 copies. A segment that exceeds the socket's buffer would also wake both processes several times.
 """
 STORED_BYTES_MIN: Final = 4 << 20
-"""The size from which a result stays on this machine, if `Reporter.stores` is set. A smaller result
-reaches the leader in a few milliseconds, and the caller then needn't ask for it.
+"""The size from which a result stays on this machine, if `Reporter.stores_results` is set. A
+smaller result reaches the leader in a few milliseconds, and the caller then needn't ask for it.
 """
 FILE_BYTES_MIN: Final = 1 << 20
 """A task's file of at least this size stays on this machine, and the result only names its blob."""
 OUTPUTS: Final = "outputs"
-"""The name of that feature in `grid.protocol.features`."""
+"""The feature that a job needs for such files, as `grid.protocol.features` names it."""
 COPY_BYTES_PER_NS: Final = 0.1
 """The assumed speed of copying a result, which is that of a gigabit network."""
-TINY_MAX: Final = 1 << 14
+SCALARS_MAX: Final = 1 << 14
 """The maximum number of scalar results in one segment. Each takes at most 9 bytes, except for huge
 integers.
 """
@@ -83,7 +86,7 @@ FAILED_BYTES_MAX: Final = serialize.EXCEPTION_BYTES_MAX // 2
 TEXT_MAX: Final = 64 << 10
 """The maximum number of characters in a traceback or an error message."""
 NAME_CHARS_MAX: Final = 1_000
-TINY: Final = frozenset({int, float, bool, type(None)})
+SCALAR_TYPES: Final = frozenset({int, float, bool, type(None)})
 """The types of results that are small and immutable. Such results are pickled later, in bulk."""
 assert FLUSH_BYTES <= OUT_OF_BAND_BYTES
 assert FLUSH_BYTES < INLINE_BYTES_MAX <= wire.INLINE_BYTES_MAX
@@ -94,12 +97,12 @@ _OWN_CODE = str(Path(__file__).parents[2])
 class Reporter:
     """Reports the outcome of every task that this worker runs."""
 
-    tiny_types: frozenset[object] = TINY
-    gathers = False
+    scalar_types: frozenset[object] = SCALAR_TYPES
+    batches_large_results = False
     """True if the bundle's large results may share a segment. Those of submitted calls don't,
     because a call that depends on one of them needs its whole segment.
     """
-    stores = False
+    stores_results = False
     """True if the bundle's large results are stored as blobs, and only their names are sent. See
     `grid.api.stages.stored_results`.
     """
@@ -111,9 +114,9 @@ class Reporter:
         folder: Folder | None = None,
         stopwatch: Stopwatch | None = None,
     ) -> None:
-        self.tiny: list[Any] = []
-        """Small results that are not pickled yet. Append only values whose type is in `tiny_types`,
-        and pass other values to `keep`.
+        self.scalars: list[Any] = []
+        """Small results that are not pickled yet. Append only values whose type is in
+        `scalar_types`, and pass other values to `add_result`.
         """
         self.flush_at_ns = 0
         """The time at which the next flush is due, on the monotonic clock."""
@@ -122,20 +125,24 @@ class Reporter:
         self._stopwatch = stopwatch or Stopwatch(memoryview(b""))
         self._lock = threading.RLock()
         self._run = wire.Run(-1, -1, -1, 0, 0, 0)
-        self._lo = 0
-        self._hi = 0
-        self.end = 0
+        self._first_unreported = 0
+        """The index of the first task that has not been reported."""
+        self._bundle_end = 0
+        """The index after the bundle's last task. `give_back` lowers it."""
+        self.taken_until = 0
         """The index after the last task that was taken, and not given back."""
         self._since_ns = 0
+        """The start of the time that the next report charges to its tasks."""
         self._writer = serialize.ResultWriter()
         self._usage = OwnUsage()
         self._folder = folder
         self._effects: dict[int, TaskEffects] = {}
         """The effects of the tasks that have not been reported, by index."""
         self._effects_bytes = 0
-        self._reads: set[Read] = set()
+        self._sent_reads: set[Read] = set()
         """The reads that were sent for the tasks of this bundle."""
         self._temporary = None
+        """Finds the temporary files that tasks have left."""
         if folder is not None:
             self._temporary = temporary.Entries(os.stat(folder.copy.base_snapshot).st_mtime_ns)
         self._files_taken_until = 0
@@ -145,9 +152,9 @@ class Reporter:
         """Start reporting a new bundle, from its first task."""
         with self._lock:
             self._run = run
-            self._lo = self.end = run.lo
-            self._hi = run.hi
-            self._reads.clear()
+            self._first_unreported = self.taken_until = run.lo
+            self._bundle_end = run.hi
+            self._sent_reads.clear()
             self._since_ns = time.monotonic_ns()
             self.flush_at_ns = self._since_ns + FLUSH_NS
 
@@ -158,31 +165,31 @@ class Reporter:
         """
         return call
 
-    def take(self, count: int) -> range:
+    def next_tasks(self, count: int) -> range:
         """Return the indexes of up to `count` more tasks."""
         with self._lock:
-            self._files_taken_until = self.end
-            group = range(self.end, min(self.end + count, self._hi))
-            self.end = group.stop
+            self._files_taken_until = self.taken_until
+            group = range(self.taken_until, min(self.taken_until + count, self._bundle_end))
+            self.taken_until = group.stop
             return group
 
     def give_back(self, first: int) -> None:
         """End the bundle before task `first`, and return the remaining tasks to the peer."""
         with self._lock:
-            if first < self._hi:
-                self.end, self._hi = min(self.end, first), first
+            if first < self._bundle_end:
+                self.taken_until, self._bundle_end = min(self.taken_until, first), first
                 self._session.channel.send(wire.Returned(self._run.bundle, first))
 
-    def keep(self, index: int, value: Any) -> None:
+    def add_result(self, index: int, value: Any) -> None:
         """Pickle and add the result of task `index`. If that fails, report the task as failed."""
         with self._lock:
-            if self.tiny:
-                self._gather()
+            if self.scalars:
+                self._pickle_scalars()
             setup, stage = self._session.setup, self._run.stage
             set_namespace(f"{setup.job}/{stage}/{index}")
             large = None
             try:
-                if self.stores:
+                if self.stores_results:
                     large = self._writer.add_or_separate(value, STORED_BYTES_MIN)
                 else:
                     self._writer.add(value)
@@ -195,18 +202,18 @@ class Reporter:
                     self.fail(index, error, None)
                 else:
                     self._stopwatch.failed(index)
-                    self._fail(
+                    self._report_failure(
                         index, "unpicklable", type(error).__name__, unpicklable(value, error), ""
                     )
                 return
             if large is not None:
-                self._store(large)
-            elif self._writer.size >= FLUSH_BYTES and not (
-                self.gathers and index + 1 < self._hi and self._writer.hold()
-            ):
-                self.flush()
+                self._store_result(large)
+            elif self._writer.size >= FLUSH_BYTES:
+                may_wait = self.batches_large_results and index + 1 < self._bundle_end
+                if not (may_wait and self._writer.hold()):
+                    self.flush()
 
-    def _store(self, large: serialize.ResultWriter) -> None:
+    def _store_result(self, large: serialize.ResultWriter) -> None:
         """Store the one result in `large`, and report its name in a segment of its own."""
         took_ns = time.monotonic_ns() - self._since_ns
         self.flush(printed=False)
@@ -218,6 +225,7 @@ class Reporter:
             self._writer = large
         else:
             self._writer = serialize.ResultWriter(IN_BLOB)
+            # The last item says whether computing the result again is faster than copying it.
             self._writer.add((name, size, took_ns * COPY_BYTES_PER_NS < size))
         self.flush()
 
@@ -232,7 +240,7 @@ class Reporter:
         # The lock keeps the clock thread out between taking the changes and attaching them.
         # Otherwise that thread could find no changes, and send the result without its files.
         with self._lock:
-            self._folder.store_file = partial(self._store_file, max(index, self._lo))
+            self._folder.store_file = partial(self._store_file, max(index, self._first_unreported))
             try:
                 found = self._folder.take()
                 found.extend(self._take_outside(index))
@@ -242,15 +250,15 @@ class Reporter:
             self.attach(index, found)
             # The caller must know of every task that has both read and changed a file.
             changed = {change.name for change in found.files}
-            self._reads.difference_update(read for read in reads if read.text in changed)
+            self._sent_reads.difference_update(read for read in reads if read.text in changed)
             self._attach_reads(index, reads)
         return bool(found)
 
     def _attach_reads(self, index: int, reads: Iterable[Read]) -> None:
-        """Attach those of these reads that are new in this bundle."""
-        new = [read for read in reads if read not in self._reads]
-        if new := new[: lookups.READS_MAX - len(self._reads)]:
-            self._reads.update(new)
+        """Attach the reads that no earlier task of this bundle has reported."""
+        new = [read for read in reads if read not in self._sent_reads]
+        if new := new[: lookups.READS_MAX - len(self._sent_reads)]:
+            self._sent_reads.update(new)
             self.attach(index, TaskEffects(reads=new))
 
     def _store_file(self, index: int, path: str, size: int) -> tuple[str, int] | None:
@@ -280,6 +288,7 @@ class Reporter:
             return None
 
     def _take_outside(self, index: int) -> TaskEffects:
+        """Collect the writes outside the job's folder. `SeparateReporter` overrides this."""
         return outside_writes.current.take()
 
     def take_prints(self, index: int) -> bool:
@@ -301,14 +310,16 @@ class Reporter:
         """Attach effects to the result of task `index`, or else of the first unreported task."""
         if found:
             with self._lock:
-                self._effects.setdefault(max(index, self._lo), TaskEffects()).extend(found)
+                self._effects.setdefault(max(index, self._first_unreported), TaskEffects()).extend(
+                    found
+                )
                 self._effects_bytes += found.size
                 # A message for each small file would cost more than the file does. A mapped file
                 # can't wait, because the next task may change it.
                 if self._effects_bytes >= changes.MAP_BYTES:
                     self.flush_at_ns = 0
 
-    def _attached(self, end: int) -> dict[int, TaskEffects]:
+    def _pop_effects(self, end: int) -> dict[int, TaskEffects]:
         """Remove and return the effects that are attached to tasks before `end`, by task index."""
         return {index: self._effects.pop(index) for index in [*self._effects] if index < end}
 
@@ -322,14 +333,15 @@ class Reporter:
         """
         with self._lock:
             self._prints.flush()
-            if self.tiny:
-                self._gather()
+            if self.scalars:
+                self._pickle_scalars()
             count = self._writer.count
-            now_ns = self._stopwatch.ended(self._lo + count)
+            now_ns = self._stopwatch.ended(self._first_unreported + count)
             if cache.needs_verifying and not cache.verify():
                 self._session.channel.send(wire.Tainted())
                 os._exit(0)
             if cache.overhead_s:
+                # The time spent on the cache of shared objects is not charged to the tasks.
                 now_ns = time.monotonic_ns()
                 self._since_ns = min(now_ns, self._since_ns + int(cache.overhead_s * 1e9))
                 cache.overhead_s = 0.0
@@ -339,22 +351,25 @@ class Reporter:
             # C code may have written to stdout. We can't tell during which task, so attach that
             # output to the first unreported task.
             if printed and not self._prints.noted:
-                self.take_prints(self._lo)
+                self.take_prints(self._first_unreported)
             try:
                 self._send(count, now_ns)
             finally:
                 self._writer = serialize.ResultWriter()
 
     def _send(self, count: int, now_ns: int) -> None:
+        """Send the `count` pickled results and their tasks' effects in one `wire.Done`."""
         interruptions.exit_if_interrupted(self._session)
         if self._temporary is not None and (reports := self._temporary.new()):
-            self._attach_reads(self._lo, [Read(Reading.TEMPORARY, each) for each in reports])
-        lo, self._lo = self._lo, self._lo + count
+            self._attach_reads(
+                self._first_unreported, [Read(Reading.TEMPORARY, each) for each in reports]
+            )
+        lo, self._first_unreported = self._first_unreported, self._first_unreported + count
         elapsed_us = (now_ns - self._since_ns) // 1000
         self._since_ns = now_ns
         if self._effects:
             self._effects_bytes = 0
-            for index, found in self._attached(self._lo).items():
+            for index, found in self._pop_effects(self._first_unreported).items():
                 self._writer.attach(index - lo, effects.to_wire(found))
         seal = self._seal()
         if seal == b"":
@@ -372,14 +387,18 @@ class Reporter:
                         index, "failed", "GridError", str(error), "", b"", elapsed_us // count
                     )
                 return
-        final = lo + count == self._hi
+        final = lo + count == self._bundle_end
         used = self._usage.take()
         self._session.channel.send(
             wire.Done(self._run.bundle, lo, lo + count, elapsed_us, final, path, *used), *parts
         )
 
     def _seal(self) -> bytes | None:
-        """Return the result of `Touches.seal`. Results that are compared must not have one."""
+        """Return the trailer that says which files the tasks have used (see `Touches.seal`).
+
+        It is b"" if they have used none, and None if that is unknown. With `--verify` it is always
+        None, because it may differ between the machines whose results are compared.
+        """
         return None if self._session.setup.verify else touches.current.seal()
 
     def flush_stale(self) -> None:
@@ -392,7 +411,7 @@ class Reporter:
             # task uses those objects.
             if time.monotonic_ns() < self.flush_at_ns or cache.needs_verifying:
                 return
-            done = self._lo + self._writer.count + len(self.tiny)
+            done = self._first_unreported + self._writer.count + len(self.scalars)
             if (
                 self._folder is None
                 or done <= self._files_taken_until
@@ -404,15 +423,20 @@ class Reporter:
         """Report that task `index` raised `error`."""
         self._stopwatch.failed(index)
         unsent_messages.explain(error, self._session.setup)
-        self._fail(
-            index, "raised", type(error).__qualname__, _message(error), _format(error, trace), error
+        self._report_failure(
+            index,
+            "raised",
+            type(error).__qualname__,
+            _message_of(error),
+            _format_traceback(error, trace),
+            error,
         )
 
     def fail_all(self, kind: str, error: BaseException, message: str) -> None:
         """Report every task of the bundle as failed, because the bundle could not be loaded."""
-        text = _format(error, error.__traceback__)
-        for index in range(self._run.lo, self._hi):
-            self._fail(
+        text = _format_traceback(error, error.__traceback__)
+        for index in range(self._run.lo, self._bundle_end):
+            self._report_failure(
                 index,
                 kind,
                 type(error).__qualname__,
@@ -421,7 +445,7 @@ class Reporter:
                 error if kind == "raised" else None,
             )
 
-    def _fail(
+    def _report_failure(
         self,
         index: int,
         kind: str,
@@ -430,14 +454,15 @@ class Reporter:
         trace: str,
         error: BaseException | None = None,
     ) -> None:
+        """Send the earlier results, and then the failure of task `index` with its effects."""
         with self._lock:
             self.flush()
             interruptions.exit_if_interrupted(self._session)
             found = TaskEffects()
-            for each in self._attached(index + 1).values():
+            for each in self._pop_effects(index + 1).values():
                 found.extend(each)
             if found.size > FAILED_BYTES_MAX:
-                found.printed = [*map(self._stored, found.printed)]
+                found.printed = [*map(self._store_text, found.printed)]
             if found.size > FAILED_BYTES_MAX:
                 self._drop_files(index, found)
             body = serialize.dump_exception(error, effects.to_wire(found))
@@ -446,12 +471,12 @@ class Reporter:
             now_ns = time.monotonic_ns()
             elapsed_us = (now_ns - self._since_ns) // 1000
             self._since_ns = now_ns
-            self._lo = index + 1
+            self._first_unreported = index + 1
             self._send_failure(
                 index, kind, type_name[:NAME_CHARS_MAX], message[:TEXT_MAX], trace, body, elapsed_us
             )
 
-    def _stored(self, text: Any) -> tuple[str, int]:
+    def _store_text(self, text: Any) -> tuple[str, int]:
         """Store a failed task's printed text as a blob, and return its hash and size."""
         data = memoryview(text.encode("utf-8", "surrogateescape") if type(text) is str else text)
         return self._session.requests.put([data], data.nbytes), data.nbytes
@@ -478,28 +503,28 @@ class Reporter:
         body: bytes,
         elapsed_us: int,
     ) -> None:
-        final = index + 1 == self._hi
+        final = index + 1 == self._bundle_end
         used = self._usage.take()
         failed = wire.Failed(
             self._run.bundle, index, kind, type_name, message, trace, elapsed_us, final, *used
         )
         self._session.channel.send(failed, body)
 
-    def _gather(self) -> None:
-        """Pickle the results in `tiny`. Values that are appended meanwhile stay in the list."""
-        values = self.tiny[:]
+    def _pickle_scalars(self) -> None:
+        """Pickle the results in `scalars`. Values that are appended meanwhile stay in the list."""
+        values = self.scalars[:]
         self._writer.add_batch(values)
-        del self.tiny[: len(values)]
+        del self.scalars[: len(values)]
 
 
-def _message(error: BaseException) -> str:
+def _message_of(error: BaseException) -> str:
     try:
         return str(error)
     except Exception:
         return f"<{type(error).__name__} whose str() fails>"
 
 
-def _format(error: BaseException, trace: TracebackType | None) -> str:
+def _format_traceback(error: BaseException, trace: TracebackType | None) -> str:
     """Format a traceback, starting at the first frame of the user's code."""
     while trace is not None and trace.tb_frame.f_code.co_filename.startswith(_OWN_CODE):
         trace = trace.tb_next

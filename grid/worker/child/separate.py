@@ -33,7 +33,7 @@ from grid.worker.child.results import FLUSH_BYTES, Reporter
 class SeparateReporter(Reporter):
     """A `Reporter` that makes the bytes of each result independent of other tasks."""
 
-    tiny_types = frozenset()
+    scalar_types = frozenset()
     _probe: Probe | None = None
 
     def begin(self, run: wire.Run) -> None:
@@ -46,12 +46,12 @@ class SeparateReporter(Reporter):
         self._probe = Probe(call, (*sent, setup.loans_folder, setup.spool))
         return self._probe
 
-    def keep(self, index: int, value: Any) -> None:
+    def add_result(self, index: int, value: Any) -> None:
         with self._lock:
             self.take_prints(index)
             set_namespace(f"{self._session.setup.job}/{self._run.stage}/{index}")
             item, table = None, ClassTable()
-            # If pickling fails, `Reporter.keep` below tries again and reports the error.
+            # If pickling fails, `Reporter.add_result` tries again and reports the error.
             with contextlib.suppress(BaseException):
                 item = None if is_large(value) else pickle_value(value, table)
             alone = (
@@ -66,7 +66,7 @@ class SeparateReporter(Reporter):
             if item is not None:
                 self._writer.add_pickled(item)
             else:
-                super().keep(index, value)
+                super().add_result(index, value)
             if alone or self._writer.size >= FLUSH_BYTES or self._writer.count >= BATCH_TASKS_MAX:
                 self.flush()
 
@@ -99,4 +99,4 @@ class SeparateReporter(Reporter):
 
     def attach(self, index: int, found: TaskEffects) -> None:
         with self._lock:
-            super().attach(max(index, self._lo + self._writer.count), found)
+            super().attach(max(index, self._first_unreported + self._writer.count), found)

@@ -39,7 +39,7 @@ from grid.worker.child.checkpoints import WorkerAttempt
 from grid.worker.child.loading import LoadedFunction, Loader, OutdatedWorkerError
 from grid.worker.child.open_files import OpenFiles
 from grid.worker.child.prints import Prints
-from grid.worker.child.results import TINY_MAX, Reporter
+from grid.worker.child.results import SCALARS_MAX, Reporter
 from grid.worker.child.seeding import Seeder
 from grid.worker.child.stopwatch import Stopwatch
 from grid.worker.child.task_warnings import TaskWarnings
@@ -168,8 +168,8 @@ class TaskLoop:
             reporter.fail_all("raised", error, f"{refusals.NO_ARGUMENTS}{error}")
             return
         del body
-        reporter.gathers = kind != wire.CALLS
-        reporter.stores = run.stores_results and kind == wire.CALLS
+        reporter.batches_large_results = kind != wire.CALLS
+        reporter.stores_results = run.stores_results and kind == wire.CALLS
         self._is_probed = run.probe
         if run.probe:
             call = reporter.probing(call)
@@ -193,7 +193,7 @@ class TaskLoop:
             run, lambda at: self._text.of_task(loaded.function, kind, items[at - run.lo])
         )
         self._run_all(run, call, items)
-        self._cell[3] = last = reporter.end - 1
+        self._cell[3] = last = reporter.taken_until - 1
         self.session.task = (run.stage, last, run.attempt)
         self._cell[0] = -1
         reporter.flush(printed=False)
@@ -222,10 +222,10 @@ class TaskLoop:
         """Run the bundle's tasks in groups, and do the periodic work between the groups."""
         cell, seeder, reporter, stopwatch = self._cell, self._seeder, self.reporter, self.stopwatch
         cleanup_reasons, recall, bundle = self._cleanup_reasons, self._recall, run.bundle
-        tiny, tiny_types, arguments = reporter.tiny, reporter.tiny_types, iter(items)
+        scalars, scalar_types, arguments = reporter.scalars, reporter.scalar_types, iter(items)
         one_at_a_time = run.timed
         step = 1
-        while not self._must_exit and (group := reporter.take(step)):
+        while not self._must_exit and (group := reporter.next_tasks(step)):
             # Write the start time before the index. If the peer reads between the two writes, it
             # then underestimates the task's age, and never kills a task too early.
             cell[1] = began_ns = stopwatch.start(group.start, len(group))
@@ -247,14 +247,14 @@ class TaskLoop:
                 except BaseException as error:
                     self._failed(index, error)
                     continue
-                if type(value) in tiny_types:
-                    tiny.append(value)
+                if type(value) in scalar_types:
+                    scalars.append(value)
                 else:
                     self._take_files(index)
-                    reporter.keep(index, value)
+                    reporter.add_result(index, value)
                     del value
             now_ns = stopwatch.ended(group.stop)
-            if reporter.end == group.start:
+            if reporter.taken_until == group.start:
                 break  # No task of this group has run.
             # After a file or some text, the next tasks will probably write too. Run them one at a
             # time, so that each task's output is sent with its own result.
@@ -272,7 +272,7 @@ class TaskLoop:
                 self._restore_process()
                 # The next task may change the process too, so check again after a single task.
                 step = 1
-            if now_ns >= reporter.flush_at_ns or len(tiny) + step > TINY_MAX:
+            if now_ns >= reporter.flush_at_ns or len(scalars) + step > SCALARS_MAX:
                 reporter.flush(printed=False)
 
     def _take_files(self, index: int) -> bool:
@@ -296,7 +296,7 @@ class TaskLoop:
         The script warns too, but only when two results have arrived, which may take hours. Only a
         map's second task does this, since it certainly has a sibling.
         """
-        if self._cell[0] == 1 and self.reporter.gathers and not self._has_warned:
+        if self._cell[0] == 1 and self.reporter.batches_large_results and not self._has_warned:
             self._has_warned = True
             tell(
                 f"a task reads and appends to {os.path.relpath(path)!r}. If other tasks share that "

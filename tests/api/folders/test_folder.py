@@ -121,9 +121,9 @@ def test_no_result_is_reported_while_its_files_are_being_taken(
         SimpleNamespace(channel=channel, setup=SimpleNamespace(verify=0)), prints, folder
     )  # type: ignore[arg-type]
     reporter.begin(wire.Run(0, 0, 0, 0, 0, 1))
-    reporter.take(1)
+    reporter.next_tasks(1)
     (Path(folder.copy.root) / "new").write_text("x")
-    reporter.tiny.append(None)
+    reporter.scalars.append(None)
     reporter.flush_at_ns = 0
     clock = threading.Thread(target=reporter.flush_stale)
     take = folder.take
