@@ -4,6 +4,10 @@ Each process of a job has one such log, in a file beside its copy of the job's f
 server writes what only the kernel can report (see `grid.platform.open_monitor`). A worker reads and
 deletes its log after each task, so a new log file means a new task. The log of the script's process
 lasts as long as the script, and the peer reads it when it collects the output files.
+
+An entry is stored as "KIND NUMBER NAME", followed by a NUL. The constants below are the kinds. The
+number's meaning depends on the kind: it is a size for `APPENDED` and `KEPT`, a time for `BEGAN`,
+and a flag for `SOUGHT`.
 """
 
 from __future__ import annotations
@@ -17,6 +21,11 @@ from grid.platform.signals import open_raw
 
 ABSENT: Final = -1
 """The size of a file that doesn't exist."""
+BY_LIBRARY: Final = 1
+"""The number of a `SOUGHT` entry if a library looked for the path, and not the job's own code.
+
+Libraries look at their targets in any case, so the job's result doesn't depend on the answer.
+"""
 
 APPENDED: Final = "a"
 """The file was opened for appending. The number is the size that it had."""
@@ -35,9 +44,7 @@ READ: Final = "r"
 STALE: Final = "s"
 """The file was opened for writing while a reader still had the machine's shared version open."""
 SOUGHT: Final = "m"
-"""Python looked for the path, and found nothing. The number is 1 if a library did so. Those
-look at their targets in any case, and don't act on the answer.
-"""
+"""Python looked for the path, and found nothing. The number is `BY_LIBRARY` or 0."""
 UNREAD: Final = "u"
 """Python tried to read the file, and found nothing."""
 LISTED: Final = "l"
@@ -61,8 +68,9 @@ class Entry(NamedTuple):
 
     @property
     def key(self) -> Entry:
-        """Equal for entries that say the same. Of the appends to a file that has content, only the
-        first matters.
+        """A value that is equal for entries of which only the first needs to be logged.
+
+        All positive sizes count as one, because only the first append to a file's content matters.
         """
         return self._replace(number=min(self.number, 1))
 
@@ -71,7 +79,7 @@ class Entry(NamedTuple):
 
 
 def kinds_of_open(flags: int, size: int) -> list[str]:
-    """Return the entries for an `open` with these flags, of a file with this size."""
+    """Return the kinds of entry for an `open` with these flags, of a file with this size."""
     if flags & (os.O_TRUNC | os.O_EXCL) or not flags & (os.O_ACCMODE | os.O_CREAT):
         return []
     if not flags & os.O_APPEND:
@@ -126,30 +134,31 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
     Nothing is known of a file that the log doesn't name, because C code or a program wrote it.
     """
     found: dict[str, str] = {}
-    missed: set[str] = set()
-    removed: set[str] = set()
+    missed: set[str] = set()  # The script has seen that these files don't exist.
+    removed: set[str] = set()  # No earlier version counts for anything at or below these paths.
     for kind, name, number in entries:
-        known = found.get(name)
-        if known == SENT:
+        so_far = found.get(name)
+        if so_far == SENT:
             continue
         if kind == REMOVED:
             removed.add(name)
         elif removed and _lies_in(name, removed):
             found[name] = REPLACED
-        elif kind in (SENT, CONTINUED) or (kind == KEPT and number <= 0 and known != CONTINUED):
+        elif kind in (SENT, CONTINUED) or (kind == KEPT and number <= 0 and so_far != CONTINUED):
             found[name] = kind
         elif kind == UNREAD or (kind == SOUGHT and not number):
             missed.add(name)
-        elif kind == APPENDED and (name in missed or (number == ABSENT and known != REPLACED)):
+        elif kind == APPENDED and (name in missed or (number == ABSENT and so_far != REPLACED)):
             found[name] = CONTINUED
         elif kind == REPLACED:
             # The new content may have been computed from the file, or depend on its absence.
-            is_derived = known in (CONTINUED, KEPT) or name in missed
+            is_derived = so_far in (CONTINUED, KEPT) or name in missed
             found[name] = KEPT if is_derived else REPLACED
     return found
 
 
 def _lies_in(name: str, places: set[str]) -> bool:
+    """Return whether `name` or one of the folders above it is in `places`."""
     while name and name not in places:
         name = name.rpartition("/")[0]
     return bool(name)

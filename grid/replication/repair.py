@@ -1,6 +1,6 @@
 """Keeps the Raft group of a job at full strength, and dissolves the group when the job has ended.
 
-A job's log is replicated on several peers, which form its group. The peer runs one
+A job's log is replicated on several peers, which form its group. Each peer runs one
 `GroupRepair` task for each replica that it holds, but only the leader's task changes the group.
 That task makes one change at a time, using the steps in `membership.py`. A new member starts as a
 learner, which receives the log but has no vote, and becomes a voter once it has caught up.
@@ -17,8 +17,9 @@ Replacing lost members:
 - If a peer announces that it is leaving, it is removed from the group at once. Unlike a silent
   peer, it can't be continuing the job on the other side of a network partition. The group can
   therefore safely shrink. A revoked peer is removed at once too, because it will never return.
-- A voter whom this history has left behind is added when it is back, even if the group is full. The
-  history has its majority again only when most such voters have joined it (see `minority.py`).
+- After a partition, the group may be a branch that has continued without some of the old voters.
+  When such a voter is reachable again, it is added even if the group is full. The branch counts as
+  a minority until most of the old voters have joined it (see `minority.py`).
 
 Meeting the job's requirements:
 
@@ -26,9 +27,10 @@ Meeting the job's requirements:
   group is full. No voter is removed in exchange, because any voter might hold the only copy of a
   result. The group returns to its normal size over time, because surplus members are not replaced
   when they are lost.
-- A job of an earlier release may have members below the floor (see `grid.peer.takeover.floor`).
-  Once this leader is about to run the job, it removes them. Lost members are removed too, because
-  their features are unknown. Only then is the floor written to the log.
+- The *floor* is the oldest release that may work on a job (see `grid.peer.takeover.floor`). A job
+  of an earlier release may have members below the floor. Once this leader is about to run the job,
+  it removes them. Lost members are removed too, because their features are unknown. Only then is
+  the floor written to the log.
 
 Confirming and ending:
 
@@ -102,11 +104,13 @@ class GroupRepair:
         self._client = client
         self._detached = DetachedMember(replica)
         self._backoff_until_s: dict[PeerId, float] = {}
-        self._dropped: NodeId | None = None
+        self._being_removed: NodeId | None = None
         """A reachable member that is being removed. It is dismissed once that is committed."""
         self._ended_s: float | None = None
-        self._complete_s: float | None = None
-        self._alone_s = 0.0
+        """The time at which this task first saw the job's outcome."""
+        self._replicated_s: float | None = None
+        """The time since which all members have stored the whole log, including the outcome."""
+        self._running_s = 0.0
         """The time for which this replica has run, not counting the machine's suspensions."""
 
     async def run(self) -> None:
@@ -120,42 +124,49 @@ class GroupRepair:
             # job's entry from being evicted.
             needs = self._replica.needs.of(self._replica.spec)
             now_s = self._clock()
-            self._alone_s += min(now_s - last_s, 2 * UPKEEP_S)
+            self._running_s += min(now_s - last_s, 2 * UPKEEP_S)
             last_s = now_s
             if self._replica.leads():
-                self._confirm()
+                self._confirm_branch()
             if self._replica.job_state.outcome is not None:
                 self._dissolve()
             elif self._replica.leads() and membership.is_settled(self._replica.raft):
-                is_away = self._detached.is_away(now_s, self._client.ages, self._newcomers)
-                if features.FLOOR in needs and not self._replica.has_floor:
-                    # The script can't wait for the detached machine, which may stay off for days.
-                    await self._raise_floor()
-                elif not is_away:
-                    await self._repair_members()
+                await self._change_members(now_s, needs_floor=features.FLOOR in needs)
             elif not self._replica.leads():
-                self._dropped = None
+                self._being_removed = None
 
-    def _confirm(self) -> None:
+    async def _change_members(self, now_s: float, *, needs_floor: bool) -> None:
+        """Make the next change of members that is due. The previous change must be committed.
+
+        Repairs pause while the machine on which the user has detached is away (see `absence.py`).
+        """
+        is_away = self._detached.is_away(now_s, self._client.ages, self._ranked_candidates)
+        if needs_floor and not self._replica.has_floor:
+            # The script can't wait for the detached machine, which may stay off for days.
+            await self._raise_floor()
+        elif not is_away:
+            await self._repair_members()
+
+    def _confirm_branch(self) -> None:
         """Note which old voters are missing, and confirm a provisional branch if that is due.
 
         It is due if most of the old voters have joined, if the branch has waited long enough, or if
         the job is only going to be cancelled.
         """
-        replica, joined = self._replica, self._joined()
+        replica, joined = self._replica, self._joined_voters()
         events = minority.changed_notes(replica, joined)
         provisional = replica.job_state.provisional
         if provisional is not None and (
             provisional.met(joined, replica.revoked())
             or replica.is_ending
-            or self._alone_s >= replica.spec.options.alone_after_s
+            or self._running_s >= replica.spec.options.alone_after_s
         ):
             events.append(Confirmed())
         if events:
             with suppress(NotLeadingError):
                 replica.propose(events)
 
-    def _joined(self) -> list[bytes]:
+    def _joined_voters(self) -> list[bytes]:
         """Return the voters that have stored the current list of voters.
 
         Only that list makes a voter refuse rival branches (see `Replica.standing_branch`).
@@ -178,22 +189,22 @@ class GroupRepair:
         replica, config = self._replica, self._replica.raft.log.config
         if not membership.is_settled(replica.raft):
             return
-        if self._dropped is not None and self._dropped not in config.members:
+        if self._being_removed is not None and self._being_removed not in config.members:
             # Tell the removed member that it was removed. Otherwise it would open a branch of its
             # own if this leader died in the next few seconds.
-            self._client.dismiss(replica.job, replica.branch.name, self._dropped)
-        self._dropped = None
+            self._client.dismiss(replica.job, replica.branch.name, self._being_removed)
+        self._being_removed = None
         others = [node for node in config.members if node != replica.node]
-        offers = {node: self._client.features_of(PeerId(node.peer)) for node in others}
-        older = [node for node in others if features.FLOOR not in (offers[node] or ())]
-        if not older:
+        features_of = {node: self._client.features_of(PeerId(node.peer)) for node in others}
+        below_floor = [node for node in others if features.FLOOR not in (features_of[node] or ())]
+        if not below_floor:
             with suppress(NotLeadingError):
                 await replica.committed(replica.propose([Needed((features.FLOOR,))]))
         elif lost := [node for node in others if self._is_lost(node)]:
             replica.change(membership.without(config, lost[0]))
-        elif None not in offers.values():
-            self._dropped = older[0]
-            replica.change(membership.without(config, older[0]))
+        elif None not in features_of.values():
+            self._being_removed = below_floor[0]
+            replica.change(membership.without(config, below_floor[0]))
 
     # ---- members ----
 
@@ -203,25 +214,28 @@ class GroupRepair:
         config = replica.raft.log.config
         silent = [node for node in config.members if node != replica.node and self._is_lost(node)]
         lost = self._to_remove(config, silent)
-        if changed := membership.next_config(replica.raft, self._size, lost, self._recruit()):
+        if changed := membership.next_config(
+            replica.raft, self._voters_wanted, lost, self._required_voter()
+        ):
             replica.change(changed)
-        elif membership.has_vacancy(config, self._size) or self._can_recruit():
-            await self._grow()
+        elif membership.has_vacancy(config, self._voters_wanted) or self._can_add_required_voter():
+            await self._add_learner()
 
-    def _recruit(self) -> PeerId | None:
+    def _required_voter(self) -> PeerId | None:
         """Return the peer that should become a voter even if the group is full.
 
-        An old voter that is back must be able to join, or the history would never get its majority.
+        That is a peer that can run the job, if no voter can. Otherwise it is a voter from before a
+        partition, without which this branch might remain a minority forever.
         """
         replica = self._replica
         missing = {peer for group in minority.unmet(replica, replica.voters) for peer in group}
         if replica.recruit is not None or not missing or len(replica.voters) >= VOTERS_MAX:
             return replica.recruit
-        waiting = (*replica.members[len(replica.voters) :], *self._candidates())
-        return next((peer for peer in waiting if peer in missing), None)
+        learners = replica.members[len(replica.voters) :]
+        return next((peer for peer in (*learners, *self._candidates()) if peer in missing), None)
 
     @property
-    def _size(self) -> int:
+    def _voters_wanted(self) -> int:
         """The number of voters that the job's options ask for."""
         return max(1, self._replica.spec.options.replicas)
 
@@ -232,7 +246,8 @@ class GroupRepair:
         if self._has_left(node):
             return True
         progress = self._replica.raft.progress.get(node)
-        # The member's promise ends `ELECTION_S` plus its grace period after its last answer.
+        # `promised_s` is the time of the member's last answer, plus `ELECTION_S`, plus its grace
+        # period. `silent_s` is therefore the silence in excess of the grace period.
         silent_s = self._clock() - progress.promised_s + ELECTION_S if progress is not None else 0.0
         return silent_s > (SILENT_S if PeerId(node.peer) in self._client.ages() else LOST_S)
 
@@ -250,27 +265,30 @@ class GroupRepair:
         for node in silent:
             if node in config.learners or PeerId(node.peer) in connected or self._has_left(node):
                 return node
-        smaller = (len(config.voters) - len(silent)) // 2 + 1 < config.quorum
-        return silent[0] if silent and (smaller or self._newcomers()) else None
+        lowers_quorum = (len(config.voters) - len(silent)) // 2 + 1 < config.quorum
+        return silent[0] if silent and (lowers_quorum or self._ranked_candidates()) else None
 
-    def _newcomers(self) -> list[PeerId]:
-        recruit = self._recruit()
-        return sorted(self._candidates(), key=lambda peer: peer != recruit)
+    def _ranked_candidates(self) -> list[PeerId]:
+        """Return the peers that could join, best first. `_required_voter` precedes all others."""
+        required = self._required_voter()
+        return sorted(self._candidates(), key=lambda peer: peer != required)
 
     def _candidates(self) -> list[PeerId]:
+        """Return the eligible peers outside the group, except those that were asked recently."""
         now_s = self._clock()
         backed_off = [peer for peer, until_s in self._backoff_until_s.items() if now_s < until_s]
         return newcomers(
             self._client.candidates(self._replica.spec), self._replica.members, backed_off
         )
 
-    def _can_recruit(self) -> bool:
-        recruit, learners = self._recruit(), self._replica.raft.log.config.learners
-        return not learners and recruit is not None and recruit in self._newcomers()
+    def _can_add_required_voter(self) -> bool:
+        """Return whether `_required_voter` can be asked to join now. Learners join one by one."""
+        required, learners = self._required_voter(), self._replica.raft.log.config.learners
+        return not learners and required is not None and required in self._ranked_candidates()
 
-    async def _grow(self) -> None:
+    async def _add_learner(self) -> None:
         """Ask the best peer outside the group to join as a learner."""
-        replica, candidates = self._replica, self._newcomers()
+        replica, candidates = self._replica, self._ranked_candidates()
         if not candidates:
             return
         peer, info = candidates[0], replica.info
@@ -299,11 +317,10 @@ class GroupRepair:
             return
         raft = replica.raft
         if any(progress.match < replica.applied_index for progress in raft.progress.values()):
-            self._complete_s = None
-        elif self._complete_s is None:
-            self._complete_s = now_s
-        done = self._complete_s is not None and now_s - self._complete_s >= (
-            COMMIT_SPREAD_S if raft.progress else 0
-        )
-        if done or now_s - self._ended_s > FAREWELL_S:
+            self._replicated_s = None
+        elif self._replicated_s is None:
+            self._replicated_s = now_s
+        spread_s = COMMIT_SPREAD_S if raft.progress else 0
+        all_know = self._replicated_s is not None and now_s - self._replicated_s >= spread_s
+        if all_know or now_s - self._ended_s > FAREWELL_S:
             self._client.end_group(replica, "over")

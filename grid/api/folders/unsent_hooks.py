@@ -285,7 +285,7 @@ class _Unsent:
                 self._refuse(name)
             opens.note_missing(event.path)
         elif _is_asked_by_library(event.call):
-            opens.record(open_log.SOUGHT, event.path, 1)
+            opens.record(open_log.SOUGHT, event.path, open_log.BY_LIBRARY)
 
     def _before_listing(self, event: Event) -> None:
         if not (name := self._relative(event.path)):

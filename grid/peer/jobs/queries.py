@@ -31,7 +31,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
@@ -56,13 +56,12 @@ from grid.protocol.gossip.job_board import Entry
 from grid.protocol.job import FAILED, FINAL, JobId, JobSpec, SignedSpec, open_spec
 from grid.protocol.lineage import Lineage, prove
 from grid.protocol.messages import Answer, Ask, JobsWanted, decode, encode
+from grid.replication.survey import RECOVERY_S
 from grid.transport.errors import PeerUnreachable, RemoteError, TransportError
 
 if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
-RECOVERY_S: Final = 6.0
-"""The time after which replicas that have lost their majority continue without it."""
 GIVE_UP_S: Final = limits.JOB_FORGET_S + RECOVERY_S
 """The time after which a question fails. It is long enough to hear from a live leader, or for the
 replicas to elect a new one.
@@ -81,11 +80,11 @@ moves to the new leader once there is one.
 """
 STARTED_S: Final = 5.0
 """The time that a newly started peer needs to learn of the other peers' jobs."""
-ELSEWHERE: Final = frozenset(
+TRY_ELSEWHERE: Final = frozenset(
     {
         "not-leader",
         "unknown-job",
-        "unknown_job",
+        "unknown_job",  # The first release defined this spelling too.
         "not-here",
         "fenced",
         "leader-unreachable",
@@ -112,9 +111,9 @@ class JobQueries:
     _began_s: float = field(default_factory=trio.current_time, init=False)
 
     def __post_init__(self) -> None:
-        self.local.jobs.board.listeners.append(self._heard)
+        self.local.jobs.board.listeners.append(self._on_announcement)
 
-    def _heard(self, job: JobId) -> None:
+    def _on_announcement(self, job: JobId) -> None:
         self.announced.unpark_all()
 
     async def ask(self, job: JobId, method: str, params: QueryParams) -> Reply:
@@ -122,7 +121,7 @@ class JobQueries:
 
         Raises ControlError if the question is refused, or if no peer answers in time.
         """
-        return await _Question(self, job, method, params).put()
+        return await _Search(self, job, method, params).run()
 
     async def show(self, job: JobId) -> Description:
         """Return a job's description. Raises ControlError, as `ask` does."""
@@ -136,15 +135,15 @@ class JobQueries:
         Raises ControlError if the request fails, or if the peer can't prove that it is or was a
         replica of the job.
         """
-        if peer not in self.replicas(job) and not await self._proves(peer, job):
-            raise _unknown(job)
+        if peer not in self.replicas(job) and not await self._proves_to_be_replica(peer, job):
+            raise _unknown_job_error(job)
         return await self.request_unproved(peer, job, method, params)
 
     def open_old_spec(self, signed: SignedSpec) -> tuple[JobId, JobSpec]:
         """Do what `open_spec` does, but accept a submitter whose membership has ended since."""
         return open_spec(signed, partial(verify_chain, self.grid, now_s=ANY_TIME), self.grid)
 
-    async def _proves(self, peer: PeerId, job: JobId) -> bool:
+    async def _proves_to_be_replica(self, peer: PeerId, job: JobId) -> bool:
         """Return whether the peer presents valid signatures that made it a replica of the job."""
         try:
             _, credentials = await self.request_unproved(peer, job, "credentials", {})
@@ -158,13 +157,13 @@ class JobQueries:
             if error.code == REMOVED:
                 raise
             if error.code == ANNOUNCED:
-                await self._await_entry(job)
+                await self._wait_until_announced(job)
             return False
         except (codec.CodecError, RefusedError, BadSignature, MembershipError):
             return False
         return named == job
 
-    async def _await_entry(self, job: JobId) -> None:
+    async def _wait_until_announced(self, job: JobId) -> None:
         """Wait a little for an announcement, which this peer may have to confirm with others."""
         with trio.move_on_after(HOLDER_POLL_S):
             while self.local.jobs.board.get(job) is None:
@@ -206,29 +205,45 @@ class JobQueries:
         return trio.current_time() - self._began_s < STARTED_S
 
 
-class _Question:
-    """The state of one call of `JobQueries.ask`."""
+class _JobStatus(NamedTuple):
+    """This peer's knowledge of where a job is, which decides whom to ask."""
+
+    is_here: bool
+    """True if this peer leads the job or has its outcome."""
+    leadership: tuple[Any, ...]
+    """The announced leader and its term of office, or () if none is known."""
+    may_be_live: bool
+    has_outcome: bool
+
+
+class _Search:
+    """The search for a peer that answers one call of `JobQueries.ask`.
+
+    The search goes in rounds, each of which tries the places in the module's docstring. A round
+    starts over whenever the `_JobStatus` changes, because another place may then be the right one.
+    """
 
     def __init__(self, queries: JobQueries, job: JobId, method: str, params: QueryParams) -> None:
         self._queries, self._jobs = queries, queries.local.jobs
         self._job, self._method, self._params = job, method, params
-        self._until_s = trio.current_time() + min(
+        self._poll_until_s = trio.current_time() + min(
             float(params.get("wait_s", 0.0)), limits.POLL_S_MAX
         )
-        # For each leader that didn't answer, this holds the time of the failure. The key identifies
-        # both the leader and its term of office.
-        self._unreached: dict[tuple[Any, ...], float] = {}
-        self._error = _unknown(job)
+        """The time at which a poll stops waiting for new output."""
+        self._failed_at_s: dict[tuple[Any, ...], float] = {}
+        """The time at which each leader last failed to answer, by `_JobStatus.leadership`."""
+        self._error = _unknown_job_error(job)
+        """The most informative error so far."""
 
-    async def put(self) -> Reply:
+    async def run(self) -> Reply:
         """Ask until there is an answer. Raises ControlError."""
         began_s: float | None = None
         while True:
-            known = self._situation()
-            answer = await self._ask_around()
+            before = self._status()
+            answer = await self._ask_each_place()
             if answer is not None:
                 return answer
-            if self._situation() != known:
+            if self._status() != before:
                 continue
             now_s = trio.current_time()
             began_s = now_s if began_s is None else began_s
@@ -238,9 +253,9 @@ class _Question:
     def _raise_if_hopeless(self, waited_s: float) -> None:
         """Raise ControlError if waiting any longer is unlikely to produce an answer."""
         entry, hosted = self._jobs.board.get(self._job), self._jobs.hosted.get(self._job)
-        if self._prints_lost():
+        if self._is_task_log_lost():
             raise self._error
-        if hosted is None and (removed := self._removed(entry)) is not None:
+        if hosted is None and (removed := self._error_if_removed(entry)) is not None:
             # A peer that has just started may not be connected yet to the peers that keep the job.
             if entry is not None or not self._queries.just_started():
                 raise removed
@@ -275,7 +290,7 @@ class _Question:
             hint = "try again when one of these machines is back online"
             raise ControlError("leader-unreachable", f"{text} ({self._error.message})", hint)
 
-    def _removed(self, entry: Entry | None) -> ControlError | None:
+    def _error_if_removed(self, entry: Entry | None) -> ControlError | None:
         """Return the "removed" error if the job seems to have been removed, else None."""
         if self._jobs.archived.was_removed(self._job):
             return removed_error(self._jobs.archived, self._job, self._jobs.names([self._jobs.me]))
@@ -296,46 +311,51 @@ class _Question:
 
     # ---- places to ask ----
 
-    def _situation(self) -> tuple[Any, ...]:
-        """Return a value that changes whenever another place may have become the right one to ask.
-
-        Its first item is True if this peer leads the job or has its outcome.
-        """
+    def _status(self) -> _JobStatus:
         entry, hosted = self._jobs.board.get(self._job), self._jobs.hosted.get(self._job)
-        over = self._job in self._jobs.archived or (
+        has_outcome = self._job in self._jobs.archived or (
             hosted is not None and hosted.output.outcome is not None
         )
-        here = over or self._jobs.running(self._job) is not None
-        return here, _leadership(entry), entry is None or entry.live, over
+        is_here = has_outcome or self._jobs.running(self._job) is not None
+        return _JobStatus(is_here, _leadership(entry), entry is None or entry.live, has_outcome)
 
-    async def _ask_around(self) -> Reply | None:
-        """Ask each place in turn. Stop at the first answer, or when `_situation` changes."""
-        known = self._situation()
-        places = self._here, self._leader, self._own_replica, self._replicas, self._unannounced
+    async def _ask_each_place(self) -> Reply | None:
+        """Ask each place in turn. Stop at the first answer, or when `_status` changes."""
+        before = self._status()
+        places = (
+            self._ask_here,
+            self._ask_leader,
+            self._ask_own_replica,
+            self._ask_replicas,
+            self._ask_unannounced,
+        )
         for place in places:
             answer = await place()
-            if answer is not None or self._situation() != known:
+            if answer is not None or self._status() != before:
                 return answer
         return None
 
-    async def _here(self) -> Reply | None:
+    async def _ask_here(self) -> Reply | None:
         """Ask this peer if it leads the job, or keeps its outcome."""
-        return await self._answer_here(self._current_params()) if self._situation()[0] else None
+        return await self._answer_here(self._current_params()) if self._status().is_here else None
 
-    async def _leader(self) -> Reply | None:
+    async def _ask_leader(self) -> Reply | None:
         """Ask the leader that was announced."""
         entry = self._jobs.board.get(self._job)
         if entry is None or entry.leader == self._jobs.me:
             return None
         leader, leadership = entry.leader, _leadership(entry)
-        if trio.current_time() - self._unreached.get(leadership, -RETRY_LEADER_S) < RETRY_LEADER_S:
+        if (
+            trio.current_time() - self._failed_at_s.get(leadership, -RETRY_LEADER_S)
+            < RETRY_LEADER_S
+        ):
             return None
-        known = self._situation()
+        before = self._status()
         answer = await self._attempt(
             lambda: self._queries.request(leader, self._job, self._method, self._current_params())
         )
-        if answer is None and self._situation() == known:
-            self._unreached[leadership] = trio.current_time()
+        if answer is None and self._status() == before:
+            self._failed_at_s[leadership] = trio.current_time()
             if self._error.code == "not-leader":
                 # The peer that we asked has stopped leading and knows its successor. Ask the former
                 # leader for its job announcements, which name the new leader.
@@ -343,25 +363,26 @@ class _Question:
                     await self._queries.mesh.send(leader, encode(JobsWanted()))
         return answer
 
-    async def _own_replica(self) -> Reply | None:
+    async def _ask_own_replica(self) -> Reply | None:
         if self._job not in self._jobs.hosted:
             return None
         answer = await self._answer_here(self._current_params(RETRY_S))
-        return answer if answer is not None and self._useful(answer) else None
+        return answer if answer is not None and self._is_useful(answer) else None
 
-    async def _replicas(self) -> Reply | None:
-        return await self._holders(self._queries.replicas(self._job)[:HOLDERS_ASKED])
+    async def _ask_replicas(self) -> Reply | None:
+        return await self._ask_concurrently(self._queries.replicas(self._job)[:HOLDERS_ASKED])
 
-    async def _unannounced(self) -> Reply | None:
+    async def _ask_unannounced(self) -> Reply | None:
         """Ask the connected peers that are not known replicas, unless the job was recently live."""
         entry, known = self._jobs.board.get(self._job), self._queries.replicas(self._job)
         if recently_live(entry):
             return None
         others = [peer for peer in self._queries.holders(self._job) if peer not in known]
-        return await self._holders(others[:OTHERS_ASKED])
+        return await self._ask_concurrently(others[:OTHERS_ASKED])
 
-    async def _holders(self, holders: list[PeerId]) -> Reply | None:
+    async def _ask_concurrently(self, holders: list[PeerId]) -> Reply | None:
         """Ask `holders` concurrently, and return the first useful answer."""
+        # A poll waits at this peer's own replica, unless that replica lacks the output.
         waits_here = (
             self._method == "poll"
             and self._job in self._jobs.hosted
@@ -381,7 +402,7 @@ class _Question:
                         answer = await self._queries.request(peer, self._job, self._method, params)
                     except ControlError as error:
                         self._remember_error(error)
-                        if error.code in ELSEWHERE:
+                        if error.code in TRY_ELSEWHERE:
                             return
                         # One peer's refusal must not hide another's answer, so the others get a
                         # little more time.
@@ -391,7 +412,7 @@ class _Question:
                         )
                         return
                     else:
-                        if not self._useful(answer):
+                        if not self._is_useful(answer):
                             return
                         found.append(answer)
                     nursery.cancel_scope.cancel()
@@ -407,18 +428,18 @@ class _Question:
     # ---- one attempt ----
 
     async def _attempt(self, ask: Callable[[], Awaitable[Reply | None]]) -> Reply | None:
-        """Call `ask`, and cancel it if `_situation` changes.
+        """Call `ask`, and cancel it if `_status` changes.
 
         Return its answer, or None if another place should be tried. A ControlError is raised only
-        if its code is not in `ELSEWHERE`.
+        if its code is not in `TRY_ELSEWHERE`.
         """
-        known = self._situation()
+        before = self._status()
         answer: Reply | None = None
         error: ControlError | None = None
         async with trio.open_nursery() as nursery:
 
             async def watch() -> None:
-                while self._situation() == known:
+                while self._status() == before:
                     await self._wait_for_announcement()
                 nursery.cancel_scope.cancel()
 
@@ -430,7 +451,7 @@ class _Question:
             nursery.cancel_scope.cancel()
         if error is not None:
             self._remember_error(error)
-            if error.code not in ELSEWHERE:
+            if error.code not in TRY_ELSEWHERE:
                 raise error
         return answer
 
@@ -447,12 +468,11 @@ class _Question:
         """Remember the most informative error so far, which is raised if no peer answers."""
         if self._error.code == REMOVED and error.code != "not-here":
             return
-        if not self._prints_lost() and (
-            error.code != "unknown-job" or self._error.code == "unknown-job"
-        ):
+        says_less = error.code == "unknown-job" and self._error.code != "unknown-job"
+        if not self._is_task_log_lost() and not says_less:
             self._error = error
 
-    def _prints_lost(self) -> bool:
+    def _is_task_log_lost(self) -> bool:
         """Return whether a replica has answered that a task's printed text is lost.
 
         Only the job's leader stores that text, so no other replica needs to be asked.
@@ -467,12 +487,12 @@ class _Question:
         """
         params = dict(self._params)
         if "wait_s" in params:
-            params["wait_s"] = max(0.0, self._until_s - trio.current_time())
+            params["wait_s"] = max(0.0, self._poll_until_s - trio.current_time())
         if replica_wait_s is not None:
             params |= {"replica": True, "wait_s": min(params.get("wait_s", 0.0), replica_wait_s)}
         return params
 
-    def _useful(self, answer: Reply) -> bool:
+    def _is_useful(self, answer: Reply) -> bool:
         """Return whether a replica's answer should be passed to the caller.
 
         An empty answer to a poll is passed on only if the job has ended or the poll's time is up.
@@ -480,13 +500,15 @@ class _Question:
         if self._method != "poll":
             return True
         entry = self._jobs.board.get(self._job)
-        if entry is not None and answer[0].state == FAILED and recently_live(entry):
-            # Another branch's lone failure doesn't count while this one is running.
-            return bool(answer[0].history == entry.announcement.branch.name.hex())
-        return bool(answer[1]) or answer[0].state in FINAL or trio.current_time() >= self._until_s
+        poll, output = answer
+        if entry is not None and poll.state == FAILED and recently_live(entry):
+            # A branch that was cut off from the majority may have failed for that reason alone.
+            # While the job is live, only the announced branch's failure counts.
+            return bool(poll.history == entry.announcement.branch.name.hex())
+        return bool(output) or poll.state in FINAL or trio.current_time() >= self._poll_until_s
 
 
-def _unknown(job: JobId) -> ControlError:
+def _unknown_job_error(job: JobId) -> ControlError:
     return ControlError(
         "unknown-job", f"no job {short_id(job, 12)} is known here", "list jobs with: grid jobs"
     )

@@ -3,6 +3,14 @@
 Each actor has a stage with one endless task, which the leader itself owns. The task is placed and
 started again like any other. It announces itself with `wire.ActorServe`, and then gets the actor's
 snapshot and all calls since, followed by the new calls as they arrive.
+
+An actor's calls are numbered from 0, and its record (`Actor`) divides them like this:
+
+    [0, start)       are covered by the snapshot
+    [start, base)    have been sealed, which means moved from memory into blobs called volumes
+    [base, end)      are in memory, and those before `answered` have an answer
+
+A new worker *rebuilds* the actor: it loads the snapshot, and repeats the calls from `start`.
 """
 
 from __future__ import annotations
@@ -70,14 +78,17 @@ class _Host:
     actor: bytes
     stage: StageState
     link: Link | None = None
+    """The connection to the actor's worker, or None while it has none."""
     sent: int = 0
+    """The worker has got all calls before this number."""
     done: int = 0
+    """The worker has answered all calls before this number. `done <= sent`."""
     owed_bytes: int = 0
     """The bytes of answers for which the worker has not got new credit yet."""
     save_at: int = 0
     """The number of calls that the script's checkpoint wants in a snapshot, or 0."""
     was_asked_to_save: bool = False
-    page: dict[int, Received] | None = field(default_factory=dict)
+    sealed_calls: dict[int, Received] | None = field(default_factory=dict)
     """The sealed calls that a rebuild has reached, or None while they are being read."""
 
 
@@ -126,6 +137,7 @@ class Hosts(StageOwner):
             scheduler.run_again(TaskRange(stage.index, 0, 1))
             return []
 
+        # The stage has one segment with one task, whose arguments are the constructor's.
         data = created.arguments
         scheduler.add_page(stage, 0, [(1, len(data), ())], data, [blake3(data).digest()], declare)
         scheduler.close_stage(stage, 1, recorded=index is not None)
@@ -142,7 +154,7 @@ class Hosts(StageOwner):
         host.link, link.serves, host.was_asked_to_save = link, host.actor, False
         host.sent, host.done, host.owed_bytes = actor.start, actor.start, 0
         if actor.snapshot == DROPPED:
-            self._cannot_rebuild(host)
+            self._fail_rebuild(host)
             return
         link.post(wire.ActorStart(actor.start, actor.snapshot, CREDIT_BYTES), b"")
         self._feed(host)
@@ -175,16 +187,21 @@ class Hosts(StageOwner):
             return
         end = min(actor.end, host.done + AHEAD_MAX)
         if host.sent >= actor.base:
+            # The next calls are in memory, so the sealed ones are not needed any more.
             calls = actor.calls[host.sent - actor.base : end - actor.base]
-            if host.page:
-                host.page = {}
-        elif host.page is not None and host.sent in host.page:
-            calls = [host.page[at] for at in range(host.sent, end) if at in host.page]
+            if host.sealed_calls:
+                host.sealed_calls = {}
+        elif host.sealed_calls is not None and host.sent in host.sealed_calls:
+            # The next calls are in the volume that was read last.
+            calls = [
+                host.sealed_calls[at] for at in range(host.sent, end) if at in host.sealed_calls
+            ]
         else:
-            # The worker gets one volume at a time, because its calls may be large.
-            if host.page is not None and host.done == host.sent:
-                host.page = None
-                self._record.volume_store.later(partial(self._read, host, host.sent))
+            # The next volume must be read. Its calls may be large, so that waits until the worker
+            # has answered those of the previous volume.
+            if host.sealed_calls is not None and host.done == host.sent:
+                host.sealed_calls = None
+                self._record.volume_store.later(partial(self._read_volume, host, host.sent))
             return
         host.sent = end = host.sent + len(calls)
         work = [(call.arguments, call.answer) for call in calls]
@@ -194,19 +211,19 @@ class Hosts(StageOwner):
             host.was_asked_to_save = True
             link.post(wire.ActorWork((), save=True), b"")
 
-    async def _read(self, host: _Host, number: int) -> None:
+    async def _read_volume(self, host: _Host, number: int) -> None:
         """Read the sealed calls that include call `number`, and continue the rebuild."""
-        volume_store, page = self._record.volume_store, dict[int, Received]()
+        volume_store, calls = self._record.volume_store, dict[int, Received]()
         for blob in volume_store.may_have((ACTOR_PATH + host.actor, number)):
             if number in (found := (await volume_store.read(blob)).lists.get(host.actor, {})):
-                page = found
-        host.page = page
-        if page or host.link is None or host.sent != number:
+                calls = found
+        host.sealed_calls = calls
+        if calls or host.link is None or host.sent != number:
             self._feed(host)
         else:
-            self._cannot_rebuild(host)
+            self._fail_rebuild(host)
 
-    def _cannot_rebuild(self, host: _Host) -> None:
+    def _fail_rebuild(self, host: _Host) -> None:
         name = self._actor_of(host).created.name
         self._actors.fail(
             f"the actor {name} has lost its worker, and can't be rebuilt: it can't be pickled, and "
@@ -224,21 +241,28 @@ class Hosts(StageOwner):
         if isinstance(message, wire.ActorDiverged):
             self._actors.fail(message.why[: limits.TEXT_MAX])
         elif isinstance(message, wire.ActorDone):
-            self._done(host, message.answers)
+            self._on_answers(host, message.answers)
         else:
-            actor = self._actor_of(host)
-            self._record.adopt((host.stage.index, 0), [message.snapshot])
-            if message.snapshot is not None and host.done >= actor.base and host.done > actor.start:
-                calls = actor.calls[: host.done - actor.base]
-                replaced = [actor.snapshot, *(call.arguments for call in calls)]
-                event = ActorSaved(host.actor, host.done, message.snapshot)
-                self._actors.publish(event, [message.snapshot])
-                self._record.free(replaced)
-            if host.done >= host.save_at:
-                host.save_at = 0
-                self._scheduler.changed()
+            self._on_snapshot(host, message.snapshot)
 
-    def _done(self, host: _Host, answers: tuple[wire.Parcel, ...]) -> None:
+    def _on_snapshot(self, host: _Host, snapshot: wire.Parcel | None) -> None:
+        """Record a snapshot if it is newer than the last, and free what it replaces.
+
+        `snapshot` is None if the worker has none to give. A checkpoint then stops waiting for one.
+        """
+        actor = self._actor_of(host)
+        self._record.adopt((host.stage.index, 0), [snapshot])
+        if snapshot is not None and host.done >= actor.base and host.done > actor.start:
+            calls = actor.calls[: host.done - actor.base]
+            replaced = [actor.snapshot, *(call.arguments for call in calls)]
+            self._actors.publish(ActorSaved(host.actor, host.done, snapshot), [snapshot])
+            self._record.free(replaced)
+        if host.done >= host.save_at:
+            host.save_at = 0
+            self._scheduler.changed()
+
+    def _on_answers(self, host: _Host, answers: tuple[wire.Parcel, ...]) -> None:
+        """Record a worker's answers, except those that a rebuild has only repeated."""
         actor = self._actor_of(host)
         if host.done + len(answers) > host.sent:
             raise RefusedError(f"an actor has answered {len(answers)} calls that it did not get")
@@ -252,14 +276,18 @@ class Hosts(StageOwner):
             return
         at = actor.answered - actor.base
         calls = actor.calls[at : at + len(new)]
-        for call in calls:
-            if call.owner:
-                self._actors.waits.add(call.owner, host.actor, -1)
+        self._end_waits(host, calls)
         # Only deaths without progress in between count against the limit on a task's deaths.
         host.stage.lost.clear()
         self._actors.publish(ActorAnswered(host.actor, actor.answered, new), new)
         if actor.created.stateless:
             self._record.free(call.arguments for call in calls)
+
+    def _end_waits(self, host: _Host, calls: list[Received]) -> None:
+        """Note that the makers of these calls have stopped waiting for the actor."""
+        for call in calls:
+            if call.owner:
+                self._actors.waits.add(call.owner, host.actor, -1)
 
     def settle(self, stage: StageState, lo: int, hi: int, item: Item) -> None:
         """Note that an actor's task has ended. If it has failed, so do all unanswered calls."""
@@ -268,9 +296,7 @@ class Hosts(StageOwner):
             host.link.serves = b""
         if (failed := item.failure) is None:
             return
-        for call in self._actor_of(host).unanswered:
-            if call.owner:
-                self._actors.waits.add(call.owner, host.actor, -1)
+        self._end_waits(host, self._actor_of(host).unanswered)
         text = f"the {stage.name} has failed: {failed.message[:FAILURE_CHARS_MAX]}"
         error = failed.kind, failed.type_name[:256], text, failed.traceback[-FAILURE_CHARS_MAX:]
         exception = item.exception if len(item.exception) <= FAILURE_CHARS_MAX else b""
@@ -302,6 +328,7 @@ class Hosts(StageOwner):
         }
 
     def _works_for_actor(self, stage: StageState) -> bool:
+        """Return whether the stage is unfinished, and descends from an actor's task."""
         if not stage.unsettled:
             return False
         ledger = self._scheduler.ledger
@@ -312,6 +339,7 @@ class Hosts(StageOwner):
         return False
 
     def remove(self, index: int) -> None:
+        """Forget the stage with this index."""
         del self.stages[index]
 
 
