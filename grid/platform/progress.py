@@ -28,7 +28,10 @@ STUCK: Final = f"made no progress for {STILL_S:g} s, or took over {TOTAL_S_MAX /
 
 
 def waits(
-    pid: int, tell: Callable[[str], object] = str, what: str = "", processes: int = PROCESSES_MAX
+    pid: int,
+    tell: Callable[[str], object] = lambda line: None,
+    what: str = "",
+    processes: int = PROCESSES_MAX,
 ) -> Iterator[float]:
     """Yield the seconds of one wait after another, until the process `pid` counts as stuck.
 

@@ -76,7 +76,7 @@ class Scheduler(Dispatcher):
         The replayer answers a restarted script's calls from the job's log. Tasks can still be held
         back after `self.replayer` is cleared, so `start_replay` stores this function separately.
         """
-        self.exposure: Callable[[], int] = int
+        self.exposure: Callable[[], int] = lambda: 0
         """A function that returns what this machine's tasks could reach (`JobData.exposure`).
 
         `JobRun` assigns it once the workspace, which needs this scheduler, is open.

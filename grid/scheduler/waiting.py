@@ -81,7 +81,7 @@ def why_held(lead: JobRun, names: NamesOf, what: str = "its output is shown") ->
     )
 
 
-def some(peers: list[PeerId], names: NamesOf) -> str:
+def names_or_count(peers: list[PeerId], names: NamesOf) -> str:
     """Return the names of the machines, or only their number if there are many."""
     return names(peers) if len(peers) <= NAMED_MAX else f"{len(peers)} other machines"
 
@@ -115,7 +115,7 @@ def explain(
         for peer, why in (list(helpers.reasons.items())[:PEERS_MAX] if helpers is not None else ())
     ]
     if fenced := lead.scheduler.claims.fenced:
-        text = f"waiting until the job is sure to have stopped on {some(fenced, names)}"
+        text = f"waiting until the job is sure to have stopped on {names_or_count(fenced, names)}"
         reasons.append(Reason("fence", text))
     if lead.scheduler.is_idle:
         text = f"the script itself is running on {here}; no task is waiting"
@@ -124,7 +124,7 @@ def explain(
     if helpers is not None and pauses.is_paused(helpers):
         reasons.append(Reason("no-room", pauses.PAUSED, lead.scheduler.unsettled))
     if helpers is not None and helpers.installing:
-        reasons.append(_installing(some(list(helpers.installing), names)))
+        reasons.append(_installing(names_or_count(list(helpers.installing), names)))
     reasons += _under_way(lead.scheduler, runner, helpers, here, names)
     reasons += _queued(runner, here, machines)
     return reasons + unable
@@ -181,9 +181,9 @@ def _elsewhere(
         return _counted(
             "moving", tasks, "is on its way to a machine", "are on their way to a machine"
         )
-    code, where = "elsewhere", f"running or queued on {some(peers, names)}"
+    code, where = "elsewhere", f"running or queued on {names_or_count(peers, names)}"
     if helpers is not None and all(map(helpers.has_no_room, peers)):
-        code, where = "queued", f"waiting for room on {some(peers, names)}"
+        code, where = "queued", f"waiting for room on {names_or_count(peers, names)}"
     return _counted(code, tasks, f"is {where}", f"are {where}")
 
 

@@ -160,7 +160,7 @@ class JobData:
         self.exposure = 0
         """The flags that say what the job's tasks here could reach so far. See `book.OUTSIDE`."""
         self.counts = StoredBlobs()
-        self.discarded: Callable[[dict[bytes, list[Task]]], list[bytes]] = list
+        self.discarded: Callable[[dict[bytes, list[Task]]], list[bytes]] = lambda freed: [*freed]
         """A callback for blobs that the script has freed with `grid.discard`. It receives a map
         from each blob to the tasks that stored the blob. It returns the blobs that can safely be
         deleted. `JobRun` assigns it once the job's helpers are connected.

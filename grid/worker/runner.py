@@ -73,7 +73,7 @@ class TaskRunner:
         fetch: Callable[[HeldSegment], Awaitable[None]],
         requests: ServeRequest,
         party: Party,
-        stores_results: Callable[[], bool] = bool,
+        stores_results: Callable[[], bool] = lambda: False,
     ) -> None:
         """Create a runner with an empty queue and no workers.
 

@@ -6,6 +6,7 @@ import io
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
@@ -14,12 +15,13 @@ from grid.api.remote_files import fs
 from grid.ipc.control_client import NoPeer
 
 
-def test_duckdbs_threads_seek_and_read_in_one_file_without_a_lock(
+def test_each_thread_has_its_own_position_once_duckdb_is_imported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """DuckDB's threads share a file without a lock. An empty module stands in for DuckDB."""
     from grid.data.filesystem import GridFileSystem
 
-    monkeypatch.setitem(sys.modules, "duckdb", sys)
+    monkeypatch.setitem(sys.modules, "duckdb", ModuleType("duckdb"))
     monkeypatch.setattr(fs, "stat", fs.Info)
     monkeypatch.setattr(fs.Info, "open", lambda _: io.BufferedReader(io.BytesIO(b"0123456789")))
     with GridFileSystem().open("x") as file, ThreadPoolExecutor(1) as other:

@@ -66,6 +66,10 @@ class Guard:
     """Checks the tasks of one function. `states` holds the entries from `lost_updates.watched`."""
 
     def __init__(self, function: Any, states: Mapping[str, Any]) -> None:
+        self.reset(function, states)
+
+    def reset(self, function: Any, states: Mapping[str, Any]) -> None:
+        """Take the present values as the original ones, also for calls that are wrapped already."""
         names, generators = states[lost_updates.NAME]
         doubtful, self._marks = states.get(lost_updates.DOUBTFUL, ((), []))
         # A script of an earlier release sends no paths.

@@ -30,7 +30,7 @@ GRID_FAILED: Final = 125
 """The status of a command that the grid could not run to its end, as for lack of memory."""
 
 
-def main(revise: Callable[[list[str]], list[str]] = list) -> int:
+def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
     """Run all commands of the plan, and return the job's exit status. `revise` may replace them."""
     with open(task.fetch(plan.PLAN), encoding="ascii") as file:
         settings, pace = plan.read_first_line(file.readline())

@@ -98,7 +98,7 @@ class Describer:
     """Describes the functions of one script, and limits the time that this may take."""
 
     def __init__(
-        self, is_reusing: bool = False, has_temporary_files: Callable[[], bool] = bool
+        self, is_reusing: bool = False, has_temporary_files: Callable[[], bool] = lambda: False
     ) -> None:
         self._has_temporary_files = has_temporary_files
         self._looking = _Budget(math.inf if is_reusing else LOOKING_S, LOOKING_SHARE)

@@ -26,7 +26,7 @@ loaded anew, with the script's values of their globals.
 has_begun = False
 """True once any initializer has been called in this process."""
 on_end: Callable[[], object] = int
-"""A function that a worker wants to have called after an initializer."""
+"""A function that a worker wants to have called after an initializer. `int` does nothing."""
 
 
 def run(initializer: Callable[..., object], args: Args) -> Callable[[], None]:

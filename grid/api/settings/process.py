@@ -105,7 +105,7 @@ class Process:
     name = "process"
 
     def __init__(self) -> None:
-        self.touched: Callable[[], object] = int
+        self.touched: Callable[[], object] = lambda: None
         """A callback that runs whenever a patched setter is called. The default does nothing."""
         self._version = 0
         """A counter of possible changes to any setting. `_versions` has a separate counter for each

@@ -42,7 +42,7 @@ from grid.protocol.occupancy import (
     Occupancy,
 )
 from grid.scheduler.obstacles import Machines
-from grid.scheduler.waiting import some
+from grid.scheduler.waiting import names_or_count
 from grid.transport.errors import TransportError
 from grid.worker.gpu_devices import card_of
 
@@ -186,7 +186,9 @@ class Inventory:
             elif account and peer in members and account.is_shared and not account.rests_because:
                 total += account.slots
         if silent:
-            why = f"{some(silent, lambda few: series(map(self.name, few)))} did not answer"
+            why = (
+                f"{names_or_count(silent, lambda few: series(map(self.name, few)))} did not answer"
+            )
         elif not self._crawls.get(self.mesh.id):
             why = "the search for the grid's machines has not ended"
         else:

@@ -34,7 +34,7 @@ from grid.protocol.job import JobId, JobSpec
 from grid.protocol.policy import Policy, Refusal
 from grid.protocol.signed import Completion, Signed
 from grid.replication import placement
-from grid.scheduler.waiting import some
+from grid.scheduler.waiting import names_or_count
 
 if TYPE_CHECKING:
     from grid.peer.job_registry import JobRegistry, KnownJob
@@ -231,7 +231,8 @@ class Access:
                 refusing.setdefault(why, []).append(peer)
         texts = {
             why: (
-                f"{some(peers, self.jobs.names)} won't run the job: {why.reason}. There, type: "
+                f"{names_or_count(peers, self.jobs.names)} won't run the job: "
+                f"{why.reason}. There, type: "
                 f"{why.remedy(spec)}"
             )
             for why, peers in refusing.items()

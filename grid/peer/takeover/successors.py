@@ -29,7 +29,7 @@ from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX
 from grid.protocol import features
 from grid.protocol.job import JobSpec
 from grid.protocol.messages import Prepare, Prepared
-from grid.scheduler.waiting import some
+from grid.scheduler.waiting import names_or_count
 
 if TYPE_CHECKING:
     from grid.peer.job_registry import JobRegistry
@@ -160,7 +160,10 @@ class Search:
                 by_answer.setdefault(answer, []).append(peer)
         reasons = []
         for answer, peers in list(by_answer.items())[:REASONS_MAX]:
-            who, why = some(peers, jobs.names), " ".join(answer.reason[:REASON_CHARS_MAX].split())
+            who, why = (
+                names_or_count(peers, jobs.names),
+                " ".join(answer.reason[:REASON_CHARS_MAX].split()),
+            )
             if answer.state == "unable":
                 reasons.append(Reason("cannot-start", f"{who} can't start the job: {why}"))
             else:

@@ -86,7 +86,7 @@ async def keep_output(
     root: Path,
     services: Services,
     owner: str,
-    progress: Callable[[], object] = tuple,
+    progress: Callable[[], object] = lambda: None,
 ) -> KeptOutput:
     """Store the new and changed files below `root` as blobs, and pin those for `owner`.
 

@@ -58,7 +58,7 @@ class LoadedFunction:
     def watch_again(self) -> None:
         """Take the present values for the original ones, because an initializer has set them."""
         if self.guard is not None:
-            Guard.__init__(self.guard, self.function, self.states)
+            self.guard.reset(self.function, self.states)
 
 
 class Loader:

@@ -68,22 +68,29 @@ def test_inputs_are_fetched_when_any_program_opens_them(grid: Grid) -> None:
     script = f"""
 for found in grid.map(lambda n: read(READERS[n % 4], f"scans/{{n:02}}"), {numbers}):
     print(found)
+# Tasks append to a stub and rename one.
 grid.submit(lambda: change("scans/14")).result()
 grid.submit(lambda: os.rename("scans/15", "moved")).result()
+# The script replaces one stub with another, and overwrites a third.
 os.rename("scans/13", "scans/12")
 assert in_c("scans/12")[:1000] == random.Random(13).randbytes(1000)
 open("scans/06", "w").write("short")
+# A new file doesn't become a stub by taking a stub's attributes.
 grid.submit(lambda: open("made", "wb").write(b"made" * 500_000)).result()
 shutil.copystat("scans/07", "made")
+# Storing a stub stores its content.
 stored = grid.submit(lambda: grid.store("scans/08", move=True)).result()
 assert stored.read_bytes()[:1000] == random.Random(8).randbytes(1000)
+# A reader sees what a later writer writes.
 with open("scans/09", "rb", buffering=0) as reader, open("scans/09", "r+b", buffering=0) as writer:
     writer.write(b"new")
     assert reader.read(3) == b"new"
+# A change is noticed although the size and the times stay the same.
 times = os.stat("scans/10")
 with open("scans/10", "r+b") as file:
     file.write(b"new")
 os.utime("scans/10", ns=(times.st_atime_ns, times.st_mtime_ns))
+# Programs list stubs as ordinary files.
 assert len(subprocess.check_output("find scans -type f", shell=True).split()) == 17
 """
     done = peer.job(READERS + script, "--file", "scans")

@@ -20,8 +20,10 @@ def run_stage(state: JobState, index: int, parent: tuple[int, int] | None = None
     state.apply(
         StageOpened(index, b"f", 1, "f", ordered=True, options=StageOptions(), parent=parent)
     )
-    state.apply(SegmentsCut(index, 0, ((2, 3, bytes(DIGEST_BYTES)),), b"abc"))
-    state.apply(RangeDone(index, 0, 2, 0, Stored(b"%d" % index, 9, 0, 9, ()), b"peer"))
+    two_tasks = 2, len(b"abc"), bytes(DIGEST_BYTES)
+    state.apply(SegmentsCut(index, first=0, pieces=(two_tasks,), arguments=b"abc"))
+    result = Stored(b"%d" % index, blob_size=9, offset=0, size=9)
+    state.apply(RangeDone(index, lo=0, hi=2, first=0, result=result, peer=b"peer"))
 
 
 def test_only_what_came_before_the_loop_stays_however_long_it_runs() -> None:
@@ -33,18 +35,19 @@ def test_only_what_came_before_the_loop_stays_however_long_it_runs() -> None:
         run_stage(state, index)
         state.apply(FilesAnswered(0, b"within", ("a",), change=False, answer=b""))
         run_stage(state, index + 1, parent=(index, 0))
-        state.apply(Checkpointed(0, ((0, 1),), (0, 0), b"%d" % index, ((b"state %d" % index, 9),)))
-    for each in (state, decode_state(encode_state(state))):
-        assert (list(each.stages), each.next_stage, each.inline_bytes, len(each.names.blobs)) == (
-            [0, 1],
-            200,
-            6,
-            2,
+        first_stage, blob = (0, 1), (b"state %d" % index, 9)
+        state.apply(
+            Checkpointed(
+                loop=0, stages=(first_stage,), lengths=(0, 0), state=b"%d" % index, blobs=(blob,)
+            )
         )
+    for each in (state, decode_state(encode_state(state))):
+        assert list(each.stages) == [0, 1]
+        assert each.next_stage == 200
+        assert each.inline_bytes == 2 * len(b"abc")
+        assert len(each.names.blobs) == 2
         assert each.answers == [listing]
         assert sorted(stored.blob for stored in each.blobs()) == [b"0", b"1", b"state 198"]
-        assert (each.checkpoints[0].state, each.tallies, each.dropped.done) == (
-            b"198",
-            {b"peer": 400},
-            396,
-        )
+        assert each.checkpoints[0].state == b"198"
+        assert each.tallies == {b"peer": 400}
+        assert each.dropped.done == 396
