@@ -13,6 +13,7 @@ import contextlib
 import errno
 import os
 import sys
+from collections import deque
 from datetime import UTC, datetime
 from typing import Any
 
@@ -23,11 +24,18 @@ from fsspec.utils import stringify_path
 from grid.api.extension import fs, has_magic
 from grid.data.open_files import CachedReader, Reader, ReaderForThreads
 
+MADE_FOLDERS_MAX = 1024
+"""The number of recently made folders that can be listed while they are empty."""
+
 
 class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
     """The files of the grid that this machine or job belongs to. fsspec documents the methods."""
 
     protocol = "grid"
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._made: deque[str] = deque(maxlen=MADE_FOLDERS_MAX)
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
@@ -60,7 +68,16 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
             return "directory" if fs.stat(self._strip_protocol(path)).is_dir else "file"
         return None
 
+    def mkdir(self, path: Any, create_parents: bool = True, **kwargs: Any) -> None:
+        """Remember a folder, because DuckDB lists the one that it has just made."""
+        self._made.append(self._strip_protocol(path))
+
+    def makedirs(self, path: Any, exist_ok: bool = False) -> None:
+        self.mkdir(path)
+
     def ls(self, path: Any, detail: bool = True, **kwargs: Any) -> list[Any]:
+        if self._strip_protocol(path) in self._made and not self.exists(path):
+            return []
         return [
             _details(info) if detail else info.path
             for info in fs.ls(self._strip_protocol(path)).warn_if_stale()
@@ -171,6 +188,7 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         fs.remove(self._strip_protocol(path))
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
+        self._made.clear()
         if maxdepth is not None:
             fs.remove(*filter(self.isfile, self.expand_path(path, recursive, maxdepth)))
             return

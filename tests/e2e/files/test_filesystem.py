@@ -231,6 +231,8 @@ print(
     duckdb.sql("SELECT sum(x) FROM 'grid://t/*.parquet'").fetchall()[0][0],
     pl.scan_pyarrow_dataset(ds.dataset("t", filesystem=fs)).collect()["x"].sum(),
 )
+duckdb.sql("COPY frame TO 'grid://by' (FORMAT parquet, PARTITION_BY k)")
+assert duckdb.sql("SELECT sum(x) FROM 'grid://by/*/*.parquet'").fetchall() == [(10,)]
 frame.to_csv("grid://c.csv.gz")
 frame.to_parquet("grid://hive", partition_cols=["k"])
 print(pd.read_csv("grid://c.csv.gz").x.sum(), pd.read_parquet("grid://hive", filters=[("k", "=", 1)]).x.sum())
