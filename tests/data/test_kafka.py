@@ -62,36 +62,42 @@ def small_batches(monkeypatch):
 
 def test_idle_transactional_partition_outlives_its_retention(broker):
     broker.partitions[0].commit(b"a", b"b")
-    batch = kafka.read(broker.url, False, None)
+    batch = kafka.read(broker.url, follow=False, position=None)
     assert batch.records == {0: [b"a", b"b"]}
     broker.partitions[0].expire()
     broker.partitions[0].commit(b"c")
-    assert kafka.read(broker.url, False, batch.position).records == {0: [b"c"]}
+    assert kafka.read(broker.url, follow=False, position=batch.position).records == {0: [b"c"]}
 
 
 @pytest.mark.parametrize("number", [0, 1, 2], ids=["read before", "empty before", "added"])
 def test_messages_that_retention_deleted_unread_are_noticed(broker, number):
     broker.partitions[0].write(b"a")
-    position = kafka.read(broker.url, False, None).position
+    position = kafka.read(broker.url, follow=False, position=None).position
     broker.partitions.append(Partition())
     broker.partitions[number].write(b"lost")
     broker.partitions[number].expire()
     broker.partitions[number].write(b"b")
     with pytest.raises(OSError, match=f"partition {number} .* deleted unread.*reset=earliest"):
-        kafka.read(broker.url, False, position)
-    skipping = kafka.read(f"{broker.url}?auto.offset.reset=earliest", False, position)
+        kafka.read(broker.url, follow=False, position=position)
+    skipping = kafka.read(
+        f"{broker.url}?auto.offset.reset=earliest", follow=False, position=position
+    )
     assert skipping.records == {number: [b"b"]}
 
 
 def test_stream_starts_at_the_oldest_message_and_skips_tombstones(broker):
     broker.partitions[0] = Partition(start=7, end=7)
     broker.partitions[0].write(b"a", None, b"", None)
-    assert kafka.read(broker.url, False, None) == ({0: [b"a", b""]}, [], {0: 11, 1: 0})
+    assert kafka.read(broker.url, follow=False, position=None) == (
+        {0: [b"a", b""]},
+        [],
+        {0: 11, 1: 0},
+    )
 
 
 def test_topic_that_was_created_anew_is_noticed(broker):
     with pytest.raises(OSError, match=r"partition ends at offset 0\. The topic was created anew"):
-        kafka.read(broker.url, False, {0: 5, 1: 0})
+        kafka.read(broker.url, follow=False, position={0: 5, 1: 0})
 
 
 @pytest.mark.parametrize(
@@ -106,18 +112,18 @@ def test_topic_that_was_created_anew_is_noticed(broker):
 def test_passing_errors_are_retried(broker, request_kind, code):
     broker.partitions[0].write(b"a", b"b")
     broker.errors[request_kind] += [code] * 3
-    assert kafka.read(broker.url, False, {0: 1, 1: 0}).records == {0: [b"b"]}
+    assert kafka.read(broker.url, follow=False, position={0: 1, 1: 0}).records == {0: [b"b"]}
     assert not broker.errors[request_kind]
 
 
 def test_partition_without_a_leader_is_not_awaited_forever(broker, monkeypatch):
     broker.partitions[0].write(b"a")
-    position = kafka.read(broker.url, False, None).position
+    position = kafka.read(broker.url, follow=False, position=None).position
     broker.partitions[1].leader = -1
     monkeypatch.setattr(kafka, "RETRY_S", PATIENCE_S)
     monkeypatch.setattr(kafka, "RECONNECT_S", 0)
     with pytest.raises(OSError, match="partition 1 has no leader, still after 0 seconds"):
-        kafka.read(broker.url, True, position)
+        kafka.read(broker.url, follow=True, position=position)
 
 
 @pytest.mark.parametrize(
@@ -133,71 +139,77 @@ def test_missing_or_forbidden_topic_is_explained(broker, request_kind, code, adv
     broker.partitions[0].write(b"a")
     broker.errors[request_kind] += [code] * 1000
     with pytest.raises(OSError, match=advice):
-        kafka.read(broker.url, False, None)
+        kafka.read(broker.url, follow=False, position=None)
 
 
 def test_account_needs_no_right_to_a_group(broker):
     broker.errors[codes.COORDINATOR] += [codes.GROUP_DENIED] * 1000
-    position = kafka.read(broker.url, False, None).position
+    position = kafka.read(broker.url, follow=False, position=None).position
     denials = broker.errors[codes.COORDINATOR]
-    until(lambda: kafka.read(broker.url, False, position) and len(denials) < 1000, "a denial")
+    until(
+        lambda: kafka.read(broker.url, follow=False, position=position) and len(denials) < 1000,
+        "a denial",
+    )
     broker.partitions[0].write(b"a")
-    assert kafka.read(broker.url, True, position).records == {0: [b"a"]}
+    assert kafka.read(broker.url, follow=True, position=position).records == {0: [b"a"]}
 
 
 def test_failed_login_is_explained_without_the_password(broker, monkeypatch):
     broker.password, url = b"a+b", f"{broker.url}{LOGIN}$KAFKA_PASSWORD"
     with pytest.raises(OSError, match=r"not set in the task.*--env KAFKA_PASSWORD"):
-        kafka.read(url, False, None)
+        kafka.read(url, follow=False, position=None)
     monkeypatch.setenv("KAFKA_PASSWORD", "hunter2")
     monkeypatch.setattr(kafka, "REFUSALS_MAX", 2)
     for position in None, {0: 0, 1: 0}:
         with pytest.raises(OSError, match=r"Invalid password.*The login failed") as raised:
-            kafka.read(url, False, position)
+            kafka.read(url, follow=False, position=position)
         assert "hunter2" not in str(raised.value)
         assert "still after" not in str(raised.value)
     monkeypatch.setenv("KAFKA_PASSWORD", "a+b")
-    assert kafka.read(url, False, None).behind == []
+    assert kafka.read(url, follow=False, position=None).behind == []
 
 
 def test_reads_share_a_connection_and_may_start_anywhere(broker):
     broker.partitions[0].write(b"a", b"b")
     url, broker.password = f"{broker.url}{LOGIN}x", b"x"
-    kafka.read(url, False, None)
+    kafka.read(url, follow=False, position=None)
     connection = kafka._idle[url][0]
     for offset, values in (1, [b"b"]), (0, [b"a", b"b"]):
-        assert kafka.read(url, False, {0: offset, 1: 0}).records == {0: values}
+        assert kafka.read(url, follow=False, position={0: offset, 1: 0}).records == {0: values}
     assert kafka._idle[url][0] is connection
 
 
 def test_connection_is_closed_once_it_is_idle(broker):
-    kafka.read(broker.url, False, None)
+    kafka.read(broker.url, follow=False, position=None)
     connection, timer = kafka._idle[broker.url]
     timer.function(*timer.args)
     assert not kafka._idle
     with pytest.raises(RuntimeError, match="closed"):
-        connection.read(False, None)
+        connection.read(follow=False, position=None)
 
 
 def test_unknown_certificate_is_explained(broker, tmp_path):
     broker.tls = self_signed(tmp_path)
     url = f"{broker.url}?security.protocol=SSL"
     with pytest.raises(OSError, match=r"certificate verify failed.*Add ssl.ca.location=FILE"):
-        kafka.read(url, False, None)
+        kafka.read(url, follow=False, position=None)
     with pytest.raises(OSError, match=r"ssl.ca.location.*must exist on the machine that reads"):
-        kafka.read(f"{url}&ssl.ca.location={tmp_path}/missing", False, None)
-    assert kafka.read(f"{url}&ssl.ca.location={tmp_path}/cert", False, None).behind == []
+        kafka.read(f"{url}&ssl.ca.location={tmp_path}/missing", follow=False, position=None)
+    assert (
+        kafka.read(f"{url}&ssl.ca.location={tmp_path}/cert", follow=False, position=None).behind
+        == []
+    )
 
 
 def test_port_that_expects_another_protocol_is_explained(broker, monkeypatch):
     monkeypatch.setattr(kafka, "CONNECT_S", 0.2)
     with pytest.raises(OSError, match=r"security\.protocol in the URL|the port expects TLS"):
-        kafka.read(f"{broker.url}?security.protocol=SSL", False, None)
+        kafka.read(f"{broker.url}?security.protocol=SSL", follow=False, position=None)
 
 
 def test_password_before_the_host_is_refused_and_not_shown(broker):
     with pytest.raises(ValueError, match="must have the form") as raised:
-        kafka.read(broker.url.replace("//", "//ada:hunter2@"), False, None)
+        kafka.read(broker.url.replace("//", "//ada:hunter2@"), follow=False, position=None)
     assert "hunter2" not in str(raised.value)
 
 
@@ -220,7 +232,12 @@ def test_backlog_is_read_in_time_order(broker, times, timestamp, first_batch_rea
             broker.partitions[number].write(b"%04d" % at, at_ms=timestamp(number, at))
     progress, counted, watermarks = stream._Progress(), 0, []
     while not watermarks or watermarks[-1] < float("inf"):
-        stream._advance(progress, RULES, kafka.read(broker.url, False, progress.position), False)
+        stream._advance(
+            progress,
+            RULES,
+            kafka.read(broker.url, follow=False, position=progress.position),
+            follow=False,
+        )
         counted += sum(window.count for window in progress.complete)
         watermarks.append(progress.open.watermark_s)
     assert first_batch_reaches_s <= watermarks[0] < 600
@@ -255,7 +272,12 @@ def test_checkpoint_of_871222d_resumes(broker):
     broker.partitions[1].commit(b"14")
     broker.partitions[2].write(b"15", b"25")
     progress = pickle.loads(base64.b64decode(CHECKPOINT_OF_871222D))
-    stream._advance(progress, RULES, kafka.read(broker.url, False, progress.position), False)
+    stream._advance(
+        progress,
+        RULES,
+        kafka.read(broker.url, follow=False, position=progress.position),
+        follow=False,
+    )
     assert progress.complete == [Window(10, 20, "k", 5, 65), Window(20, 30, "k", 1, 25)]
 
 
@@ -268,5 +290,5 @@ def test_this_release_and_871222d_take_turns_at_reading(broker):
     position = None
     for turn, read in enumerate([kafka.read, old["read"], kafka.read]):
         broker.partitions[0].commit(b"%d" % turn)
-        records, behind, position = read(broker.url, False, position)
+        records, behind, position = read(broker.url, follow=False, position=position)
         assert (records, behind, type(position)) == ({0: [b"%d" % turn]}, [], dict)

@@ -237,7 +237,7 @@ def test_file_that_is_overwritten_during_every_poll_is_an_error(
     monkeypatch.setattr(files, "POLL_S", 0)
     monkeypatch.setattr(files, "SPOILED_POLLS_MAX", 3)
     with pytest.raises(OSError, match="overwritten during each of 3 attempts"):
-        files.read(stream.source, True, stream.position)
+        files.read(stream.source, follow=True, position=stream.position)
 
 
 @pytest.mark.parametrize("mode", ["ab", "wb"])

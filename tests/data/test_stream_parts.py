@@ -141,7 +141,7 @@ def test_file_that_only_some_machines_have_asks_for_tags(tmp_path: Path) -> None
     with pytest.raises(FileNotFoundError, match="tags="):
         Tail(tmp_path / "log")(follow=False)
     with pytest.raises(OSError, match="each have their own"):
-        files.poll(str(tmp_path), True, files.Position({}, "another machine", 0))
+        files.poll(str(tmp_path), follow=True, position=files.Position({}, "another machine", 0))
 
 
 def test_socket_that_breaks_is_connected_again(
@@ -150,7 +150,7 @@ def test_socket_that_breaks_is_connected_again(
     monkeypatch.setattr(tcp, "WAIT_S", 0)
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
-        tcp.Socket(f"tcp://127.0.0.1:{server.getsockname()[1]}", True) as read,
+        tcp.Socket(f"tcp://127.0.0.1:{server.getsockname()[1]}", follow=True) as read,
     ):
         position, lines = None, []
         for parts in ([b"a\nb", b"c\ncut sh"], [b"d\n"]):
@@ -170,7 +170,7 @@ def test_kafka_offset_that_the_broker_lacks_is_an_error() -> None:
     producer.produce(url.rpartition("/")[2], b"only", partition=0)
     producer.flush()
     with pytest.raises(OSError, match="out of range"):
-        kafka.read(url, False, {0: 99})
+        kafka.read(url, follow=False, position={0: 99})
 
 
 def kafka_topic() -> tuple[Any, str]:

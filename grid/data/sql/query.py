@@ -153,8 +153,8 @@ def _run_within_memory(text: str, found: dict[str, Table]) -> Result:
     """Run the query, and once more in frugal mode if it may have run out of memory."""
     try:
         with _unless_out_of_memory():
-            return refit.retried(functools.partial(_run, text, found, False), found)
-        return refit.retried(functools.partial(_run, text, found, True), found)
+            return refit.retried(functools.partial(_run, text, found, frugal=False), found)
+        return refit.retried(functools.partial(_run, text, found, frugal=True), found)
     except MemoryError as error:
         raise SqlError(
             "a task of the query ran out of memory, even with smaller partitions. "

@@ -299,7 +299,7 @@ class _Poll:
                     f"{seen.path} was removed before the stream had read all of it: "
                     "keep the source's files for longer"
                 )
-            if seen.compressed or not paths.isdisjoint(log_files.originals(seen.path, True)):
+            if seen.compressed or not paths.isdisjoint(log_files.originals(seen.path, follow=True)):
                 continue  # The file was rotated earlier, so its removal is routine.
             # Files may be removed from a folder all the time, so that is reported only once.
             self._tell(

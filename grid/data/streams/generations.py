@@ -106,7 +106,9 @@ class Sighting(msgspec.Struct, array_like=True):
     def is_beginning_of(self, file: File) -> bool:
         """Return whether `file` begins with the text that was seen."""
         if self.compressed:
-            return file.size >= self.size and self.fingerprint == file.fingerprint(self.size, True)
+            return file.size >= self.size and self.fingerprint == file.fingerprint(
+                self.size, stored=True
+            )
         return file.length >= self.length and self.fingerprint == file.fingerprint(self.length)
 
 
@@ -307,7 +309,9 @@ def sight(generation: Generation, file: File) -> Sighting:
             return msgspec.structs.replace(seen, path=file.path, length=length)
     stamp = file.path, file.inode, file.size, file.mtime_ns
     if file.compressed:
-        return Sighting(*stamp, file.known_length or 0, file.fingerprint(file.size, True), True)
+        return Sighting(
+            *stamp, file.known_length or 0, file.fingerprint(file.size, stored=True), settled=True
+        )
     length = file.length
     if length and file.text(length - 1, 1) == b"\0":
         # The writer may have reserved this space, and will then overwrite it.

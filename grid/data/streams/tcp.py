@@ -56,7 +56,7 @@ class Socket:
     def _read(self, position: bool | None) -> Batch:
         if self._socket is None:
             self._socket = self._connect(again=bool(position))
-            return Batch({}, [0], True)
+            return Batch({}, [0], position=True)
         try:
             data = self._socket.recv(BATCH_BYTES)
         except OSError:
@@ -66,14 +66,14 @@ class Socket:
         if not data:
             last = b"" if self._follow else self._rest
             self.__exit__()
-            return Batch({0: lines_of(last)}, [], True)
+            return Batch({0: lines_of(last)}, [], position=True)
         whole, end, self._rest = (self._rest + data).rpartition(b"\n")
         if len(self._rest) > BATCH_BYTES:
             raise ValueError(
                 f"{self._url} sent a line of more than {BATCH_BYTES >> 20} MiB: "
                 "a stream reads lines of text"
             )
-        return Batch({0: lines_of(whole + end)}, [0], True)
+        return Batch({0: lines_of(whole + end)}, [0], position=True)
 
     def _connect(self, again: bool) -> socket.socket:
         if again:

@@ -176,5 +176,5 @@ def test_pointer_in_place_of_parquet_is_named() -> None:
 def test_script_of_an_earlier_release_is_not_asked_to_rewrite_files(here: Path) -> None:
     duck("a.parquet", f"SELECT '{ID}'::UUID u")
     table = Table(grid.files(here / "a.parquet"))
-    result = grid.submit(tasks.whole_query, "FROM t", {"t": table}, False).result()
+    result = grid.submit(tasks.whole_query, "FROM t", {"t": table}, frugal=False).result()
     assert list(result) == [(bytes.fromhex(ID.replace("-", "")),)]

@@ -75,7 +75,7 @@ def test_sort_merge_join_applies_its_inequality_to_the_right_columns(
     for items in ("a.k", "a.id") if kind in ("SEMI", "ANTI") else ("a.k, a.v, b.k, b.v", "a.id"):
         text = f"SELECT {items} FROM a {kind} JOIN b ON a.k = b.k AND a.id > b.id"
         tables = query._tables(text, paths)
-        ours = (query._run if is_staged else query._run_whole)(text, tables, True)
+        ours = (query._run if is_staged else query._run_whole)(text, tables, frugal=True)
         assert sorted(ours, key=repr) == sorted(duck.sql(text).fetchall(), key=repr)
     assert "SortMergeJoin" in query._plan(text, tables, frugal=True, explain=True).text
 

@@ -107,7 +107,7 @@ def open_session(
     runtime = (
         runtime.with_fair_spill_pool(pool) if frugal else runtime.with_greedy_memory_pool(pool)
     )
-    session = SessionContext(config.with_information_schema(True), runtime)
+    session = SessionContext(config.with_information_schema(enabled=True), runtime)
     udfs.register(session)
     return session
 
@@ -156,7 +156,8 @@ def frame_of(
 
     from grid.data.sql.language.translate import translate
 
-    options = SQLOptions().with_allow_ddl(False).with_allow_dml(False).with_allow_statements(False)
+    options = SQLOptions().with_allow_ddl(allow=False).with_allow_dml(allow=False)
+    options = options.with_allow_statements(allow=False)
     plan = functools.partial(session.sql, options=options)
     shown = [name for name, table in tables.items() if not table.hidden]
     translated = translate(query, shown, plan, huge, check, is_view)

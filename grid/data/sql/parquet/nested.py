@@ -41,7 +41,7 @@ def with_members(kind: Any, fields: Sequence[Any]) -> Any:
     if shape(kind) == "struct":
         return pa.struct(fields)
     if shape(kind) == "map":
-        return pa.map_(fields[0].with_nullable(False), fields[1])
+        return pa.map_(fields[0].with_nullable(nullable=False), fields[1])
     if pa.types.is_large_list(kind):
         return pa.large_list(fields[0])
     return pa.list_(fields[0], getattr(kind, "list_size", -1))

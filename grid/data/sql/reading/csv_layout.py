@@ -54,60 +54,83 @@ def guess(
 
     `model` is the layout of the table's first file. An empty file's layout has no names.
     """
-    skip, verbatim = options.get("skip", 0), options.get("verbatim", False)
+    skip = options.get("skip", 0)
     blocks = without_lines(blocks, skip)
+    head = _head(blocks)
+    blocks = itertools.chain([head], blocks)
+    if model and not skip and _is_like(head, model):
+        return model, blocks
+    sample, skipped, declared = _sample(head)
+    delim = options.get("delim") or declared or ("\t" if kind == "tsv" else "")
+    is_padded = len(delim) == 2 and delim[1] == " " != delim[0]
+    syntax = _syntax(sample, delim[0] if is_padded else delim, options)
+    texts, rows = _rows(sample, syntax)
+    doubts = _doubts_of_tabs(sample, syntax, rows, options) if kind == "tsv" else {}
+    title = 0 if "skip" in options else title_rows(rows, options.get("header", True))
+    skipped += _lines(texts[:title])
+    titles = (text for text, row in zip(texts[:title], rows, strict=False) if any(row))
+    if said := next(titles, b""):
+        doubts["skip"] = (
+            f"begins with a title, which was left out: '{shown(said.strip())}'. To say where the "
+            f"table begins, write read_csv(…, skip = {skipped})"
+        )
+    blocks = without_lines(blocks, skipped)
+    if not rows[title:]:
+        return Layout(syntax, (), 0, b"", 0, is_padded=False, doubts={}), blocks
+    layout = Layout(syntax, (), skip + skipped, b"", 0, is_padded, doubts)
+    text, known = texts[title].rstrip(b"\r\n"), model.names if model else ()
+    return _with_names(layout, text, rows[title:], known, options), blocks
+
+
+def _head(blocks: Iterator[bytes]) -> bytes:
+    """Take enough blocks to reach beyond the header, however long that is."""
     head = b""
-    # The sample must reach beyond the header, however long that is.
     while len(head) < HEAD_BYTES_MAX and len(head.split(b"\n", SAMPLE_ROWS)) <= SAMPLE_ROWS:
         if (block := next(blocks, None)) is None:
             break
         head += block
-    if model and not skip and _is_like(head, model):
-        return model, itertools.chain([head], blocks)
+    return head
+
+
+def _sample(head: bytes) -> tuple[bytes, int, str]:
+    """Return the first whole lines, the number of lines before them, and a declared delimiter."""
     lines = head[:HEAD_BYTES_MAX].splitlines(keepends=True)[: SAMPLE_ROWS * 2]
     sample = b"".join(lines[:-1] if len(head) > HEAD_BYTES_MAX else lines) or head
     # Files that are exported for Excel may declare their delimiter.
     declared = re.match(rb"(?:sep=([\t -~])(?:\r\n?|\n))?[\r\n]*", sample)
     assert declared
-    sample, skipped = sample[declared.end() :], len(declared[0].splitlines())
-    delim = options.get("delim") or (declared[1] or b"").decode()
-    if not delim and kind == "tsv":
-        delim = "\t"
-    is_padded = len(delim) == 2 and delim[1] == " " != delim[0]
-    syntax = _syntax(sample, delim[0] if is_padded else delim, options)
-    texts, rows = _rows(sample, syntax)
-    doubts = {}
-    if (
-        kind == "tsv"
-        and "delim" not in options
-        and not verbatim
-        and all(len(row) == 1 for row in rows)
-    ):
-        other = _syntax(sample, "", options)
-        if other.delim != syntax.delim and _fit(_rows(sample, other)[1])[0] > 1 / 2:
-            doubts["delim"] = (
-                f"has no tabs, so it was read as one column. To split it, write read_csv(…, delim "
-                f"= '{other.delim}'), and otherwise delim = '\\t'"
-            )
-    title = 0 if "skip" in options else title_rows(rows, options.get("header", True))
-    if said := next(
-        (text for text, row in zip(texts[:title], rows, strict=False) if any(row)), b""
-    ):
-        doubts["skip"] = (
-            f"begins with a title, which was left out: '{shown(said.strip())}'. To say where the "
-            f"table begins, write read_csv(…, skip = {skipped + _lines(texts[:title])})"
-        )
-    skipped += _lines(texts[:title])
-    blocks = without_lines(itertools.chain([head], blocks), skipped)
-    if not rows[title:]:
-        return Layout(syntax, (), 0, b"", 0, False, {}), blocks
-    first, *body = rows[title:]
-    text, given = texts[title].rstrip(b"\r\n"), options.get("names", ())
-    has_header, known = options.get("header"), model.names if model else ()
+    return sample[declared.end() :], len(declared[0].splitlines()), (declared[1] or b"").decode()
+
+
+def _doubts_of_tabs(
+    sample: bytes, syntax: Syntax, rows: list[Row], options: Options
+) -> dict[str, str]:
+    """Return the doubt about a TSV file without tabs, if another delimiter would fit it."""
+    if "delim" in options or options.get("verbatim") or any(len(row) != 1 for row in rows):
+        return {}
+    other = _syntax(sample, "", options)
+    if other.delim == syntax.delim or _fit(_rows(sample, other)[1])[0] <= 1 / 2:
+        return {}
+    return {
+        "delim": "has no tabs, so it was read as one column. To split it, write "
+        f"read_csv(…, delim = '{other.delim}'), and otherwise delim = '\\t'"
+    }
+
+
+def _with_names(
+    layout: Layout, text: bytes, rows: list[Row], known: tuple[str, ...], options: Options
+) -> Layout:
+    """Complete `layout` from the first of `rows`, whose line is `text`, and may be a header.
+
+    `known` has the names in the table's first file.
+    """
+    first, *body = rows
+    given, verbatim = options.get("names", ()), options.get("verbatim", False)
+    has_header = options.get("header")
     if has_header is None:
         has_header, is_sure = is_header(first, body, given or known)
         if not is_sure:
-            doubts["header"] = (
+            layout.doubts["header"] = (
                 f"begins with '{shown(text)}', which was read as "
                 f"{'the header' if has_header else 'data'}. To say whether it is a header, write "
                 "read_csv(…, header = true) or header = false"
@@ -124,18 +147,15 @@ def guess(
         own = [""] * len(first)
     own = [*given, *own[len(given) :]]
     unnamed = len([*itertools.takewhile(lambda name: not name, own[:0:-1])])
+    syntax, is_padded = layout.syntax, layout.is_padded
     if "delim" not in options and not verbatim and syntax.delim.encode() + b" " in text:
         is_padded = not re.search(syntax.pattern(r"D[^ ]"), _unquoted(text, syntax))
-    layout = Layout(
-        syntax,
-        tuple(unique(own)),
-        skip + skipped,
-        text if has_header else b"",
-        unnamed if has_header and not verbatim else 0,
-        is_padded,
-        doubts,
+    return layout._replace(
+        names=tuple(unique(own)),
+        header=text if has_header else b"",
+        unnamed=unnamed if has_header and not verbatim else 0,
+        is_padded=is_padded,
     )
-    return layout, blocks
 
 
 def unique(own: Sequence[str]) -> list[str]:
@@ -218,7 +238,7 @@ def _fit(rows: list[Row]) -> tuple[float, bool, float, int]:
     The right delimiter gives all rows the width of the header. If several do, the right one needs
     no title to explain the first row, and then leaves fewer other delimiters within text.
     """
-    title = title_rows(rows, True)
+    title = title_rows(rows, has_header=True)
     has_title = any(map(any, rows[:title]))
     rows = [row for row in rows[title:] if row != [""]]
     if not rows or len(rows[0]) == 1:

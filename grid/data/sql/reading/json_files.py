@@ -269,5 +269,7 @@ def _blocks_of_871222d(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
         head = b""
         if not block.isspace():
             yield pyarrow.json.read_json(
-                pa.BufferReader(block), pyarrow.json.ReadOptions(False, len(block) + 1), parsing
+                pa.BufferReader(block),
+                pyarrow.json.ReadOptions(use_threads=False, block_size=len(block) + 1),
+                parsing,
             )

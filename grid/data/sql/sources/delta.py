@@ -157,7 +157,7 @@ def rewrite_delta_file(
         # `kept` may end at the last deleted row, before the end of the file, so it is padded with
         # True.
         masks = [] if kept is None else [kept]
-        mask = pa.concat_arrays([*masks, pa.repeat(True, source.metadata.num_rows)])
+        mask = pa.concat_arrays([*masks, pa.repeat(value=True, size=source.metadata.num_rows)])
 
         def batches() -> Iterator[Any]:
             start = 0

@@ -44,7 +44,8 @@ def snapshot(place: Place, files: Files, takes_parts: bool) -> Table:
 
     This function runs in the script. Raises SqlError if the table can't be read.
     """
-    schema, direct, others = grid.submit(read_iceberg_metadata, place, files, True).result()
+    # A keyword would keep the call from matching one that an earlier release has recorded.
+    schema, direct, others = grid.submit(read_iceberg_metadata, place, files, True).result()  # noqa: FBT003
     renamed = json.loads((schema.metadata or {}).get(_RENAMED, "{}") if takes_parts else "{}")
     schema, rewritten = schema.remove_metadata(), []
     groups: dict[tuple[str, ...], list[grid.File]] = {}
