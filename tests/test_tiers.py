@@ -96,7 +96,7 @@ def test_the_workflow_runs_all_that_everything_does_but_the_benchmarks():
     parts = matrix.partition("steps:")[0].replace("-", "").split()
     tests = [part for part in parts if part.startswith("tests:")]
     assert tests == [f"tests:{number}/{len(tests)}" for number in range(1, len(tests) + 1)]
-    assert {*parts} - {*tests} == {"checks", "readme", *environments}
+    assert {*parts} - {*tests} == {"checks", "readme", "training", *environments}
 
 
 def test_no_slow_file_is_too_costly_for_a_share():
