@@ -129,7 +129,7 @@ KNOWN = {
         "date_sub('2024-03-01', n)": "2024-02-27",
         "dateadd(year, -n, d)": "2021-01-31",
         "dateadd('hour', n, d)": "2024-01-31 03:00:00",
-        "d + INTERVAL 36 HOUR": "2024-02-01",
+        "d + INTERVAL 36 HOUR": "2024-02-01 12:00:00",
         "d LIKE '2024-01%' AND a LIKE '%31 23:%'": "True",
         "(a - d)::bigint / 1e9": "84605.25",
         "date_trunc('month', d)::bigint": "1704067200000000000",

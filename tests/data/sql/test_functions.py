@@ -103,7 +103,8 @@ def test_rows_are_those_of_duckdb(here: Path, data: Any, capsys: Any, name: str)
     )
     assert same(ours, theirs), (ours, theirs)
     assert "pivot" not in name or result.to_arrow().column_names == expected.columns
-    assert capsys.readouterr().err == ""
+    # These two cases use `first` without an order, and the class `\w`.
+    assert bool(capsys.readouterr().err) == (name in ("no rows", "scalars"))
 
 
 def test_functions_in_python_are_divided_among_tasks(here: Path, data: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -17,8 +18,6 @@ from tests.data.sql.differential import cases
 
 ORDERS = {"id": [1, 2, 3], "Price": [10, 20, 30]}
 PAID = {"ID": [1, 3], "day": ["mon", "tue"]}
-UNPLANNED = (224, 275)
-"""The seeds of valid queries that DataFusion fails to plan, with an error about its own columns."""
 BIGINT_MAX = (1 << 63) - 1
 
 
@@ -37,8 +36,9 @@ def rows(query: str, **tables: Any) -> list[tuple[Any, ...]]:
 def test_random_queries_are_answered_as_by_duckdb(here: Path, first: int) -> None:
     found = list(cases.outcomes(range(first, first + cases.SEEDS_PER_DATA_SET), here))
     assert [each.report for each in found if each.verdict in (cases.DIFFERENT, cases.FAILED)] == []
-    refused = [each for each in found if each.verdict != cases.EQUAL and each.seed not in UNPLANNED]
-    assert [each.report for each in refused if "overflow" not in each.reason.lower()] == []
+    refused = [each for each in found if each.verdict != cases.EQUAL]
+    is_clear = re.compile(r"(?i)overflow|the query is valid, but").search
+    assert [each.report for each in refused if not is_clear(each.reason)] == []
 
 
 @pytest.mark.parametrize(

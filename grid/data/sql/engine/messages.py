@@ -41,6 +41,17 @@ _DUMP = re.compile(r"\s*(?:\b\w+[(\[]+)*\b\w+ \{ |\b[A-Z]\w+\(\[?[A-Z]\w+\(")
 """Matches the start of a Rust value in its debug format, such as `Some(Ident { value: …`."""
 _OWN_ERROR = re.compile(r"""value: SqlError\((('|")(?:\\.|(?!\2)[^\\])*\2)\), traceback""")
 """Matches a SqlError from a function in `language/udfs.py`. The group is its message's `repr`."""
+_OWN_PLAN = re.compile(
+    r"Optimizer rule '|Internal error|Invalid \(non-executable\) plan|SanityCheckPlan"
+    r"|named \"\?table\?\"|named __(?:common_expr|scalar_sq|correlated_sq)"
+    r"|Schema contains (?:duplicate|qualified)|require unique expression names"
+)
+"""Matches the errors that DataFusion raises about its own rewriting of a query."""
+UNSUPPORTED = (
+    "the query is valid, but not supported in this form, because DataFusion can't plan it. "
+    "Try to write a subquery as a join, or to compute a complex key or a repeated expression in a "
+    "WITH query and give it a name"
+)
 _REWORDINGS = (
     (errors.SEVERAL_ROWS, errors.SEVERAL_ROWS),
     (
@@ -75,7 +86,8 @@ _REWORDINGS = (
     (
         r"does not support logical expression "
         r"(?:InSubquery|Exists|ScalarSubquery|SetComparison|OuterReferenceColumn)",
-        "a subquery of this form, or in this place, is not supported. Write it as a join",
+        "the query is valid, but a subquery of this form, or in this place, is not supported. "
+        "Write it as a join",
     ),
     (
         r"does not support logical expression WindowFunction",
@@ -120,7 +132,8 @@ _REWORDINGS = (
     ),
     (
         r"^Plan: \[.* does not satisfy",
-        "DataFusion can't plan a sort or a window of this query. Compute its keys in a subquery",
+        "the query is valid, but not supported, because DataFusion can't plan a sort or a window "
+        "of it. Compute the keys in a subquery",
     ),
     (
         r"(\S+) is too (?:large|small) to store in a \w+ of precision (\d+)",
@@ -152,6 +165,8 @@ def explained(error: BaseException, text: str) -> SqlError:
         return _syntax_error(found[1].replace('\\"', '"'), found[2], found[3], text)
     if found := re.match(r"Invalid function '(.*?)'", said):
         return errors.at_word(_no_function(found[1]), text, found[1])
+    if _is_engines_fault(error, said, text):
+        return SqlError(UNSUPPORTED)
     if found := re.match(r"No field named (\S*?\"?([^\s.\"]+)\"?)\.(?: |$)", said):
         return errors.at_word(errors.no_column(_tidied(found[1]), found[2], []), text, found[2])
     if found := re.match(r"table '(?:datafusion\.)?(?:public\.)?(.*)' not found", said):
@@ -162,6 +177,15 @@ def explained(error: BaseException, text: str) -> SqlError:
             return errors.at_word(_tidied(found.expand(message)), text, word)
     quoted = re.search(r"'([^'(]+)['(]", said)
     return errors.at_word(_tidied(said), text, quoted[1] if quoted else "")
+
+
+def _is_engines_fault(error: BaseException, said: str, text: str) -> bool:
+    """Return whether DataFusion has lost track of a plan of its own making."""
+    if is_in_data(error) or any(re.search(pattern, said) for pattern, _ in _REWORDINGS):
+        return False
+    if found := re.match(r"No field named (\S*?\"?([^\s.\"]+)\"?)\.(?: |$)", said):
+        return found[2].lower() not in text.lower() or bool(_OWN_PLAN.search(str(error)))
+    return said.startswith("No field named") or bool(_OWN_PLAN.search(str(error)))
 
 
 def _tidied(message: str) -> str:

@@ -28,6 +28,11 @@ from grid.data.sql.formats import StrPath
 TYPED = "/./"
 UNFINISHED = "_temporary"
 """The folder in which Spark and Hadoop keep the output of tasks that have not been committed."""
+_CHECKSUMS = re.compile(
+    r"(?i)((.*[._-])?(md5|sha\d*|b[23]|check|ck)_?sums?|(.*\.)?(md5|sha\d+|crc|sfv))"
+    r"(\.(txt|asc|sig|gpg))*"
+)
+"""Matches the names of lists of checksums, such as `SHA256SUMS`, `md5sum.txt` and `1.csv.md5`."""
 
 
 class Found(NamedTuple):
@@ -136,7 +141,9 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
         if file.name.startswith("~$") and formats.of_path(file, "") == "xlsx":
             continue
         is_alike = file.suffix in suffixes or not suffixes
-        if is_asked_for(tail) and (is_alike or not is_bare):
+        if is_bare and _CHECKSUMS.fullmatch(file.name) and len(files) > 1:
+            is_data = False
+        elif is_asked_for(tail) and (is_alike or not is_bare):
             is_data = True
         elif _is_hidden(tail):
             is_data = False
@@ -163,4 +170,5 @@ def _is_hidden(tail: Sequence[str]) -> bool:
 
 
 def _is_note(file: grid.File) -> bool:
-    return file.suffix in (".md", ".crc") or file.stem.upper() in ("README", "LICENSE")
+    is_text = file.suffix == ".md" or file.stem.upper() in ("README", "LICENSE")
+    return is_text or bool(_CHECKSUMS.fullmatch(file.name))

@@ -286,7 +286,11 @@ class Resolver:
                 break
         depth = scopes.index(each)
         if result and (not found or _prefers_alias(node, clause, found[0], depth)):
-            return self._aliased(node, clause, result, results.index(result) + 1)
+            value = self._aliased(node, clause, result, results.index(result) + 1)
+            if found and not depth and isinstance(clause, exp.Order) and result.item:
+                is_renamed = result.item.this.meta.get("field") is not found[0]
+                value.meta["hides_column"] = is_renamed and not combines_rows(result.item)
+            return value
         if not found and not each.is_known:
             return node
         field = self.one(found, node, [*scope.fields, *results])
@@ -407,7 +411,7 @@ def _label(item: exp.Expr) -> str:
     copy = exp.Paren(this=item.copy())
     for column in copy.find_all(exp.Column):
         column.set("table", None)
-        column.this.set("quoted", False)
+        column.this.set("quoted", value=False)
     return write(copy.this)
 
 

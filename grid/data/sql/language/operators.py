@@ -16,13 +16,16 @@ from sqlglot import exp
 
 from grid.data.sql.arrow import pa
 from grid.data.sql.language.dialect import build, call, operand
-from grid.data.sql.language.engine import cast, hidden, is_a, type_of
+from grid.data.sql.language.engine import cast, cast_in_place, hidden, is_a, type_of
+from grid.data.sql.language.numbers import exact, has_literal_fraction, is_whole
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.scopes import Field, matching
 from grid.data.sql.language.tree import in_aggregate, is_constant
 
 DIGITS_MAX = 38
 """The number of digits in DataFusion's widest ordinary decimal."""
+PLACES_MAX = 24
+"""A literal stays a float if the result would have more places, and so few digits before them."""
 _ARITHMETIC = {exp.Add: operator.add, exp.Sub: operator.sub, exp.Mul: operator.mul}
 
 
@@ -36,7 +39,7 @@ def _long_integer(node: exp.Expr, context: Context) -> Replacement:
 
 @rule(*_ARITHMETIC)
 def _arithmetic(node: exp.Expr, context: Context) -> Replacement:
-    left, right = _exact(node.this), _exact(node.expression)
+    left, right = exact(node.this), exact(node.expression)
     if left is not None and right is not None:
         with decimal.localcontext(prec=2 * DIGITS_MAX):
             value = _ARITHMETIC[type(node)](left, right)  # type: ignore[index]
@@ -48,12 +51,26 @@ def _arithmetic(node: exp.Expr, context: Context) -> Replacement:
             return None
     if is_a(node.this, "integer") and is_a(node.expression, "integer"):
         return _checked(node)
+    _as_decimal(node.this, left, node.expression)
+    _as_decimal(node.expression, right, node.this)
     return None
+
+
+def _as_decimal(node: exp.Expr, value: int | Decimal | None, other: exp.Expr) -> None:
+    """Make a literal such as 0.5 a decimal if `other` is one, since a float would lose cents."""
+    if not isinstance(value, Decimal) or not is_a(other, "decimal") or is_whole(other):
+        return
+    whole, _, places = f"{abs(value):f}".partition(".")
+    if type_of(other).scale + len(places) <= PLACES_MAX and len(whole + places) <= DIGITS_MAX:
+        kind = f"DECIMAL({len(whole + places)}, {len(places)})"
+        literal = cast(exp.Literal.string(f"{value:f}"), kind)
+        literal.meta.update(is_decimal=True, is_literal=True)
+        node.replace(literal)
 
 
 @rule(exp.Neg)
 def _negation(node: exp.Expr, context: Context) -> Replacement:
-    if _exact(node) is None and is_a(node.this, "integer"):
+    if exact(node) is None and is_a(node.this, "integer"):
         difference = exp.Sub(this=exp.Literal.number(0), expression=operand(node.this))
         difference.parent = node.parent
         return _checked(difference)
@@ -75,19 +92,9 @@ def _shift(node: exp.Expr, context: Context) -> Replacement:
     return call("greatest", cast(build(product, node.this, node.expression), kind))
 
 
-def _exact(node: exp.Expr) -> int | Decimal | None:
-    """Return the value of a number that is written without an exponent, or of a sum of such."""
-    node = node.unnest()
-    if isinstance(node, exp.Neg):
-        return None if (value := _exact(node.this)) is None else -value
-    if isinstance(node, exp.Literal) and node.is_number and "e" not in node.name.lower():
-        return int(node.name) if node.is_int else Decimal(node.name)
-    return node.meta.get("exact")
-
-
 def _bits(node: exp.Expr) -> int:
     """Return the number of bits that the magnitude of the integer expression `node` can have."""
-    if isinstance(value := _exact(node), int):
+    if isinstance(value := exact(node), int):
         return value.bit_length()
     return int(node.unnest().meta.get("bits") or type_of(node).bit_width)
 
@@ -135,8 +142,11 @@ def _division(node: exp.Expr, context: Context) -> Replacement:
     A huge sum is a decimal, and so is a mix of unsigned 64-bit integers and signed ones. As in
     DuckDB, `//` is an ordinary division if an operand is no integer.
     """
+    # In `100.0 * part / total`, the literal is there to get the precision of a float.
+    for side in filter(has_literal_fraction, (node.this, node.expression)):
+        cast_in_place(side, "DOUBLE")
     sides = node.this, node.expression
-    if all(map(_is_whole, sides)) and is_a(
+    if all(map(is_whole, sides)) and is_a(
         build("$1 % $2", *(each.copy() for each in sides)), "decimal"
     ):
         return cast(build("($1 - $1 % $2) / $2", *sides), f"DECIMAL({DIGITS_MAX}, 0)")
@@ -144,42 +154,6 @@ def _division(node: exp.Expr, context: Context) -> Replacement:
         # DataFusion would conclude from `a / 2 = 1` that `a` is 2 (apache/datafusion#25232).
         return hidden(build("$1 / $2", *sides))
     return build("$1 / $2", *sides) if isinstance(node, exp.IntDiv) else None
-
-
-def _is_whole(node: exp.Expr) -> bool:
-    """Return whether `node` is an integer, or a decimal that was computed from integers alone."""
-    if not is_a(node, "decimal"):
-        return is_a(node, "integer")
-    waiting: list[Field] = [Field("", item=node)]
-    seen = set()
-    while waiting:
-        if (field := waiting.pop()) in seen:
-            continue
-        seen.add(field)
-        parts = (
-            [n for n in field.item.walk(prune=_adds_no_fraction) if not _adds_no_fraction(n)]
-            if field.item
-            else []
-        )
-        is_stored = (
-            not field.item and not field.inputs and field.name and "decimal" in str(field.type)
-        )
-        if is_stored or any(each.meta.get("is_decimal") for each in parts):
-            return False
-        waiting += [*field.inputs, *(each.meta["field"] for each in parts if "field" in each.meta)]
-    return not type_of(node).scale
-
-
-def _adds_no_fraction(node: exp.Expr) -> bool:
-    """Return whether `node` is an integer, or only chooses, groups or orders the values around it.
-
-    The decimals within such a part don't make the whole expression a decimal.
-    """
-    is_choice = node.arg_key == "this" and isinstance(node.parent, exp.Case | exp.If)
-    is_clause = node.arg_key in ("where", "joins", "group", "having", "order", "partition_by")
-    # `is_a` keeps its answer in the node, which would be wrong for a part such as a window's call.
-    is_value = isinstance(node, exp.Column | exp.Cast | exp.Predicate | exp.Anonymous)
-    return is_choice or is_clause or (is_value and is_a(node.copy(), "integer", "boolean"))
 
 
 @rule(exp.Cast, exp.TryCast)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from sqlglot import exp
@@ -40,6 +40,13 @@ class Context:
 
     It is None if the plan only serves to choose what to fetch from a database.
     """
+
+    doubts: dict[str, None] = field(default_factory=dict)
+    """The findings of `ambiguities.py`, in their order."""
+
+    def doubt(self, text: str) -> None:
+        """Note that other engines give a part of the query another meaning."""
+        self.doubts[text] = None
 
     def error(self, message: str, node: exp.Expr) -> SqlError:
         """Return an error that points at `node` in the query."""

@@ -72,12 +72,18 @@ def _call(node: exp.Expr) -> None:
     if node.name.lower() in AGGREGATES:
         node.meta["is_aggregate"] = True
     # The parser takes `x -> x + 1` for an extraction from JSON.
-    if node.name == "json_extract" and node.expressions and node.index:
+    if node.name == "json_extract" and node.expressions:
         first, *rest = node.expressions
         if isinstance(first, exp.Column) and any(first in each.walk() for each in rest):
-            message = "lambda functions are not supported. Turn the list into rows with unnest()"
-            raise _RefusedError(message, "")
+            _lambda(node)
+    if re.fullmatch(r"(list_|array_)?(transform|filter|reduce|apply)", node.name.lower()):
+        _lambda(node)
     _null_treatment(node)
+
+
+def _lambda(node: exp.Expr) -> None:
+    message = "lambda functions are not supported. Turn the list into rows with unnest()"
+    raise _RefusedError(message, "")
 
 
 def _null_treatment(node: exp.Expr) -> None:
@@ -293,6 +299,8 @@ _REWRITES: dict[type[exp.Expr], Callable[[exp.Expr], None]] = {
     exp.DataType: _type,
     exp.Fetch: _limit,
     exp.Join: _join,
+    exp.Comprehension: _lambda,
+    exp.Lambda: _lambda,
     exp.Lateral: _unnest,
     exp.Limit: _limit,
     exp.Pivot: _pivot_statement,

@@ -39,6 +39,7 @@ class Checker:
         self._tables: dict[Field, str] = {}
         self._views: dict[str | None, list[Field]] = {}
         self._warned: set[str] = set()
+        self._doubts: dict[str, None] = {}
 
     def check(
         self,
@@ -50,8 +51,15 @@ class Checker:
         """Print a warning for each doubtful comparison in a translated `tree`, which uses `tables`.
 
         For a view, `view` is its key, and `scope` maps the names of its tables to their keys. A
-        view must be checked before the queries that use it.
+        view must be checked before the queries that use it. The findings of `ambiguities.py` in the
+        query and its views share one warning.
         """
+        self._doubts |= tree.meta["doubts"]
+        if self._doubts and not view:
+            findings = "".join(f"\n  {each}" for each in self._doubts)
+            print(
+                f"grid: warning: SQL engines disagree about this query:{findings}", file=sys.stderr
+            )
         self._views[view] = tree.meta.get("fields") or []
         for name, fields in tables.items():
             self._tables |= dict.fromkeys(fields or (), scope[name] if scope else name)

@@ -12,6 +12,7 @@ from grid.data.sql.errors import SqlError
 
 # Importing a module registers its rules. The rules for one node are tried in this order.
 from grid.data.sql.language import (  # noqa: F401
+    ambiguities,
     coercions,
     correlation,
     floats,
@@ -60,7 +61,8 @@ def translate(
             tree = rewritten(statement.tree.copy(), text)
             (resolver := Resolver(text, tables, plan)).query(tree, None, ())
             outer_joins.rename_namesakes(tree)
-            tree = rules.applied(tree, rules.Context(text, huge))
+            tree = rules.applied(tree, context := rules.Context(text, huge))
+            tree.meta["doubts"] = context.doubts
             if check:
                 check(tree, resolver.tables)
             return statement.prefix + write(with_hidden_orders(tree, is_view))

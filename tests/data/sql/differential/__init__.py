@@ -9,11 +9,9 @@ optional rules is the reference. The answers must be
 exactly equal. Each query therefore has only one right answer: its sorts leave no ties that matter,
 and its floats are small multiples of a power of two, whose sums are exact in any order.
 
-The differences that the manual lists are handled like this:
+Each case is compared twice:
 
-- DuckDB is told to divide integers as we do.
-- DuckDB's tables have wider integers than ours. It thus computes the true value where we must
-  either do the same or report an overflow.
-- No query divides by zero or divides decimals, casts a fraction to an integer, or computes with a
-  decimal and a literal such as 1.5, which is a float for us.
+- With DuckDB set to divide integers as we do, the answers must be equal. Its tables have wider
+  integers than ours, so it computes the true value where we must do the same or report an overflow.
+- With DuckDB's default settings, a query must be equal, be refused, or get a warning.
 """

@@ -53,6 +53,8 @@ ROWS_MAX = 100_000
 EQUAL, REFUSED, NO_REFERENCE = "equal", "refused by us", "without a reference"
 DIFFERENT, FAILED = "different", "internal error"
 _TRANSLATE, _OPEN_SESSION = translate.translate, session.open_session
+WARNED = "warned, and different under DuckDB's defaults"
+_stderr = io.StringIO()
 _INTERNAL = re.compile(r"(?i)internal error|assertion failed|panic|bug in DataFusion")
 
 
@@ -79,6 +81,7 @@ def outcomes(seeds: Iterable[int], folder: Path) -> Iterator[Outcome]:
             generator = Generator(random)
             text, _, is_sorted = generator.statement()
             text, plans = text.replace(ZONE, zone), (random.choice(WHOLE), random.choice(STAGED))
+            _stderr.truncate(_stderr.seek(0))
             reference = _reference(text, paths, None if generator.uses_own else duck)
             if isinstance(reference, list) and len(reference) > ROWS_MAX:
                 yield Outcome(seed, NO_REFERENCE, "too many rows", f"seed {seed}: {text}")
@@ -91,8 +94,29 @@ def outcomes(seeds: Iterable[int], folder: Path) -> Iterator[Outcome]:
                         verdict, reason = EQUAL, "only without DuckDB's optimizer"
                 if verdict in (DIFFERENT, FAILED):
                     break
+            if verdict == EQUAL and _differs_by_default(text, is_sorted, paths, reference, duck):
+                details = "DuckDB's default settings give other rows"
+                is_warned = "SQL engines disagree" in _stderr.getvalue()
+                verdict, reason = (EQUAL, WARNED) if is_warned else (DIFFERENT, details)
             head = f"seed {seed}: {verdict}, in {plan}, with the tables in {paths['a'].parent}"
             yield Outcome(seed, verdict, reason, f"{head}\n  {text}\n  {details}")
+
+
+def _differs_by_default(
+    text: str, is_sorted: bool, paths: dict[str, Path], ours: Any, duck: Any
+) -> bool:
+    """Return whether DuckDB, when it is not set to our dialect, answers with other rows."""
+    duck.execute("SET integer_division = false")
+    try:
+        theirs = duck.execute(_for_duckdb(text)).fetchmany(ROWS_MAX)
+        if _difference(ours, theirs, is_sorted) == "":
+            return False
+        second = _second_opinion(text, duck)
+        return compare(text, is_sorted, "one thread", paths, second)[0] == DIFFERENT
+    except duckdb.Error:
+        return False
+    finally:
+        duck.execute("SET integer_division = true")
 
 
 def load(number: int, zone: str, folder: Path, duck: Any) -> dict[str, Path]:
@@ -162,16 +186,21 @@ def compare(
         return FAILED, _reason(error), repr(error)
     if isinstance(theirs, Exception):
         return NO_REFERENCE, _reason(theirs), str(theirs)
+    details = _difference(ours, theirs, is_sorted)
+    return DIFFERENT if details else EQUAL, "", details
+
+
+def _difference(ours: Any, theirs: Any, is_sorted: bool) -> str:
     ours, theirs = ([tuple(map(_comparable, row)) for row in rows] for rows in (ours, theirs))
     extra, missing = Counter(ours) - Counter(theirs), Counter(theirs) - Counter(ours)
     if extra or missing:
         shown = [list(rows.elements())[:ROWS_SHOWN] for rows in (extra, missing)]
         counts = f"{len(ours)} rows, and the reference has {len(theirs)}"
-        return DIFFERENT, "", f"{counts}. Only ours: {shown[0]}. Only the reference's: {shown[1]}"
+        return f"{counts}. Only ours: {shown[0]}. Only the reference's: {shown[1]}"
     if is_sorted and ours != theirs:
         at = next(at for at, row in enumerate(ours) if row != theirs[at])
-        return DIFFERENT, "", f"row {at + 1} is {ours[at]}, and the reference's is {theirs[at]}"
-    return EQUAL, "", ""
+        return f"row {at + 1} is {ours[at]}, and the reference's is {theirs[at]}"
+    return ""
 
 
 def _answer(text: str, plan: str, paths: dict[str, Path]) -> list[tuple[Any, ...]]:
@@ -183,7 +212,7 @@ def _answer(text: str, plan: str, paths: dict[str, Path]) -> list[tuple[Any, ...
         mock.patch.object(grid, "slots", return_value=1 if plan == "one thread" else 2),
         mock.patch.object(planner, "BROADCAST_BYTES_MAX", broadcast),
         mock.patch.object(translate, "translate", _strict_translate),
-        contextlib.redirect_stderr(io.StringIO()),
+        contextlib.redirect_stderr(_stderr),
     ):
         used = {name: path for name, path in paths.items() if re.search(rf"(?i)\b{name}\b", text)}
         if "memory" in plan:

@@ -15,8 +15,9 @@ from grid.data.sql.language import floats
 from grid.data.sql.language.dialect import build
 from grid.data.sql.language.engine import cast, cast_in_place, is_a, type_of
 from grid.data.sql.language.functions.calls import Call, aggregate
-from grid.data.sql.language.rules import Replacement
-from grid.data.sql.language.tree import MODIFIERS, with_filter
+from grid.data.sql.language.numbers import has_literal_fraction
+from grid.data.sql.language.rules import Context, Replacement, rule
+from grid.data.sql.language.tree import MODIFIERS, is_call, with_filter
 
 DENOMINATOR_MAX = 10**9
 """The precision of a percentile's fraction. Multiplied by a list's length, it fits into 64 bits."""
@@ -65,9 +66,12 @@ def _sum(call: Call) -> Replacement:
 
 @aggregate("avg")
 def _avg(call: Call) -> None:
-    """Give a type to a column of nothing but nulls, which DataFusion can't average by groups."""
+    """Give a type to a column of nothing but nulls, which DataFusion can't average by groups.
+
+    Like a quotient, an average has the precision of a float if a literal such as 0.5 has entered.
+    """
     for value in call.arguments:
-        if is_a(value, "null"):
+        if is_a(value, "null") or has_literal_fraction(value):
             cast_in_place(value, "DOUBLE")
 
 
@@ -215,6 +219,13 @@ def _discrete_percentile(call: Call) -> Replacement:
         return build(f"array_element($1, {position})", values.copy(), top, bottom)
 
     return _at_fractions(call, wanted, at)
+
+
+@rule(exp.Array)
+def _list_of_fractions(node: exp.Expr, context: Context) -> None:
+    if is_call(node.parent, "quantile_cont", "percentile_cont", "approx_percentile_cont"):
+        message = "this function takes one fraction. For several, write percentile(x, [0.25, 0.5])"
+        raise context.error(message, node)
 
 
 @aggregate("percentile", "percentile_approx", "approx_percentile", "approx_quantile")

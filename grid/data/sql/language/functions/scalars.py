@@ -89,6 +89,37 @@ def _regexp_extract(call: Call) -> Replacement:
     return build(template, text, whole, f"${{{group.to_py() + 1}}}", *flags)
 
 
+@function("regexp_replace")
+def _regexp_replace(call: Call) -> None:
+    """End a group's number at its last digit, and keep a `$` that names no group as plain text.
+
+    DataFusion would read `$1_` as a group of the name "1_", and put in nothing for it.
+    """
+    _, pattern, replacement, *_ = call.plain(3, 4)
+    plain = re.sub(r"\\.|\[.+?\]", "", pattern.name)
+    names = re.findall(r"\((?!\?)|\(\?P?<(\w+)>", plain)
+    groups = {*names, *map(str, range(len(names) + 1))}
+
+    def spelled(found: re.Match[str]) -> str:
+        name = found[1]
+        if name is None:
+            return found[0]
+        return f"${{{name}}}" if name in groups or not pattern.is_string else f"${found[0]}"
+
+    if replacement.is_string:
+        replacement.set("this", re.sub(r"\$(?:\$|(\d+|\w+))", spelled, replacement.name))
+
+
+@rule(exp.Bracket)
+def _slice(node: exp.Expr, context: Context) -> None:
+    if is_a(node.this, "text"):
+        message = "text can't be indexed or sliced with [ ]. Write substr(text, start, length)"
+        raise context.error(message, node)
+    for each in node.expressions:
+        if isinstance(each, exp.Slice) and not (each.this and each.expression):
+            raise context.error("a slice needs both bounds, as in items[2:len(items)]", node)
+
+
 @rule(exp.SimilarTo)
 def _similar_to(node: exp.Expr, context: Context) -> None:
     """Match the whole text. DataFusion would accept a match of any part."""

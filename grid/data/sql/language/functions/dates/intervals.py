@@ -15,6 +15,7 @@ from grid.data.sql.language.dialect import build
 from grid.data.sql.language.engine import cast, is_a, type_of
 from grid.data.sql.language.functions.dates.timestamps import timestamp
 from grid.data.sql.language.rules import Context, Replacement, rule
+from grid.data.sql.language.scopes import Field
 from grid.data.sql.language.tree import ALL_COMPARISONS, is_volatile
 
 MICROSECONDS = {
@@ -29,6 +30,7 @@ MICROSECONDS = {
 """The length of each unit that has a fixed length."""
 MONTHS = {"month": 1, "quarter": 3, "year": 12, "decade": 120, "century": 1200, "millennium": 12000}
 """The length of each other unit."""
+_DAYS = frozenset({"day", "week", *MONTHS})
 _SPELLINGS = {
     "microsecond": "us usec",
     "millisecond": "ms msec",
@@ -73,7 +75,30 @@ def interval(count: exp.Expr, unit: str, size: int = 1) -> exp.Expr:
     amount = "CAST($1 AS BIGINT) * $2"
     if not is_a(count, "integer"):
         amount = "CAST(CAST($1 AS DOUBLE) * $2 AS DECIMAL(30, 12))"
-    return build(f"CAST(CAST({amount} AS VARCHAR) || ' {unit}' AS INTERVAL)", count, size)
+    span = build(f"CAST(CAST({amount} AS VARCHAR) || ' {unit}' AS INTERVAL)", count, size)
+    is_counted = is_a(count, "integer") or (count.is_string and count.name.lstrip("-").isdigit())
+    span.meta["is_whole_days"] = unit in _DAYS and is_counted
+    return span
+
+
+def is_whole_days(span: exp.Expr | Field) -> bool:
+    """Return True if an interval certainly has no time part."""
+    if isinstance(span, Field):
+        parts: list[exp.Expr | Field] = [span.item] if span.item else [*span.inputs]
+    elif "is_whole_days" in span.meta:
+        return bool(span.meta["is_whole_days"])
+    elif isinstance(span, exp.Column | exp.Subquery):
+        parts = [*filter(None, [span.meta.get("field")])]
+    elif isinstance(span, exp.Interval | exp.Cast):
+        texts = (each.name for each in span.find_all(exp.Literal, exp.Var))
+        words = re.findall(r"[a-zA-Z]+|[.:]", " ".join(texts))
+        is_counted = all(is_a(each, "integer") for each in span.find_all(exp.Column))
+        return bool(words) and is_counted and _DAYS.issuperset(map(unit_named, words))
+    else:
+        # The conditions of a CASE don't matter.
+        values = (each.args.get("true", each) for each in span.iter_expressions())
+        parts = [each for each in values if is_a(each, "interval", "duration")]
+    return bool(parts) and all(map(is_whole_days, parts))
 
 
 def seconds(span: exp.Expr) -> exp.Expr:
@@ -114,18 +139,22 @@ def _scaled(node: exp.Expr, context: Context) -> Replacement:
     days = f"date_part('day', $1) {times} + round({months} % 1 * 30, 9)"
     clock = "date_part('hour', $1) * 3600e6 + date_part('minute', $1) * 60e6"
     rest = f"round(({clock} + date_part('microsecond', $1)) {times} + ({days}) % 1 * 86400e6)"
-    return build(
+    is_whole = isinstance(node, exp.Mul) and is_a(factor, "integer") and is_whole_days(span)
+    scaled = build(
         f"CAST(CAST({months} AS BIGINT) || ' months ' || CAST({days} AS BIGINT) || ' days ' "
         f"|| CAST({rest} AS BIGINT) || ' microseconds' AS INTERVAL)",
         span,
         factor,
     )
+    scaled.meta["is_whole_days"] = is_whole
+    return scaled
 
 
 @rule(exp.Add, exp.Sub)
-def _date_and_duration(node: exp.Expr, context: Context) -> None:
+def _date_and_span(node: exp.Expr, context: Context) -> None:
+    """Turn a date into a timestamp if the span may have hours, which DataFusion would drop."""
     for one, other in ((node.this, node.expression), (node.expression, node.this)):
-        if is_a(one, "date") and is_a(other, "duration"):
+        if is_a(one, "date") and is_a(other, "interval", "duration") and not is_whole_days(other):
             one.replace(timestamp(one))
 
 

@@ -142,7 +142,9 @@ def _strptime(call: Call) -> exp.Expr:
     *others, last = (given.expressions if isinstance(given, exp.Array) else None) or [given]
     result = _parsed(call, value.copy(), last, call.name == "strptime")
     for each in reversed(others):
-        result = build("coalesce($1, $2)", _parsed(call, value.copy(), each, False), result)
+        result = build(
+            "coalesce($1, $2)", _parsed(call, value.copy(), each, is_strict=False), result
+        )
     return result
 
 

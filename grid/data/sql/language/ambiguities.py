@@ -1,0 +1,225 @@
+"""Finds the expressions to which the usual engines give different meanings.
+
+Programs rely on our meaning, so it stays, and the query gets a warning. Each finding names two
+spellings that leave no doubt, one for our meaning and one for DuckDB's. These rules replace
+nothing. They are tried first, so that they see each node as the user wrote it.
+"""
+
+from __future__ import annotations
+
+import re
+from decimal import Decimal
+from typing import Final
+
+from sqlglot import exp
+
+from grid.data.sql.language.engine import is_a, type_of
+from grid.data.sql.language.numbers import exact, has_literal_fraction, is_whole
+from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.tree import is_call, whole_call
+
+DIVISION: Final = "/ between integers drops the fraction. Write a // b for that, or a::DOUBLE / b"
+CARET: Final = "^ is the exclusive or. Write (a | b) - (a & b) for that, or a ** b for a power"
+BITS: Final = (
+    "& binds more tightly than a shift, and a shift more tightly than |. "
+    "Use brackets, as in a >> (n & 1) or (a >> n) & 1"
+)
+TRUNCATION: Final = (
+    "a cast to an integer drops the fraction. Write trunc(x)::BIGINT for that, or round(x)::BIGINT"
+)
+QUOTIENT: Final = (
+    "an average or a quotient of decimals is cut off after four more places. "
+    "Put it into round(…, 2), or compute with x::DOUBLE"
+)
+LITERAL: Final = (
+    "a literal such as 0.35 is a float here, so a tie may round either way. "
+    "Write 0.35e0 for that, or 0.35::DECIMAL(3, 2)"
+)
+NUMERIC: Final = "a bare DECIMAL has ten places. Write DECIMAL(38, 10) for that, or DECIMAL(18, 3)"
+TIME_TEXT: Final = (
+    "a timestamp has a T as text. Write strftime(t, '%Y-%m-%dT%H:%M:%S') for that, "
+    "or strftime(t, '%Y-%m-%d %H:%M:%S')"
+)
+WORDS: Final = (
+    r"\w and \b know the letters of all scripts. Write [\pL\pN_] for that, "
+    r"or [a-zA-Z0-9_] and (?-u:\b)"
+)
+DOLLAR: Final = r"$1 in a replacement is a group. Write \1 for that, or $$1 for plain text"
+BACKSLASH: Final = (
+    r"a backslash in LIKE is an escape. Add ESCAPE '\' for that, and double it for plain text"
+)
+ALIAS: Final = (
+    "in an expression of ORDER BY, a name means the alias and not the column. "
+    "Rename the alias for that, or write TABLE.column"
+)
+UNORDERED: Final = (
+    "first and last get their rows in any order. Write any_value(x) for that, "
+    "or first(x ORDER BY day)"
+)
+_ROUNDINGS: Final = "round", "trunc", "floor", "ceil", "ceiling"
+_BINDING: Final[dict[type, int]] = {
+    exp.BitwiseOr: 0,
+    exp.BitwiseXor: 1,
+    exp.BitwiseLeftShift: 1,
+    exp.BitwiseRightShift: 1,
+    exp.BitwiseAnd: 2,
+}
+"""How tightly DataFusion binds each bit operator. The other engines bind them all alike."""
+
+
+@rule(exp.Div)
+def _division(node: exp.Expr, context: Context) -> None:
+    sides = node.this, node.expression
+    if all(map(is_whole, sides)):
+        one, other = map(exact, sides)
+        if one is None or not other or one % other:
+            context.doubt(DIVISION)
+    elif all(is_a(each, "integer", "decimal") for each in sides):
+        _quotient(node, sides, context)
+
+
+def _quotient(node: exp.Expr, sides: tuple[exp.Expr, ...], context: Context) -> None:
+    """Note a quotient of decimals, unless it is rounded to fewer places than it has."""
+    places = _places_kept(node)
+    is_hidden = places is not None and places < getattr(type_of(sides[0]), "scale", 0) + 4
+    if not is_hidden and not any(map(has_literal_fraction, sides)):
+        context.doubt(QUOTIENT)
+
+
+def _user_of(node: exp.Expr) -> exp.Expr:
+    """Return the node that takes the value of `node`, which may be in brackets."""
+    assert node.parent is not None
+    return _user_of(node.parent) if isinstance(node.parent, exp.Paren) else node.parent
+
+
+def _places_kept(node: exp.Expr) -> int | Decimal | None:
+    """Return the number of places to which the value of `node` is rounded at once, or None."""
+    if isinstance(outer := _user_of(node), exp.Cast) and outer.to.is_type("decimal"):
+        digits = outer.to.expressions
+        return int(digits[1].name) if digits[1:] else 0 if digits else None
+    if is_call(outer, "round"):
+        return exact(outer.expressions[1]) if outer.expressions[1:] else 0
+    return None
+
+
+@rule(*_BINDING)
+def _bit_operator(node: exp.Expr, context: Context) -> None:
+    if isinstance(node, exp.BitwiseXor):
+        if any(is_a(each, "number") and not is_whole(each) for each in node.iter_expressions()):
+            raise context.error("^ is the exclusive or. For a power, write a ** b", node)
+        context.doubt(CARET)
+    if _BINDING.get(type(node.parent), 0) > _BINDING[type(node)]:
+        context.doubt(BITS)
+
+
+@rule(exp.Cast, exp.TryCast)
+def _cast(node: exp.Expr, context: Context) -> None:
+    value, kind = node.this, node.args["to"]
+    if kind.is_type(*exp.DataType.INTEGER_TYPES) and _has_fraction(node):
+        context.doubt(TRUNCATION)
+    elif kind.is_type(*exp.DataType.TEXT_TYPES) and is_a(value, "timestamp"):
+        context.doubt(TIME_TEXT)
+    is_bare = kind.meta.get("text", "").upper() in ("DECIMAL", "NUMERIC")
+    # `round(x::NUMERIC, 2)` is how one rounds a float in PostgreSQL.
+    if is_bare and _places_kept(node) is None and _has_fraction(node):
+        context.doubt(NUMERIC)
+
+
+def _has_fraction(cast: exp.Expr) -> bool:
+    """Return whether the operand of a cast may have a fraction."""
+    value = cast.this
+    field = value.unnest().meta.get("field")
+    while field and not field.item and len(field.inputs) == 1:
+        field = field.inputs[0]
+    if cast.meta.get("is_rounded") or (field and field.item and field.item.meta.get("is_rounded")):
+        return False
+    return is_a(value, "floating") or (is_a(value, "decimal") and type_of(value).scale > 0)
+
+
+@rule(exp.DPipe)
+def _concatenation(node: exp.Expr, context: Context) -> None:
+    if any(is_a(each, "timestamp") for each in (node.this, node.expression)):
+        context.doubt(TIME_TEXT)
+
+
+@rule(exp.Mod)
+def _remainder(node: exp.Expr, context: Context) -> None:
+    _inexact([node.this, node.expression], context)
+
+
+def _inexact(values: list[exp.Expr], context: Context) -> None:
+    """Note `values` if only their literals make them floats, and floats can't hold them."""
+    leaves = []
+    while values:
+        node = values.pop().unnest()
+        if isinstance(node, exp.Case):
+            values += [each.args["true"] for each in node.args["ifs"]]
+            values += filter(None, [node.args.get("default")])
+        elif isinstance(node, exp.Add | exp.Sub | exp.Mul | exp.Neg) or is_call(node, "sum"):
+            values += node.iter_expressions()
+        elif isinstance(node, exp.Distinct | exp.Order):
+            return
+        else:
+            leaves.append(node)
+    fractions = [value for value in map(exact, leaves) if isinstance(value, Decimal)]
+    others = [each for each in leaves if exact(each) is None]
+    if not (fractions and others and all(is_a(each, "integer", "decimal") for each in others)):
+        return
+    if not all(map(is_whole, others)) or any(float(each) != each for each in fractions):
+        context.doubt(LITERAL)
+
+
+@rule(exp.Anonymous)
+def _call(node: exp.Expr, context: Context) -> None:
+    arguments = node.expressions
+    if not arguments:
+        return
+    first = arguments[0]
+    if is_call(node, *_ROUNDINGS):
+        # A later rule may replace the call itself.
+        _user_of(node).meta["is_rounded"] = not arguments[1:] or exact(arguments[1]) == 0
+        _inexact([first], context)
+    elif is_call(node, "avg", "mean") and not isinstance(first, exp.Order):
+        value = first.expressions[0] if isinstance(first, exp.Distinct) else first
+        if is_a(value, "decimal") and not is_whole(value):
+            _quotient(whole_call(node), (value,), context)
+    elif is_call(node, "concat", "concat_ws"):
+        if any(is_a(each, "timestamp") for each in arguments):
+            context.doubt(TIME_TEXT)
+    elif is_call(node, "first", "last"):
+        if whole_call(node) is node and not isinstance(arguments[-1], exp.Order):
+            context.doubt(UNORDERED)
+    elif node.name.lower().startswith(("regexp_", "rlike")) and arguments[1:]:
+        _pattern(arguments[1], context)
+        if is_call(node, "regexp_replace") and _has(arguments[2:3], r"\$\d", escape=r"\$\$"):
+            context.doubt(DOLLAR)
+
+
+@rule(exp.RegexpLike, exp.RegexpILike, exp.SimilarTo)
+def _match(node: exp.Expr, context: Context) -> None:
+    _pattern(node.expression, context)
+
+
+def _pattern(node: exp.Expr, context: Context) -> None:
+    if _has([node], r"\\[wWbB]", escape=r"\\\\|\(\?-u:\\.\)"):
+        context.doubt(WORDS)
+
+
+def _has(nodes: list[exp.Expr], pattern: str, escape: str) -> bool:
+    """Return whether a string among `nodes` matches `pattern`, outside the matches of `escape`."""
+    return any(
+        re.search(pattern, re.sub(escape, "", each.name)) for each in nodes if each.is_string
+    )
+
+
+@rule(exp.Like, exp.ILike)
+def _like(node: exp.Expr, context: Context) -> None:
+    pattern = node.expression
+    if pattern.is_string and "\\" in pattern.name and not isinstance(node.parent, exp.Escape):
+        context.doubt(BACKSLASH)
+
+
+@rule(exp.Column)
+def _sort_key(node: exp.Expr, context: Context) -> None:
+    if node.meta.get("hides_column"):
+        context.doubt(ALIAS)

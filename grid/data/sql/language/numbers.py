@@ -1,0 +1,70 @@
+"""Tells what the user has meant by a number, where its type alone doesn't show that.
+
+The rules hold some integers in decimals, so that they can't overflow, and turn some literals into
+decimals, so that a price keeps its cents. Neither may change what a later division means.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from decimal import Decimal
+
+from sqlglot import exp
+
+from grid.data.sql.language.engine import is_a, type_of
+from grid.data.sql.language.scopes import Field
+
+
+def exact(node: exp.Expr) -> int | Decimal | None:
+    """Return the value of a number that is written without an exponent, or of a sum of such."""
+    node = node.unnest()
+    if isinstance(node, exp.Neg):
+        return None if (value := exact(node.this)) is None else -value
+    if isinstance(node, exp.Literal) and node.is_number and "e" not in node.name.lower():
+        return int(node.name) if node.is_int else Decimal(node.name)
+    return node.meta.get("exact")
+
+
+def is_whole(node: exp.Expr) -> bool:
+    """Return whether `node` is an integer, or a decimal that was computed from integers alone."""
+    if not is_a(node, "decimal"):
+        return is_a(node, "integer")
+    for field, parts in _sources(node):
+        is_stored = not field.item and not field.inputs and field.name
+        if is_stored and "decimal" in str(field.type):
+            return False
+        if any(each.meta.get("is_decimal") for each in parts):
+            return False
+    return not type_of(node).scale
+
+
+def has_literal_fraction(node: exp.Expr) -> bool:
+    """Return whether `node` is a decimal into which a literal such as 0.5 has entered."""
+    return is_a(node, "decimal") and any(
+        each.meta.get("is_literal") for _, parts in _sources(node) for each in parts
+    )
+
+
+def _sources(node: exp.Expr) -> Iterator[tuple[Field, list[exp.Expr]]]:
+    """Yield each column from which the decimal `node` is computed, with the parts of its item."""
+    waiting, seen = [Field("", item=node)], set()
+    while waiting:
+        if (field := waiting.pop()) in seen:
+            continue
+        seen.add(field)
+        nodes = field.item.walk(prune=_adds_no_fraction) if field.item else ()
+        parts = [each for each in nodes if not _adds_no_fraction(each)]
+        yield field, parts
+        waiting += [*field.inputs, *(each.meta["field"] for each in parts if "field" in each.meta)]
+
+
+def _adds_no_fraction(node: exp.Expr) -> bool:
+    """Return whether `node` is an integer, or only chooses, groups or orders the values around it.
+
+    The decimals within such a part don't make the whole expression a decimal.
+    """
+    is_choice = node.arg_key == "this" and isinstance(node.parent, exp.Case | exp.If)
+    is_clause = node.arg_key in ("where", "joins", "group", "having", "order", "partition_by")
+    # `is_a` keeps its answer in the node, which would be wrong for a part such as a window's call.
+    is_value = isinstance(node, exp.Column | exp.Cast | exp.Predicate | exp.Anonymous)
+    return is_choice or is_clause or (is_value and is_a(node.copy(), "integer", "boolean"))

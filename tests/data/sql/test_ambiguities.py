@@ -1,0 +1,114 @@
+"""Tests the queries on which engines disagree, and the results that must lose nothing."""
+
+from datetime import date
+from decimal import Decimal
+from pathlib import Path
+
+import duckdb
+import pyarrow as pa
+import pytest
+
+import grid
+
+pytestmark = pytest.mark.usefixtures("here")
+
+ROWS = pa.table(
+    {
+        "i": [7, -3],
+        "f": [1.7, 2.6],
+        "p": pa.array([Decimal("138.39"), Decimal("1.00")], pa.decimal128(10, 2)),
+        "s": ["ab12", "é7"],
+        "d": [date(2024, 1, 31)] * 2,
+        "l": [[1, 2], [3]],
+    }
+)
+
+
+def ours(items: str) -> list:
+    return sorted(grid.sql(f"SELECT {items} FROM t", t=ROWS))
+
+
+def duckdbs(items: str) -> list:
+    with duckdb.connect() as duck:
+        return sorted(duck.register("t", ROWS).sql(f"SELECT {items} FROM t").fetchall())
+
+
+@pytest.mark.parametrize(
+    ("doubtful", "as_ours", "as_duckdbs"),
+    [
+        ("i / 2", "i // 2", "i::DOUBLE / 2"),
+        ("i ^ 2", "(i | 2) - (i & 2)", "i ** 2"),
+        ("i >> 1 & 1", "i >> (1 & 1)", "(i >> 1) & 1"),
+        ("f::INT", "trunc(f)::INT", "round(f)::INT"),
+        ("round(i * 0.35, 1)", "round(i * 0.35e0, 1)", "round(i * 0.35::DECIMAL(3, 2), 1)"),
+        ("(f / 3)::NUMERIC", "(f / 3)::DECIMAL(38, 10)", "(f / 3)::DECIMAL(18, 3)"),
+        (r"s ~ '^\w+$'", r"s ~ '^[\pL\pN_]+$'", "s ~ '^[a-zA-Z0-9_]+$'"),
+        (r"s LIKE '\a%'", r"s LIKE '\a%' ESCAPE '\'", r"s LIKE '\\a%' ESCAPE '\'"),
+        (
+            "regexp_replace(s, '(a)(b)', '$2_$1')",
+            r"regexp_replace(s, '(a)(b)', '\2_\1')",
+            "regexp_replace(s, '(a)(b)', '$$2_$$1')",
+        ),
+        (
+            "d::TIMESTAMP::TEXT",
+            "strftime(d::TIMESTAMP, '%Y-%m-%dT%H:%M:%S')",
+            "strftime(d::TIMESTAMP, '%Y-%m-%d %H:%M:%S')",
+        ),
+    ],
+)
+def test_both_spellings_of_a_warning_are_right(capsys, doubtful, as_ours, as_duckdbs) -> None:
+    rows = ours(doubtful)
+    assert capsys.readouterr().err.count("warning") == 1
+    assert rows == ours(as_ours) != ours(as_duckdbs) == duckdbs(doubtful)
+    assert capsys.readouterr().err == ""
+
+
+def test_query_gets_one_warning_for_all_its_findings(capsys) -> None:
+    ours("sum(i) / count(*), sum(i ^ 2) / 3, avg(p), first(i)")
+    head, *findings = capsys.readouterr().err.splitlines()
+    assert ("warning" in head, len(findings)) == (True, 4)
+
+
+@pytest.mark.parametrize(
+    "items",
+    [
+        "d + INTERVAL 36 HOUR, d - i * INTERVAL '1 minute', d + INTERVAL '1 day' / 2",
+        "round(p * 0.5, 2), 1.0 - p, p * (1 + 0.05)",
+        "100.0 * p / 3, round(100.0 * i / 3, 1), 6 / 2",
+        "regexp_replace(s, '[a-z]+', 'US$x')",
+    ],
+)
+def test_nothing_is_lost_or_warned_of(capsys, items) -> None:
+    assert ours(items) == duckdbs(items)
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize(
+    "span", ["INTERVAL 1 DAY", "INTERVAL (i) MONTH", "i * INTERVAL '1 week'", "INTERVAL 1 QUARTER"]
+)
+def test_date_plus_whole_days_stays_a_date(span) -> None:
+    assert {type(day) for (day,) in ours(f"d + {span}")} == {date}
+
+
+@pytest.mark.parametrize(
+    ("items", "advice"),
+    [
+        ("list_filter(l, x -> x > 1)", "unnest"),
+        ("list_transform(l, lambda x: x + 1)", "unnest"),
+        ("s[2:]", "substr"),
+        ("l[2:]", "both bounds"),
+        ("quantile_cont(i, [0.25, 0.5])", "percentile"),
+        ("f ^ 2", "a power"),
+    ],
+)
+def test_refusal_shows_the_form_that_works(items, advice) -> None:
+    with pytest.raises(grid.SqlError, match=advice):
+        ours(items)
+
+
+@pytest.mark.parametrize("name", ["SHA256SUMS", "md5sum.txt", "1.csv.sha256", "checksums"])
+def test_list_of_checksums_is_no_data(here: Path, name: str) -> None:
+    (here / "sales").mkdir()
+    (here / "sales/1.csv").write_text("day,amount\n1,10\n")
+    (here / "sales" / name).write_text(f"{'a' * 64}  1.csv\n{'b' * 64}  2.csv\n")
+    assert list(grid.sql("FROM 'sales'")) == [(1, 10)]
