@@ -18,8 +18,12 @@ from grid.data.sql.language.numbers import exact, has_literal_fraction, is_whole
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.tree import is_call, whole_call
 
-DIVISION: Final = "/ between integers drops the fraction. Write a // b for that, or a::DOUBLE / b"
-CARET: Final = "^ is the exclusive or. Write (a | b) - (a & b) for that, or a ** b for a power"
+DIVISION: Final = (
+    "/ between integers drops the fraction. Write a::DOUBLE / b to keep it, or a // b to drop it"
+)
+CARET: Final = (
+    "^ is the exclusive or. Write a ** b for a power, or (a | b) - (a & b) for the exclusive or"
+)
 BITS: Final = (
     "& binds more tightly than a shift, and a shift more tightly than |. "
     "Use brackets, as in a >> (n & 1) or (a >> n) & 1"
