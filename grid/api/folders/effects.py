@@ -60,7 +60,8 @@ class Reading(enum.IntEnum):
     """The text is a report of `temporary.Entries`."""
     READ_ANY = 5
     """A program ran on a machine without inotify. There is no text."""
-    LOGGED = 6
+    # Release 0.10.0 sends 6 for a program that may have missed any file.
+    LOGGED = 7
     """A logging handler has written a file. The text has the handler's number and the name."""
 
 
