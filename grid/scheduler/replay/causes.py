@@ -7,6 +7,10 @@ from typing import Final
 
 from grid.ipc.phrases import plural
 
+LIBRARY_CALLS: Final = "joblib_call", "limited_call"
+"""The functions of `grid.data.joblib`. A library makes their arguments, as scikit-learn does with a
+random id for each search, so the user can do nothing about a difference, and is not told of it.
+"""
 _FOR_VALUES: Final = (
     "To keep them next time, give it the same value in each run: take the time or a random number "
     "from a call, as in grid.submit(time.time).result()"

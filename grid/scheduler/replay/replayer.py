@@ -43,7 +43,7 @@ from grid.replication.state.events import (
     Where,
 )
 from grid.scheduler.ledger import Table
-from grid.scheduler.replay.causes import Causes
+from grid.scheduler.replay.causes import LIBRARY_CALLS, Causes
 from grid.scheduler.replay.changed_files import ChangedFiles
 from grid.scheduler.replay.matching import Reuse
 from grid.scheduler.replay.record import First
@@ -195,7 +195,9 @@ class Replayer:
 
     def forget(self, stage: StageState) -> None:
         """Note that the scheduler removes a stage, whose tasks are all settled and delivered."""
-        if stage.index in self._replay.diverged:
+        if stage.name in LIBRARY_CALLS:
+            self._replay.diverged.discard(stage.index)
+        elif stage.index in self._replay.diverged:
             self._causes.differs(f"an argument of {stage.name}")
         self._replay.forget(stage.index, stage.cancelled)
         self._unsealer.forget(stage.index)
