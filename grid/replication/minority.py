@@ -79,6 +79,11 @@ def changed_notes(replica: Replica, joined: Collection[bytes]) -> list[JobEvent]
     return notes
 
 
+def may_repeat_failures(replica: Replica) -> bool:
+    """Return True if `second_attempt` may yet be applied to the tasks that have failed so far."""
+    return bool(unmet(replica, ()) or replica.job_state.notes.get(IN_DOUBT))
+
+
 def second_attempt(replica: Replica) -> list[JobEvent]:
     """Return the events that reopen all failed tasks, and so settle the doubt about them."""
     events: list[JobEvent] = [

@@ -7,7 +7,10 @@ import errno
 from typing import TYPE_CHECKING, Final
 
 from dht.ticks import next_tick
+from grid.ipc.ranges import RangeSet
 from grid.protocol.errors import NotLeadingError, in_one_line
+from grid.protocol.limits import TASKS_MAX
+from grid.replication import minority
 from grid.replication.state.events import Sealed
 from grid.replication.state.history import MERGED_VOLUMES
 from grid.scheduler.extension import DeleteBlobs, Extension, Run
@@ -24,6 +27,8 @@ SEAL_EVENTS: Final = 8_000
 """Finished work is sealed after this many events. A short job never gets that far."""
 MERGED_BYTES_MAX: Final = 16 << 20
 """Volumes are merged only if they take at most this much together."""
+OPEN_FAILURES_MAX: Final = 1_000
+"""A history that lacks its majority leaves this many of the latest failures unsealed."""
 LOOK_S: Final = 0.5
 """The interval at which the leader looks whether a volume is due."""
 
@@ -90,6 +95,8 @@ class Sealer(Extension):
         settled = {stage.index: stage.settled.copy() for stage in ledger.live}
         opened, retirements = ledger.opened.copy(), recorder.retirements
         await recorder.flushed()
+        if minority.may_repeat_failures(self._replica):
+            self._leave_failures_out(opened, settled)
         draft = fragments.Draft(self._replica.job_state, opened, settled)
         if not draft.fragments:
             return False
@@ -106,6 +113,16 @@ class Sealer(Extension):
         if merged:
             await self._delete(list(merged))
         return draft.is_full
+
+    def _leave_failures_out(self, opened: RangeSet, settled: dict[int, RangeSet]) -> None:
+        """Remove the failed tasks from `settled`, because a sealed task can't be reopened."""
+        room = OPEN_FAILURES_MAX
+        for index, stage in sorted(self._replica.job_state.stages.items(), reverse=True):
+            if 0 < len(stage.failures) <= room and opened.contains(index):
+                room -= len(stage.failures)
+                tasks = settled.setdefault(index, RangeSet([(0, TASKS_MAX)]))
+                for lo, hi in stage.failed:
+                    tasks.remove(lo, hi)
 
     async def _mergeable(self) -> dict[bytes, bytes]:
         """Return the volumes that the next one should replace, oldest first, by their hashes."""
