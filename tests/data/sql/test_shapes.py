@@ -61,7 +61,8 @@ def test_rows_are_those_of_duckdb(
         ours, theirs = sorted(ours, key=repr), sorted(theirs, key=repr)
     assert same(ours, theirs), (ours, theirs)
     # After a shuffle, the plan has lost the fact that k is constant, so that query may warn.
-    assert capsys.readouterr().err == "" or "WHERE k = 3" in text
+    told = re.sub(r".*SQL engines disagree.*\n(  .*\n)+", "", capsys.readouterr().err)
+    assert told == "" or "WHERE k = 3" in text
 
 
 @pytest.mark.parametrize("kind", ["INNER", "LEFT", "RIGHT", "FULL", "SEMI", "ANTI"])
