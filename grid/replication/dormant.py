@@ -36,7 +36,7 @@ FILE_NAME: Final = "dormant"
 
 @dataclass(slots=True)
 class Dormant:
-    """What a peer remembers of a closed replica."""
+    """The record that a peer keeps of a closed replica, from which it can open it again."""
 
     info: ReplicaInfo
     term: int

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
 _LOOKS: Final = Action.OPEN, Action.OPEN_DESCRIPTOR, Action.TEST, Action.REMOVE
 _BOOKKEEPERS: Final = "grid.api.folders.", "grid.platform.", "grid.api.pickling.paths"
-"""The modules whose looks tell a task nothing. Others of ours call a task's function, or open files
-on its behalf.
+"""These modules of the grid examine files only for its own records, so their use is not marked. Its
+other modules may call a task's function or open files for it, so their use is marked.
 """
 _PASSING: Final = "os", "shutil", "genericpath", "posixpath"
 

@@ -68,7 +68,7 @@ _BINDING: Final[dict[type, int]] = {
     exp.BitwiseRightShift: 1,
     exp.BitwiseAnd: 2,
 }
-"""How tightly DataFusion binds each bit operator. The other engines bind them all alike."""
+"""The precedence of each bit operator in DataFusion. DuckDB evaluates them from left to right."""
 
 
 @rule(exp.Div)

@@ -25,7 +25,9 @@ from grid.data.sql.language.tree import in_aggregate, is_constant
 DIGITS_MAX = 38
 """The number of digits in DataFusion's widest ordinary decimal."""
 PLACES_MAX = 24
-"""A literal stays a float if the result would have more places, and so few digits before them."""
+"""A literal stays a float if the result would have more decimal places than this. Too few digits
+would remain before the point.
+"""
 _ARITHMETIC = {exp.Add: operator.add, exp.Sub: operator.sub, exp.Mul: operator.mul}
 
 
