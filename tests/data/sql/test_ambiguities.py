@@ -50,6 +50,28 @@ def duckdbs(items: str) -> list:
             "regexp_replace(s, '(a)(b)', '$$2_$$1')",
         ),
         (
+            "regexp_replace(s, '(?P<n>a)', '$n')",
+            r"regexp_replace(s, '(?P<n>a)', '\1')",
+            "regexp_replace(s, '(?P<n>a)', '$$n')",
+        ),
+        (r"chr(1635) ~ '\d'", r"chr(1635) ~ '\p{Nd}'", "chr(1635) ~ '[0-9]'"),
+        (r"chr(160) ~ '\s'", r"chr(160) ~ '\p{space}'", r"chr(160) ~ '[ \t\n\f\r]'"),
+        (
+            "coalesce(try_cast(f::TEXT AS INT), 0)",
+            "coalesce(try_cast(regexp_extract(f::TEXT, '^-?[0-9]+$') AS INT), 0)",
+            "round(try_cast(f::TEXT AS DOUBLE))::INT",
+        ),
+        (
+            "(d + INTERVAL 1 DAY)::TEXT",
+            "(d + INTERVAL 1 DAY)::DATE::TEXT",
+            "strftime(d + INTERVAL 1 DAY, '%Y-%m-%d %H:%M:%S')",
+        ),
+        (
+            "d + INTERVAL (i) MONTH AS due, 'on ' || due",
+            "d + INTERVAL (i) MONTH AS due, 'on ' || due::DATE",
+            "(d + INTERVAL (i) MONTH)::TIMESTAMP AS due, 'on ' || strftime(due, '%Y-%m-%d %H:%M:%S')",
+        ),
+        (
             "d::TIMESTAMP::TEXT",
             "strftime(d::TIMESTAMP, '%Y-%m-%dT%H:%M:%S')",
             "strftime(d::TIMESTAMP, '%Y-%m-%d %H:%M:%S')",
@@ -76,6 +98,7 @@ def test_query_gets_one_warning_for_all_its_findings(capsys) -> None:
         "round(p * 0.5, 2), 1.0 - p, p * (1 + 0.05)",
         "100.0 * p / 3, round(100.0 * i / 3, 1), 6 / 2",
         "regexp_replace(s, '[a-z]+', 'US$x')",
+        "(d + 1)::TEXT, try_cast('12' AS INT), try_cast('x' AS INT) IS NULL",
     ],
 )
 def test_nothing_is_lost_or_warned_of(capsys, items) -> None:

@@ -44,11 +44,23 @@ TIME_TEXT: Final = (
     "a timestamp has a T as text. Write strftime(t, '%Y-%m-%dT%H:%M:%S') for that, "
     "or strftime(t, '%Y-%m-%d %H:%M:%S')"
 )
+DAY_TEXT: Final = (
+    "a date plus days or months has no time as text. Cast it to DATE first for that, "
+    "or write strftime(d, '%Y-%m-%d %H:%M:%S')"
+)
+WHOLE_TEXT: Final = (
+    "try_cast to an integer gives null for '1.5'. Write try_cast(regexp_extract(s, '^-?[0-9]+$') "
+    "AS BIGINT) for that, or round(try_cast(s AS DOUBLE))::BIGINT"
+)
+DIGITS: Final = (
+    r"\d and \s know the digits and spaces of all scripts. Write \p{Nd} and \p{space} for that, "
+    r"or [0-9] and [ \t\n\f\r]"
+)
 WORDS: Final = (
     r"\w and \b know the letters of all scripts. Write [\pL\pN_] for that, "
     r"or [a-zA-Z0-9_] and (?-u:\b)"
 )
-DOLLAR: Final = r"$1 in a replacement is a group. Write \1 for that, or $$1 for plain text"
+DOLLAR: Final = r"$1 or $name in a replacement is a group. Write \1 for that, or $$1 for plain text"
 BACKSLASH: Final = (
     r"a backslash in LIKE is an escape. Add ESCAPE '\' for that, and double it for plain text"
 )
@@ -121,29 +133,60 @@ def _cast(node: exp.Expr, context: Context) -> None:
     value, kind = node.this, node.args["to"]
     if kind.is_type(*exp.DataType.INTEGER_TYPES) and _has_fraction(node):
         context.doubt(TRUNCATION)
-    elif kind.is_type(*exp.DataType.TEXT_TYPES) and is_a(value, "timestamp"):
-        context.doubt(TIME_TEXT)
+    elif kind.is_type(*exp.DataType.INTEGER_TYPES) and _may_be_decimal_text(node):
+        context.doubt(WHOLE_TEXT)
+    elif kind.is_type(*exp.DataType.TEXT_TYPES):
+        _as_text([value], context)
     is_bare = kind.meta.get("text", "").upper() in ("DECIMAL", "NUMERIC")
     # `round(x::NUMERIC, 2)` is how one rounds a float in PostgreSQL.
     if is_bare and _places_kept(node) is None and _has_fraction(node):
         context.doubt(NUMERIC)
 
 
-def _has_fraction(cast: exp.Expr) -> bool:
-    """Return whether the operand of a cast may have a fraction."""
-    value = cast.this
+def _source(value: exp.Expr) -> exp.Expr:
+    """Return the expression that computes `value`, if that is a column of a subquery."""
     field = value.unnest().meta.get("field")
     while field and not field.item and len(field.inputs) == 1:
         field = field.inputs[0]
-    if cast.meta.get("is_rounded") or (field and field.item and field.item.meta.get("is_rounded")):
+    source: exp.Expr = field.item if field and field.item else value
+    return source
+
+
+def _is_rounded(cast: exp.Expr) -> bool:
+    """Return whether the operand of a cast comes from a function that leaves no fraction."""
+    return bool(cast.meta.get("is_rounded") or _source(cast.this).meta.get("is_rounded"))
+
+
+def _has_fraction(cast: exp.Expr) -> bool:
+    """Return whether the operand of a cast is a number that may have a fraction."""
+    value = cast.this
+    has_places = is_a(value, "decimal") and type_of(value).scale > 0
+    return (is_a(value, "floating") or has_places) and not _is_rounded(cast)
+
+
+def _may_be_decimal_text(cast: exp.Expr) -> bool:
+    """Return whether text such as '1.5' may become null. A plain CAST would refuse it."""
+    value = cast.this
+    if value.is_string and not re.search(r"\d[.eE]|\.\d", value.name):
         return False
-    return is_a(value, "floating") or (is_a(value, "decimal") and type_of(value).scale > 0)
+    return isinstance(cast, exp.TryCast) and is_a(value, "text") and not _is_rounded(cast)
 
 
 @rule(exp.DPipe)
 def _concatenation(node: exp.Expr, context: Context) -> None:
-    if any(is_a(each, "timestamp") for each in (node.this, node.expression)):
-        context.doubt(TIME_TEXT)
+    _as_text([node.this, node.expression], context)
+
+
+def _as_text(values: list[exp.Expr], context: Context) -> None:
+    """Note the values that become other text than in DuckDB."""
+    for value in values:
+        if is_a(value, "timestamp"):
+            context.doubt(TIME_TEXT)
+        elif is_a(value, "date"):
+            # DuckDB makes a timestamp of a date and any interval.
+            parts = _source(value).unalias().walk(prune=lambda part: isinstance(part, exp.Cast))
+            if any(is_a(part, "interval") for part in parts):
+                context.doubt(DAY_TEXT)
 
 
 @rule(exp.Mod)
@@ -188,15 +231,18 @@ def _call(node: exp.Expr, context: Context) -> None:
         if is_a(value, "decimal") and not is_whole(value):
             _quotient(whole_call(node), (value,), context)
     elif is_call(node, "concat", "concat_ws"):
-        if any(is_a(each, "timestamp") for each in arguments):
-            context.doubt(TIME_TEXT)
+        _as_text(arguments, context)
     elif is_call(node, "first", "last"):
         if whole_call(node) is node and not isinstance(arguments[-1], exp.Order):
             context.doubt(UNORDERED)
     elif node.name.lower().startswith(("regexp_", "rlike")) and arguments[1:]:
         _pattern(arguments[1], context)
-        if is_call(node, "regexp_replace") and _has(arguments[2:3], r"\$\d", escape=r"\$\$"):
+        has_names = _has(arguments[1:2], r"\(\?P?<", escape=r"\\.")
+        group = r"\$[\w{]" if has_names else r"\$[\d{]"
+        if is_call(node, "regexp_replace") and _has(arguments[2:3], group, escape=r"\$\$"):
             context.doubt(DOLLAR)
+        if is_call(node, "regexp_extract"):
+            _user_of(node).meta["is_rounded"] = "." not in arguments[1].name
 
 
 @rule(exp.RegexpLike, exp.RegexpILike, exp.SimilarTo)
@@ -207,6 +253,8 @@ def _match(node: exp.Expr, context: Context) -> None:
 def _pattern(node: exp.Expr, context: Context) -> None:
     if _has([node], r"\\[wWbB]", escape=r"\\\\|\(\?-u:\\.\)"):
         context.doubt(WORDS)
+    if _has([node], r"\\[dDsS]", escape=r"\\\\"):
+        context.doubt(DIGITS)
 
 
 def _has(nodes: list[exp.Expr], pattern: str, escape: str) -> bool:

@@ -214,6 +214,7 @@ OWN = {
     "int": (
         "try_cast({float} AS INTEGER)",
         "CAST({decimal} AS INTEGER)",
+        "try_cast(CAST({decimal} AS VARCHAR) AS INTEGER)",
         "datediff({date}, {date})",
         "locate({text}, {text})",
         "({int} ^ 2)",
@@ -222,6 +223,7 @@ OWN = {
     "decimal": ("({decimal} / 4)", "({decimal} % 2)"),
     "text": (
         "CAST({time} AS VARCHAR)",
+        "CAST({date} + INTERVAL 1 DAY AS VARCHAR)",
         "to_char({date}, 'DD.MM.YYYY')",
         "initcap({text})",
         r"regexp_replace({text}, '(\w)', '$1_')",
