@@ -66,10 +66,17 @@ class Event(NamedTuple):
         """True after a call that has failed because the path doesn't exist."""
         return isinstance(self.call.error, FileNotFoundError)
 
+    @property
+    def module(self) -> str:
+        """The module that has made the call, directly or through `os`, `os.path` or `shutil`."""
+        modules = (str(frame.f_globals.get("__name__")) for frame in self.call.callers())
+        return next((each for each in modules if each not in _PASSING), "")
+
 
 Handler = Callable[[Event], object]
 
 _PAUSED: Final = Action.OPEN, Action.OPEN_DESCRIPTOR, Action.TRUNCATE
+_PASSING: Final = "os", "shutil", "genericpath", "posixpath"
 _MODE_FLAGS: Final = {
     "w": os.O_WRONLY | os.O_CREAT | os.O_TRUNC,
     "a": os.O_WRONLY | os.O_CREAT | os.O_APPEND,

@@ -16,8 +16,9 @@ import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
-from grid.api.folders import observer, unsent_hooks, watcher
+from grid.api.folders import observer, watcher
 from grid.api.folders.observer import Action, Event
+from grid.api.pickling.module_origin import is_installed
 from grid.ipc import file_use, patterns
 from grid.ipc.wire import Buffer, OwnFile
 
@@ -29,12 +30,18 @@ _BOOKKEEPERS: Final = "grid.api.folders.", "grid.platform.", "grid.api.pickling.
 """These modules of the grid examine files only for its own records, so their use is not marked. Its
 other modules may call a task's function or open files for it, so their use is marked.
 """
-_PASSING: Final = "os", "shutil", "genericpath", "posixpath"
+_SEARCHERS: Final = "importlib", "_frozen_importlib", "pkgutil", "pkg_resources"
+"""The modules that list the import path to find modules and plugins."""
 
 
-def _is_bookkeeping(event: Event) -> bool:
-    modules = (str(frame.f_globals.get("__name__")) for frame in event.call.callers())
-    return next((each for each in modules if each not in _PASSING), "").startswith(_BOOKKEEPERS)
+def _is_search(event: Event) -> bool:
+    """Return True if a listing serves an import or a search for plugins, and not the job's code."""
+    for frame in event.call.callers():
+        if str(frame.f_globals.get("__name__")).startswith(_SEARCHERS):
+            return True
+        if not is_installed(str(frame.f_globals.get("__file__"))):
+            break
+    return False
 
 
 class Touches:
@@ -128,7 +135,7 @@ class Touches:
         """Return the name of a path that the job's code or a library has used in the folder."""
         assert self._copy is not None
         root = self._copy.root
-        if not f"{path}/".startswith(f"{root}/") or _is_bookkeeping(event):
+        if not f"{path}/".startswith(f"{root}/") or event.module.startswith(_BOOKKEEPERS):
             return None
         return path[len(root) + 1 :]
 
@@ -136,7 +143,8 @@ class Touches:
         assert self._copy is not None
         if not event.path and not isinstance(event.given, int) and "dir_fd" in event.call.kwargs:
             # The path is relative to a folder that was opened before, perhaps by the grid itself.
-            if event.call.kwargs["dir_fd"] is not None and not _is_bookkeeping(event):
+            is_ours = event.module.startswith(_BOOKKEEPERS)
+            if event.call.kwargs["dir_fd"] is not None and not is_ours:
                 self.give_up()
         # A file that is written from its start can't tell a task anything.
         elif not event.flags & os.O_TRUNC:
@@ -146,9 +154,7 @@ class Touches:
 
     def _before_listing(self, event: Event) -> None:
         name = self._name(event, event.path)
-        # Many libraries list the import path in search of plugins.
-        is_search = self._is_imported_from(event.path) and unsent_hooks.is_asked_by_package(event)
-        if name is not None and not is_search:
+        if name is not None and not (self._is_imported_from(event.path) and _is_search(event)):
             self.add(f"{name}/")
 
     def _before_matching(self, event: Event) -> None:

@@ -31,7 +31,6 @@ from grid.api.folders import observer, opens, outside_writes, sandbox_messages, 
 from grid.api.folders.effects import Read, Reading
 from grid.api.folders.merging import siblings, temporary
 from grid.api.folders.observer import Action, Event
-from grid.api.pickling.module_origin import is_installed
 from grid.ipc import patterns, wire
 from grid.platform import open_log
 
@@ -121,12 +120,6 @@ def _is_asked_by_library(call: patches.Call) -> bool:
     return _asker(call)[0].partition(".")[0] not in _INCIDENTAL
 
 
-def is_asked_by_package(event: Event) -> bool:
-    """Return True if installed code has made a call, other than on behalf of the job's own."""
-    module, file = _asker(event.call)
-    return module not in ("__main__", _TASKS) and is_installed(file)
-
-
 def _guard_oversized_folders(setup: wire.Setup) -> None:
     """Raise an error when the job lists a folder that was too large to send.
 
@@ -138,17 +131,10 @@ def _guard_oversized_folders(setup: wire.Setup) -> None:
     def check(event: Event) -> None:
         where = event.path
         is_oversized = any(where == folder or where.startswith(folder + "/") for folder in left)
-        if is_oversized and not _is_ours(event.call):
+        if is_oversized and not event.module.startswith("grid."):
             raise unsent_messages.error(where, setup)
 
     observer.subscribe(Action.LIST, before=check)
-
-
-def _is_ours(call: patches.Call) -> bool:
-    """Return True if the grid's own code has made `call`, directly or through `os` or `shutil`."""
-    modules = (str(frame.f_globals.get("__name__")) for frame in call.callers())
-    caller = next((module for module in modules if module not in ("os", "shutil")), "")
-    return caller.startswith("grid.")
 
 
 class _Names:

@@ -44,6 +44,7 @@ FILES = """
 logging.basicConfig(level=logging.INFO, filename=f"run-{RUN}.log")
 logging.info("begun")
 write("same.txt", "same")
+write(f"run-{RUN}.mk", "")
 write("conf/value.txt", str(RUN))
 write(f"outputs/{RUN}/hydra.yaml", "x")
 write("flags/first" if RUN == 1 else "flags/second", "")
@@ -58,7 +59,12 @@ def cached():
 results = []
 """
 # Most names are computed, so that only the worker can know which file a task uses.
-INDEPENDENT = ["x * 2", "open('same.txt').read()", "logging.info('task %s', x)"]
+INDEPENDENT = [
+    "x * 2",
+    "open('same.txt').read()",
+    "logging.info('task %s', x)",
+    "len(__import__('importlib.metadata').metadata.entry_points(group='none'))",
+]
 DEPENDENT = [
     "open('conf/value.txt').read()",
     "pathlib.Path('fnoc'[::-1], 'txt.eulav'[::-1]).read_text()",
@@ -71,6 +77,7 @@ DEPENDENT = [
     "subprocess.getoutput('*/sgalf sl'[::-1])",
     "sqlite3.connect('bd.swor/fnoc'[::-1]).execute('select x from t').fetchall()",
     "cached()",
+    "[each for each in __import__('filecmp').dircmp('.', '.').left_list if '.mk' in each]",
 ]
 
 
