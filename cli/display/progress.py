@@ -40,7 +40,6 @@ logs JOB --task STAGE:INDEX` shows a task's full output.
 """
 PRINT_LINES_BURST = 200
 PRINT_LINE_CHARS_MAX = 2000
-BAR_CHARS = 24
 RATE_SAMPLES_MAX = 30
 """A transfer's rate is measured over this many of its latest reports."""
 USUAL = ("driver", "installing", "starting")
@@ -141,7 +140,7 @@ class Progress:
         words = progress_words(done, total, rate, is_open=stage.open)
         return [
             (f"{name}  ", ""),
-            (bar(done, total, BAR_CHARS), "cyan"),
+            (bar(done, total), "cyan"),
             ("  ".join(["", *words, *where]), ""),
             *failures,
         ]
@@ -206,13 +205,13 @@ class Transfer:
     def text(self, missing: int) -> str:
         """Record a report, and return a bar and what remains. The total is the largest report."""
         self._total = max(self._total, missing)
-        return f"{bar(self._total - missing, self._total, BAR_CHARS)}  {self.remaining(missing)}"
+        return f"{bar(self._total - missing, self._total)}  {self.remaining(missing)}"
 
     def show(self, missing: int) -> None:
         """Record a report of a download, and show it as `Progress` shows a stage."""
         line = [
             (f"Downloading {format_size(self._total)}  ", ""),
-            (bar(self._total - missing, self._total, BAR_CHARS), "cyan"),
+            (bar(self._total - missing, self._total), "cyan"),
             (f"  {self.remaining(missing)}", ""),
         ]
         console.live([line] if missing else [])

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 FULL, EMPTY = "█", "░"
+BAR_CHARS = 24
 
 
 def series(words: Iterable[str], most: int | None = None, conjunction: str = "and") -> str:
@@ -29,7 +30,7 @@ def first_few(words: Sequence[str], most: int) -> str:
     return series(words, most) if len(words) > most else ", ".join(words)
 
 
-def bar(part: float, whole: float, width: int) -> str:
+def bar(part: float, whole: float, width: int = BAR_CHARS) -> str:
     """Return a progress bar for `part` out of `whole`.
 
     Partial progress is never rounded to a completely empty or completely full bar.

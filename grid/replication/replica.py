@@ -152,7 +152,7 @@ class Replica:
         enlister: PeerId | None = None,
         key: bytes = b"",
         needs: NeedTable | None = None,
-        revoked: Callable[[], Collection[bytes]] = tuple,
+        revoked: Callable[[], Collection[bytes]] = lambda: (),
     ) -> None:
         """Build a replica from its `journal`, which is its log on disk.
 

@@ -135,7 +135,7 @@ class Admission:
     """A function that returns whether a peer has announced that it is leaving the grid."""
     runs: Callable[[PeerId, JobSpec], bool] = lambda peer, spec: True
     """A function that returns whether a peer is allowed to run a job."""
-    revoked: Callable[[], Collection[bytes]] = tuple
+    revoked: Callable[[], Collection[bytes]] = lambda: ()
     """A function that returns the peers whose membership of the grid was revoked."""
     needs: NeedTable | None = None
     """The table of the features that each job requires of its peers."""

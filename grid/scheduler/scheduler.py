@@ -70,7 +70,7 @@ class Scheduler(Dispatcher):
         """
         self.actors = Actors(self)
         self.replayer: Replayer | None = None
-        self._replay_holds: Callable[[], list[TaskRange]] = list
+        self._replay_holds: Callable[[], list[TaskRange]] = lambda: []
         """A function that lists the unfinished tasks held back by the replayer.
 
         The replayer answers a restarted script's calls from the job's log. Tasks can still be held

@@ -190,7 +190,7 @@ def execute(
     timeout_s: float,
     logs: Sequence[IO[bytes] | None] = (None, None),
     notice: Notice | None = None,
-    steps: Callable[[], list[int]] = list,
+    steps: Callable[[], list[int]] = lambda: [],
     env: Mapping[Any, Any] = os.environb,
     folder: str = "",
 ) -> Ended:

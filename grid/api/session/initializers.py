@@ -25,8 +25,8 @@ loaded anew, with the script's values of their globals.
 """
 has_begun = False
 """True once any initializer has been called in this process."""
-on_end: Callable[[], object] = int
-"""A function that a worker wants to have called after an initializer. `int` does nothing."""
+on_end: Callable[[], object] | None = None
+"""A function that a worker wants to have called after an initializer."""
 
 
 def run(initializer: Callable[..., object], args: Args) -> Callable[[], None]:
@@ -35,7 +35,8 @@ def run(initializer: Callable[..., object], args: Args) -> Callable[[], None]:
     initializer(*args)
     changed = {name: value for name, value in PROCESS.read_all().items() if value != before[name]}
     streams = {name: new for name, old in streams.items() if (new := vars(sys)[name]) is not old}
-    on_end()
+    if on_end is not None:
+        on_end()
 
     def repeat() -> None:
         if changed or streams:

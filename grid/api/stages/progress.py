@@ -39,7 +39,6 @@ INTERVAL_S = 0.25
 """The time between two updates of a display."""
 LINES_MAX = 4
 """A cell shows at most this many maps, because it may call `map` in a loop."""
-BAR_CHARS = 24
 NAME_CHARS_MAX = 80
 
 
@@ -86,7 +85,7 @@ class Meter:
             self.stage = None
 
     def as_text(self) -> str:
-        return f"{self.name}  {bar(self.done, self.total or 0, BAR_CHARS)}  {self.words}"
+        return f"{self.name}  {bar(self.done, self.total or 0)}  {self.words}"
 
     def as_html(self) -> str:
         # A progress element without a value is animated, which suits a map of unknown length.

@@ -39,7 +39,6 @@ FETCH_S_MAX: Final = 3600.0
 KEPT_S: Final = 7 * 24 * 3600.0
 """A zipped wheel is removed from the cache if no job has used it for this long."""
 READ_BYTES: Final = 1 << 20
-BAR_CHARS: Final = 20
 
 
 def unpacked(resolver: Resolver, packages: Collection[Package], *options: str) -> dict[str, Path]:
@@ -150,7 +149,7 @@ class _Bar:
         self.done += size
         amount = f"{format_size(self.done)} of {format_size(self.total)}"
         name = self.wheel.name.partition("-")[0]
-        self.show(f"Packing {name}  {bar(self.done, self.total, BAR_CHARS)}  {amount}")
+        self.show(f"Packing {name}  {bar(self.done, self.total)}  {amount}")
 
 
 def _write(out: BinaryIO, files: NamedFiles, count: Callable[[int], None]) -> None:

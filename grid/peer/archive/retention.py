@@ -70,7 +70,7 @@ class Retention:
         store: BlobStore,
         disk_bytes: int,
         free_bytes: int,
-        awaited: Callable[[], Container[bytes]] = tuple,
+        awaited: Callable[[], Container[bytes]] = lambda: (),
     ) -> None:
         """Compute the share from the disk's total size, `disk_bytes`, and its `free_bytes`.
 

@@ -45,7 +45,7 @@ class LaneRecorder:
 
     def __init__(self, wall_s: Clock) -> None:
         """`wall_s` returns the Unix time. Unlike a monotonic clock, that includes a suspension."""
-        self.running: Callable[[], list[Task]] = list
+        self.running: Callable[[], list[Task]] = lambda: []
         """A function that returns the job's tasks that are running on this machine.
 
         `WorkerTracer` assigns it for as long as it records into this lane.

@@ -162,7 +162,7 @@ class HelperHooks:
 
     speculator: Speculator | None = None
     """Learns how long tasks take, in order to find the late ones."""
-    in_transit: Callable[[], list[TaskRange]] = list
+    in_transit: Callable[[], list[TaskRange]] = lambda: []
     """Returns the tasks that were sent to a helper which has not yet confirmed receiving them."""
     will_read: Callable[[int, tuple[wire.Read, ...]], None] = lambda stage, reads: None
     """Called before a stage's next tasks are queued, with the large blobs that they will read."""

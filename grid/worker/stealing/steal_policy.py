@@ -73,7 +73,9 @@ class Wait:
 class StealPolicy:
     """The state of a peer's search for work."""
 
-    def __init__(self, rng: random.Random, neighbours: Callable[[], list[PeerId]] = list) -> None:
+    def __init__(
+        self, rng: random.Random, neighbours: Callable[[], list[PeerId]] = lambda: []
+    ) -> None:
         self._rng = rng
         self._neighbours = neighbours
         self._sources: dict[JobId, _Source] = {}
