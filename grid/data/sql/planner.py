@@ -85,7 +85,10 @@ def plan_query(query: str, tables: Tables, partitions: int, frugal: bool, explai
         paths = local.footers(files_of(tables), folder)
         size, huge, check = catalog.register(context, tables, paths, folder, query)
         session.configure(context, _sizes(size, partitions, frugal) | session.SPLIT)
-        frame = session.frame_of(context, query, tables, huge, check, frugal)
+        checks: list[tuple[Any, ...]] = []
+        frame = session.frame_of(
+            context, query, tables, huge, lambda *arguments: checks.append(arguments), frugal
+        )
         session.configure(context, {"optimizer.enable_physical_uncorrelated_scalar_subquery": True})
         # The plan in `frame` has its scalar subqueries turned into joins. `whole` plans the query
         # again, and leaves them as subqueries.
@@ -111,6 +114,9 @@ def plan_query(query: str, tables: Tables, partitions: int, frugal: bool, explai
                 else f"its plan can't be sent to workers ({str(error)[:100].splitlines()[0]})"
             )
             stages, texts = [], [f"One task runs this query: {reason}.", whole().display_indent()]
+        # A query without stages is translated again by the task that runs it, which warns then.
+        if checks and (stages or explain):
+            check(*checks[0])
         return Plan(schema, stages, _tidied("\n".join(texts), list(tables)) if explain else "")
 
 

@@ -11,10 +11,9 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any, Generic, TypeVar
 
-from grid.ipc.phrases import bar
-
 T = TypeVar("T")
 
+BAR_CHARS = 24
 _ERASE = "\r\x1b[K"
 
 
@@ -37,8 +36,8 @@ def counted(results: Iterator[T], title: str, total: int) -> Iterator[T]:
         return
     try:
         for done in range(total):
-            line = f"{title}  {bar(done, total)}  {done}/{total}"
-            print(f"{_ERASE}{line}", end="", file=sys.stderr, flush=True)
+            bar = ("━" * (BAR_CHARS * done // total)).ljust(BAR_CHARS, "·")
+            print(f"{_ERASE}{title}  {bar}  {done}/{total}", end="", file=sys.stderr, flush=True)
             yield next(results)
         yield from results
     finally:

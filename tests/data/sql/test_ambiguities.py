@@ -1,5 +1,7 @@
 """Tests the queries on which engines disagree, and the results that must lose nothing."""
 
+import sqlite3
+from contextlib import closing
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
@@ -71,6 +73,19 @@ def duckdbs(items: str) -> list:
             "d + INTERVAL (i) MONTH AS due, 'on ' || due::DATE",
             "(d + INTERVAL (i) MONTH)::TIMESTAMP AS due, 'on ' || strftime(due, '%Y-%m-%d %H:%M:%S')",
         ),
+        ("i * 0.1 = 0.7", "i * 0.1e0 = 0.7e0", "i * 0.1::DECIMAL(2, 1) = 0.7"),
+        ("CAST(round(f) + f AS INT)", "trunc(round(f) + f)::INT", "round(round(f) + f)::INT"),
+        ("sha256(s)", "digest(s, 'sha256')", "encode(sha256(s), 'hex')"),
+        (
+            "CASE WHEN i > 0 THEN i ELSE '0' END",
+            "CASE WHEN i > 0 THEN i::TEXT ELSE '0' END",
+            "CASE WHEN i > 0 THEN i ELSE 0 END",
+        ),
+        (
+            "hour(to_timestamp(i) AT TIME ZONE 'Asia/Tokyo')",
+            "hour(to_timestamp(i)::TIMESTAMP AT TIME ZONE 'Asia/Tokyo')",
+            "hour(to_timestamp(i) AT TIME ZONE 'UTC' AT TIME ZONE 'Asia/Tokyo')",
+        ),
         (
             "d::TIMESTAMP::TEXT",
             "strftime(d::TIMESTAMP, '%Y-%m-%dT%H:%M:%S')",
@@ -83,6 +98,29 @@ def test_both_spellings_of_a_warning_are_right(capsys, doubtful, as_ours, as_duc
     assert capsys.readouterr().err.count("warning") == 1
     assert rows == ours(as_ours) != ours(as_duckdbs) == duckdbs(doubtful)
     assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT round(x, 1) FROM (SELECT i * 0.35 AS x FROM t)",
+        "SELECT (i * 0.35)::DECIMAL(10, 1) FROM t",
+        "SELECT '$' || i * 1.10 FROM t",
+        "SELECT string_agg(d::TIMESTAMP, ',' ORDER BY i) FROM t",
+        "SELECT (INTERVAL 90 MINUTE)::TEXT",
+        "SELECT x AT TIME ZONE 'Asia/Tokyo' FROM (SELECT d::TIMESTAMPTZ AS x FROM t)",
+    ],
+)
+def test_other_use_of_a_doubtful_value_is_warned_of(capsys, query) -> None:
+    list(grid.sql(query, t=ROWS))
+    assert capsys.readouterr().err.count("warning") == 1
+
+
+def test_query_of_a_database_gets_one_warning(capsys) -> None:
+    with closing(sqlite3.connect("shop.db")) as database:
+        database.executescript("CREATE TABLE t (i INTEGER); INSERT INTO t VALUES (7)")
+    assert list(grid.sql("SELECT i / 2 FROM t", t="shop.db")) == [(3,)]
+    assert capsys.readouterr().err.count("warning") == 1
 
 
 def test_query_gets_one_warning_for_all_its_findings(capsys) -> None:
@@ -98,6 +136,10 @@ def test_query_gets_one_warning_for_all_its_findings(capsys) -> None:
         "round(p * 0.5, 2), 1.0 - p, p * (1 + 0.05)",
         "100.0 * p / 3, round(100.0 * i / 3, 1), 6 / 2",
         "regexp_replace(s, '[a-z]+', 'US$x')",
+        r"regexp_replace(s, '([0-9]+)', '$\1'), regexp_replace(s, '[a-z]', 'x\\y')",
+        "coalesce(nullif(d, '2024-01-31'), '2000-01-01'), greatest(d, '2024-02-01')",
+        "try_cast('2024/01/31' AS DATE), try_cast(' ' || d || ' ' AS DATE), try_cast(s AS DATE)",
+        "i > 0.1, f * 0.1 > 1, p * 0.1 > 1, i * 0.5 = 3.5",
         "(d + 1)::TEXT, try_cast('12' AS INT), try_cast('x' AS INT) IS NULL",
     ],
 )

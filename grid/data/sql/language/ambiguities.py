@@ -16,7 +16,8 @@ from sqlglot import exp
 from grid.data.sql.language.engine import is_a, type_of
 from grid.data.sql.language.numbers import exact, has_literal_fraction, is_whole
 from grid.data.sql.language.rules import Context, rule
-from grid.data.sql.language.tree import is_call, whole_call
+from grid.data.sql.language.scopes import item_behind
+from grid.data.sql.language.tree import COMPARISONS, is_call, is_constant, whole_call
 
 DIVISION: Final = (
     "/ between integers drops the fraction. Write a::DOUBLE / b to keep it, or a // b to drop it"
@@ -33,7 +34,7 @@ TRUNCATION: Final = (
 )
 QUOTIENT: Final = (
     "an average or a quotient of decimals is cut off after four more places. "
-    "Put it into round(…, 2), or compute with x::DOUBLE"
+    "Round it at once, as in round(a / b, 2), or compute with x::DOUBLE"
 )
 LITERAL: Final = (
     "a literal such as 0.35 is a float here, so a tie may round either way. "
@@ -48,16 +49,31 @@ DAY_TEXT: Final = (
     "a date plus days or months has no time as text. Cast it to DATE first for that, "
     "or write strftime(d, '%Y-%m-%d %H:%M:%S')"
 )
+SPAN_TEXT: Final = (
+    "an interval is spelled as '1 hours 30 mins' as text. Write arrow_cast(x, 'Utf8') for that, "
+    "or make the text from epoch(x)"
+)
+INSTANT: Final = (
+    "AT TIME ZONE takes a value of to_timestamp or TIMESTAMPTZ as local to that zone. "
+    "Write t::TIMESTAMP AT TIME ZONE z for that, or t AT TIME ZONE 'UTC' AT TIME ZONE z"
+)
+MIXED: Final = (
+    "a CASE of numbers and text is text. Cast the numbers to TEXT for that, or the text to a number"
+)
+DIGEST: Final = (
+    "sha256 gives bytes. Write digest(s, 'sha256') for that, or encode(sha256(s), 'hex')"
+)
 WHOLE_TEXT: Final = (
-    "try_cast to an integer gives null for '1.5'. Write try_cast(regexp_extract(s, '^-?[0-9]+$') "
-    "AS BIGINT) for that, or round(try_cast(s AS DOUBLE))::BIGINT"
+    "try_cast to an integer gives null for '1.5'. "
+    "Write try_cast(regexp_extract(trim(s), '^-?[0-9]+$') AS BIGINT) for that, "
+    "or round(try_cast(s AS DOUBLE))::BIGINT"
 )
 DIGITS: Final = (
     r"\d and \s know the digits and spaces of all scripts. Write \p{Nd} and \p{space} for that, "
     r"or [0-9] and [ \t\n\f\r]"
 )
 WORDS: Final = (
-    r"\w and \b know the letters of all scripts. Write [\pL\pN_] for that, "
+    r"\w and \b know the letters of all scripts. Write [\pL\pN_] and (?u:\b) for that, "
     r"or [a-zA-Z0-9_] and (?-u:\b)"
 )
 DOLLAR: Final = r"$1 or $name in a replacement is a group. Write \1 for that, or $$1 for plain text"
@@ -73,6 +89,8 @@ UNORDERED: Final = (
     "or first(x ORDER BY day)"
 )
 _ROUNDINGS: Final = "round", "trunc", "floor", "ceil", "ceiling"
+_COMPUTED: Final = exp.Add, exp.Sub, exp.Mul, exp.Column
+"""The sides of a comparison that may have been computed with a literal."""
 _BINDING: Final[dict[type, int]] = {
     exp.BitwiseOr: 0,
     exp.BitwiseXor: 1,
@@ -137,31 +155,30 @@ def _cast(node: exp.Expr, context: Context) -> None:
         context.doubt(WHOLE_TEXT)
     elif kind.is_type(*exp.DataType.TEXT_TYPES):
         _as_text([value], context)
+    elif kind.is_type("decimal"):
+        _inexact([value], context)
+    elif kind.is_type("timestamptz") and not is_constant(value):
+        _user_of(node).meta["is_instant"] = True
     is_bare = kind.meta.get("text", "").upper() in ("DECIMAL", "NUMERIC")
     # `round(x::NUMERIC, 2)` is how one rounds a float in PostgreSQL.
     if is_bare and _places_kept(node) is None and _has_fraction(node):
         context.doubt(NUMERIC)
 
 
-def _source(value: exp.Expr) -> exp.Expr:
-    """Return the expression that computes `value`, if that is a column of a subquery."""
-    field = value.unnest().meta.get("field")
-    while field and not field.item and len(field.inputs) == 1:
-        field = field.inputs[0]
-    source: exp.Expr = field.item if field and field.item else value
-    return source
+def _operand_is(node: exp.Expr, quality: str) -> bool:
+    """Return whether the rule of the first operand of `node` has noted this quality of it.
 
-
-def _is_rounded(cast: exp.Expr) -> bool:
-    """Return whether the operand of a cast comes from a function that leaves no fraction."""
-    return bool(cast.meta.get("is_rounded") or _source(cast.this).meta.get("is_rounded"))
+    A later rule may replace the operand, so the note is on the node or the alias that uses it.
+    """
+    item = item_behind(node.this)
+    return bool(node.meta.get(quality) or (item and item.meta.get(quality)))
 
 
 def _has_fraction(cast: exp.Expr) -> bool:
     """Return whether the operand of a cast is a number that may have a fraction."""
     value = cast.this
     has_places = is_a(value, "decimal") and type_of(value).scale > 0
-    return (is_a(value, "floating") or has_places) and not _is_rounded(cast)
+    return (is_a(value, "floating") or has_places) and not _operand_is(cast, "is_rounded")
 
 
 def _may_be_decimal_text(cast: exp.Expr) -> bool:
@@ -169,7 +186,8 @@ def _may_be_decimal_text(cast: exp.Expr) -> bool:
     value = cast.this
     if value.is_string and not re.search(r"\d[.eE]|\.\d", value.name):
         return False
-    return isinstance(cast, exp.TryCast) and is_a(value, "text") and not _is_rounded(cast)
+    is_tried = isinstance(cast, exp.TryCast) and is_a(value, "text")
+    return is_tried and not _operand_is(cast, "is_rounded")
 
 
 @rule(exp.DPipe)
@@ -182,11 +200,36 @@ def _as_text(values: list[exp.Expr], context: Context) -> None:
     for value in values:
         if is_a(value, "timestamp"):
             context.doubt(TIME_TEXT)
+        elif is_a(value, "interval", "duration"):
+            context.doubt(SPAN_TEXT)
+        elif is_a(value, "floating"):
+            _inexact([value], context)
         elif is_a(value, "date"):
             # DuckDB makes a timestamp of a date and any interval.
-            parts = _source(value).unalias().walk(prune=lambda part: isinstance(part, exp.Cast))
+            source = item_behind(value) or value
+            parts = source.walk(prune=lambda part: isinstance(part, exp.Cast))
             if any(is_a(part, "interval") for part in parts):
                 context.doubt(DAY_TEXT)
+
+
+@rule(exp.AtTimeZone)
+def _zone(node: exp.Expr, context: Context) -> None:
+    if _operand_is(node, "is_instant") and node.args["zone"].name not in ("UTC", "+00:00"):
+        context.doubt(INSTANT)
+
+
+@rule(exp.Case)
+def _case(node: exp.Expr, context: Context) -> None:
+    values = _branches(node)
+    # DuckDB refuses all other text beside a number, so there the meaning is not in doubt.
+    has_digits = any(each.is_string and re.fullmatch(r"-?[\d.]+", each.name) for each in values)
+    if has_digits and any(is_a(each, "number") for each in values):
+        context.doubt(MIXED)
+
+
+def _branches(case: exp.Expr) -> list[exp.Expr]:
+    values = [each.args["true"] for each in case.args["ifs"]]
+    return [*values, *filter(None, [case.args.get("default")])]
 
 
 @rule(exp.Mod)
@@ -194,14 +237,24 @@ def _remainder(node: exp.Expr, context: Context) -> None:
     _inexact([node.this, node.expression], context)
 
 
+@rule(*COMPARISONS)
+def _comparison(node: exp.Expr, context: Context) -> None:
+    for side in node.iter_expressions():
+        if isinstance(side.unnest(), _COMPUTED) and is_a(side, "floating"):
+            _inexact([side], context)
+
+
 def _inexact(values: list[exp.Expr], context: Context) -> None:
     """Note `values` if only their literals make them floats, and floats can't hold them."""
-    leaves = []
+    leaves: list[exp.Expr] = []
+    followed: list[exp.Expr] = []
     while values:
         node = values.pop().unnest()
-        if isinstance(node, exp.Case):
-            values += [each.args["true"] for each in node.args["ifs"]]
-            values += filter(None, [node.args.get("default")])
+        if (item := item_behind(node)) and item not in followed and is_a(node, "floating"):
+            followed.append(item)
+            values.append(item.unalias())
+        elif isinstance(node, exp.Case):
+            values += _branches(node)
         elif isinstance(node, exp.Add | exp.Sub | exp.Mul | exp.Neg) or is_call(node, "sum"):
             values += node.iter_expressions()
         elif isinstance(node, exp.Distinct | exp.Order):
@@ -223,15 +276,19 @@ def _call(node: exp.Expr, context: Context) -> None:
         return
     first = arguments[0]
     if is_call(node, *_ROUNDINGS):
-        # A later rule may replace the call itself.
         _user_of(node).meta["is_rounded"] = not arguments[1:] or exact(arguments[1]) == 0
         _inexact([first], context)
     elif is_call(node, "avg", "mean") and not isinstance(first, exp.Order):
         value = first.expressions[0] if isinstance(first, exp.Distinct) else first
         if is_a(value, "decimal") and not is_whole(value):
             _quotient(whole_call(node), (value,), context)
-    elif is_call(node, "concat", "concat_ws"):
-        _as_text(arguments, context)
+    elif is_call(node, "to_timestamp"):
+        _user_of(node).meta["is_instant"] = True
+    elif is_call(node, "sha256") and not is_call(_user_of(node), "encode"):
+        context.doubt(DIGEST)
+    elif is_call(node, "concat", "concat_ws", "string_agg"):
+        values = [each.this if isinstance(each, exp.Order) else each for each in arguments]
+        _as_text(values, context)
     elif is_call(node, "first", "last"):
         if whole_call(node) is node and not isinstance(arguments[-1], exp.Order):
             context.doubt(UNORDERED)
@@ -251,7 +308,7 @@ def _match(node: exp.Expr, context: Context) -> None:
 
 
 def _pattern(node: exp.Expr, context: Context) -> None:
-    if _has([node], r"\\[wWbB]", escape=r"\\\\|\(\?-u:\\.\)"):
+    if _has([node], r"\\[wWbB]", escape=r"\\\\|\(\?-?u:\\.\)"):
         context.doubt(WORDS)
     if _has([node], r"\\[dDsS]", escape=r"\\\\"):
         context.doubt(DIGITS)

@@ -112,6 +112,14 @@ Ctes = tuple[Cte, ...]
 """The WITH tables that are visible, from the outermost to the innermost."""
 
 
+def item_behind(node: exp.Expr) -> exp.Expr | None:
+    """Return the item of a SELECT that computes `node`, if `node` is a column of a subquery."""
+    field: Field | None = node.unnest().meta.get("field")
+    while field and not field.item and len(field.inputs) == 1:
+        field = field.inputs[0]
+    return field.item if field else None
+
+
 def matching(name: str, candidates: Iterable[T], key: Callable[[T], str] = str) -> list[T]:
     """Return the candidates that are spelled like `name`, or else those that differ in case."""
     lower = name.lower()

@@ -32,9 +32,13 @@ _WRAPPERS = (exp.Alias, exp.Paren, exp.Any, exp.All, exp.Array, exp.Subquery, ex
 
 
 class Checker:
-    """Checks one query and its views. `sample` returns some values of a table's column of text."""
+    """Checks one query and its views. `sample` returns some values of a table's column of text.
 
-    def __init__(self, sample: Callable[[str, str], list[str]]) -> None:
+    `is_final` is False if the query will be checked again, after its databases have been read.
+    """
+
+    def __init__(self, sample: Callable[[str, str], list[str]], is_final: bool = True) -> None:
+        self._is_final = is_final
         self._sample = functools.cache(sample)
         self._tables: dict[Field, str] = {}
         self._views: dict[str | None, list[Field]] = {}
@@ -55,7 +59,7 @@ class Checker:
         query and its views share one warning.
         """
         self._doubts |= tree.meta["doubts"]
-        if self._doubts and not view:
+        if self._doubts and self._is_final and not view:
             findings = "".join(f"\n  {each}" for each in self._doubts)
             print(
                 f"grid: warning: SQL engines disagree about this query:{findings}", file=sys.stderr

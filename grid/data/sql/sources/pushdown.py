@@ -47,7 +47,10 @@ def plan_reads(query: str, tables: Tables, asked: Mapping[str, Described]) -> di
     """
     from grid.data.sql.language.text_comparisons import Checker
 
-    check = Checker(lambda key, name: _sample(asked[key], name) if key in asked else []).check
+    def sample(key: str, name: str) -> list[str]:
+        return _sample(asked[key], name) if key in asked else []
+
+    check = Checker(sample, is_final=False).check
     with local.scratch() as folder, session.explaining(query):
         context = session.open_session(folder, session.SPLIT)
         marks = {key: f"grid_database_{number}" for number, key in enumerate(asked)}

@@ -93,7 +93,8 @@ def _regexp_extract(call: Call) -> Replacement:
 def _regexp_replace(call: Call) -> None:
     """End a group's number at its last digit, and keep a `$` that names no group as plain text.
 
-    DataFusion would read `$1_` as a group of the name "1_", and put in nothing for it.
+    DataFusion would read `$1_` as a group of the name "1_", and put in nothing for it. It would
+    also join the `$` of `$\\1` with the group after it, and keep an escaped backslash doubled.
     """
     _, pattern, replacement, *_ = call.plain(3, 4)
     plain = re.sub(r"\\.|\[.+?\]", "", pattern.name)
@@ -103,11 +104,12 @@ def _regexp_replace(call: Call) -> None:
     def spelled(found: re.Match[str]) -> str:
         name = found[1]
         if name is None:
-            return found[0]
+            return {"$": "$$", "\\\\": "\\"}.get(found[0], found[0])
         return f"${{{name}}}" if name in groups or not pattern.is_string else f"${found[0]}"
 
     if replacement.is_string:
-        replacement.set("this", re.sub(r"\$(?:\$|(\d+|\w+))", spelled, replacement.name))
+        special = r"\$(?:\$|(\d+|\w+)|(?=\\))|\\\\(?![\\\d])"
+        replacement.set("this", re.sub(special, spelled, replacement.name))
 
 
 @rule(exp.Bracket)

@@ -18,10 +18,10 @@ from sqlglot import exp
 
 from grid.data.sql.language.coercions import with_seconds
 from grid.data.sql.language.dialect import build
-from grid.data.sql.language.engine import cast, hidden, is_a, type_of
+from grid.data.sql.language.engine import cast, cast_in_place, hidden, is_a, type_of
 from grid.data.sql.language.functions.calls import Call, function
 from grid.data.sql.language.rules import Context, Replacement, rule
-from grid.data.sql.language.scopes import Field
+from grid.data.sql.language.scopes import Field, item_behind
 from grid.data.sql.language.tree import ALL_COMPARISONS, is_call, is_constant, selects
 
 NANOSECOND_YEARS = range(1678, 2262)
@@ -196,8 +196,12 @@ def _difference(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.Anonymous)
 def _choice(node: exp.Expr, context: Context) -> None:
-    if node.name.lower() in _CHOICES:
-        align(list(node.expressions))
+    if node.name.lower() not in _CHOICES:
+        return
+    align(list(node.expressions))
+    if any(is_a(each, "date") for each in node.expressions):
+        for each in [each for each in node.expressions if each.is_string]:
+            cast_in_place(each, "DATE")
 
 
 @function("if", "iff", "iif")
@@ -237,6 +241,9 @@ def _values(node: exp.Expr, context: Context) -> None:
 @rule(exp.Cast, exp.TryCast)
 def _cast(node: exp.Expr, context: Context) -> Replacement:
     value, kind = node.this, node.args["to"]
+    if isinstance(node, exp.TryCast) and kind.is_type("date") and is_a(value, "text"):
+        # Other engines read these dates, which DataFusion would silently turn into nulls.
+        node.set("this", build("replace(btrim($1), '/', '-')", value))
     if kind.is_type("date") and is_a(value, "integer"):
         return date(value, "TRY_CAST" if isinstance(node, exp.TryCast) else "CAST")
     if kind.is_type(*exp.DataType.NUMERIC_TYPES) and value.unnest().meta.get("was_nanoseconds"):
@@ -266,11 +273,8 @@ def _is_local(node: exp.Expr) -> bool:
     usual way to convert to UTC.
     """
     node = node.unalias().unnest()
-    field = node.meta.get("field")
-    while field and not field.item and len(field.inputs) == 1:
-        field = field.inputs[0]
-    if field and field.item:
-        return _is_local(field.item)
+    if item := item_behind(node):
+        return _is_local(item)
     return bool(node.meta.get("is_local", zone_of(node) not in UTC_NAMES))
 
 
