@@ -161,9 +161,9 @@ class _Patch:
         return call.result
 
 
-def _without_our_frames(trace: TracebackType | None) -> TracebackType | None:
+def _without_our_frames(traceback: TracebackType | None) -> TracebackType | None:
     """Skip the frames of `_Patch._observed` and of its forwarder."""
-    return trace and trace.tb_next and trace.tb_next.tb_next
+    return traceback and traceback.tb_next and traceback.tb_next.tb_next
 
 
 @functools.lru_cache(CALL_SITES_MAX)

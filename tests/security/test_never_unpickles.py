@@ -9,6 +9,7 @@ function, class or constant that is used, and continues from there.
 from __future__ import annotations
 
 import ast
+import importlib.util
 import sys
 from collections.abc import Iterator
 from functools import cache
@@ -72,14 +73,23 @@ def uses(module: str) -> dict[str, set[str]]:
         used = found.setdefault(getattr(statement, "name", ""), set())
         for node in running(statement):
             if isinstance(node, ast.Import | ast.ImportFrom):
-                assert not getattr(node, "level", 0), "relative imports aren't followed"
                 for alias in node.names:
                     name = alias.name if alias.asname else alias.name.partition(".")[0]
-                    origin = f"{node.module}.{name}" if isinstance(node, ast.ImportFrom) else name
+                    origin = (
+                        f"{source(node, module)}.{name}"
+                        if isinstance(node, ast.ImportFrom)
+                        else name
+                    )
                     found.setdefault(alias.asname or name, set()).add(f"={origin}")
             elif isinstance(node, ast.Name | ast.Attribute):
                 used.add(f"{module}.{dotted(node)}")
     return found
+
+
+def source(node: ast.ImportFrom, module: str) -> str:
+    """Return the full name of the module from which a statement of `module` imports."""
+    package = ".".join(FILES[module].parent.relative_to(ROOT).parts)
+    return importlib.util.resolve_name("." * node.level + (node.module or ""), package)
 
 
 def dotted(node: ast.AST) -> str:

@@ -59,7 +59,9 @@ def test_dormant_jobs_survive_a_restart(grid: Grid, tmp_path: Path) -> None:
     peer.kill()
     (peer.home / "jobs" / back[0] / "dormant").write_bytes(b"torn")
     peer.start()
-    assert {peer.show(job)["state"] for job in back} == {"pending"}
+    # Some jobs may run before the one that held the slots has started again.
+    rows = peer("jobs", "--json").json["jobs"]
+    assert set(back) <= {row["id"] for row in rows if row["reachable"]}
     (tmp_path / "gate").touch()
     for number, job in enumerate(jobs):
         runs(peer("result", job), f"{number}\n")
