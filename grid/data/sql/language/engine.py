@@ -90,6 +90,10 @@ class _Prober(Writer):
             return f"{self.sql(expression, 'this')} OVER ()"
         return super().sql(expression, key, comment)
 
+    def not_sql(self, expression: exp.Not) -> str:
+        # `Writer` writes the operand twice, which would make two columns of it.
+        return f"NOT ({self.sql(expression, 'this')})"
+
 
 def _probed(root: exp.Expr) -> Any:
     prober = _Prober(**WRITER_OPTIONS)
