@@ -68,7 +68,7 @@ class Event(NamedTuple):
 
     @property
     def module(self) -> str:
-        """The module that has made the call, directly or through `os`, `os.path` or `shutil`."""
+        """The module that has made the call, directly or through helpers such as `shutil`."""
         modules = (str(frame.f_globals.get("__name__")) for frame in self.call.callers())
         return next((each for each in modules if each not in _PASSING), "")
 
@@ -76,7 +76,9 @@ class Event(NamedTuple):
 Handler = Callable[[Event], object]
 
 _PAUSED: Final = Action.OPEN, Action.OPEN_DESCRIPTOR, Action.TRUNCATE
-_PASSING: Final = "os", "shutil", "genericpath", "posixpath"
+_PASSING: Final = "os", "shutil", "genericpath", "posixpath", "subprocess"
+_PROBES: Final = "ctypes.util", "platform"
+"""These modules run programs such as `ldconfig` and `uname`, which only describe the machine."""
 _MODE_FLAGS: Final = {
     "w": os.O_WRONLY | os.O_CREAT | os.O_TRUNC,
     "a": os.O_WRONLY | os.O_CREAT | os.O_APPEND,
@@ -205,6 +207,25 @@ def own_child() -> Iterator[None]:
     yield
     if not had_programs:
         _reaped, _ = processes.children_state()
+
+
+def excuse_probe(event: Event) -> None:
+    """Keep a program that one of `_PROBES` is starting from counting once it has been reaped.
+
+    Importing PyTorch runs one, and would otherwise make every result depend on the whole folder.
+    """
+    if event.module not in _PROBES or has_run_programs():
+        return
+    child = event.call.args[0]
+    wait = child.wait
+
+    def reap(timeout: float | None = None) -> int:
+        global _reaped
+        status: int = wait(timeout)
+        _reaped, _ = processes.children_state()
+        return status
+
+    child.wait = reap
 
 
 def reports(log: str, remove: bool) -> Iterator[Entry]:

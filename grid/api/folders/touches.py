@@ -66,6 +66,7 @@ class Touches:
             observer.subscribe(action, before=self._before_look)
         observer.subscribe(Action.LIST, before=self._before_listing)
         observer.subscribe(Action.MATCH, before=self._before_matching)
+        observer.subscribe(Action.START, before=observer.excuse_probe)
 
     def enter(self, state: Any) -> None:
         """Take the entry `file_use.STATE` of the function that runs next, which may be None."""

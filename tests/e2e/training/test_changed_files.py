@@ -16,7 +16,7 @@ from tests.e2e.grids import Done, Grid
 pytestmark = pytest.mark.clocks("failures")
 
 HEAD = """
-import functools, glob, logging, os, pathlib, signal, sqlite3, subprocess, sys, time
+import functools, glob, importlib, logging, os, pathlib, signal, sqlite3, subprocess, sys, time
 
 def write(name, text):
     os.makedirs(os.path.dirname(name) or ".", exist_ok=True)
@@ -63,6 +63,7 @@ INDEPENDENT = [
     "x * 2",
     "open('same.txt').read()",
     "logging.info('task %s', x)",
+    "importlib.import_module('ctypes.util').find_library('m')",
     "len(__import__('importlib.metadata').metadata.entry_points(group='none'))",
 ]
 DEPENDENT = [
