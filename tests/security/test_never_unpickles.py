@@ -23,7 +23,8 @@ from tests.program import ROOT
 
 pytestmark = pytest.mark.long
 
-USERS = ("grid.api", "grid.data", "grid.worker.child")
+USERS = ("grid.api", "grid.data", "grid.worker.child", "grid.packing.commands.late")
+"""The code that runs in a job's processes. It is followed only as far as other code uses it."""
 LOADERS = tuple(
     f"{module}.{name}"
     for module in ("pickle", "_pickle", "cloudpickle", "cloudpickle.cloudpickle", "marshal")
