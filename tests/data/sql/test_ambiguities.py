@@ -6,11 +6,14 @@ from datetime import date
 from decimal import Decimal
 from pathlib import Path
 
+import datafusion
 import duckdb
 import pyarrow as pa
 import pytest
 
 import grid
+from grid.data.sql.language import rules, translate  # noqa: F401
+from grid.data.sql.language.dialect import DIALECT, write
 
 pytestmark = pytest.mark.usefixtures("here")
 
@@ -22,17 +25,21 @@ ROWS = pa.table(
         "s": ["ab12", "é7"],
         "d": [date(2024, 1, 31)] * 2,
         "l": [[1, 2], [3]],
+        "gaps": [[None, 2, 2], [3]],
+        "street": ["\xa0Straße", "Via Appia"],
+        "stamp": ["2024-01-31T23:30:00-05:00", "2024-01-31 01:00:00+02"],
     }
 )
 
 
 def ours(items: str) -> list:
-    return sorted(grid.sql(f"SELECT {items} FROM t", t=ROWS))
+    return sorted(grid.sql(f"SELECT {items} FROM t", t=ROWS), key=repr)
 
 
 def duckdbs(items: str) -> list:
     with duckdb.connect() as duck:
-        return sorted(duck.register("t", ROWS).sql(f"SELECT {items} FROM t").fetchall())
+        duck.sql("SET TimeZone = 'UTC'")
+        return sorted(duck.register("t", ROWS).sql(f"SELECT {items} FROM t").fetchall(), key=repr)
 
 
 @pytest.mark.parametrize(
@@ -75,6 +82,28 @@ def duckdbs(items: str) -> list:
         ),
         ("i * 0.1 = 0.7", "i * 0.1e0 = 0.7e0", "i * 0.1::DECIMAL(2, 1) = 0.7"),
         ("CAST(round(f) + f AS INT)", "trunc(round(f) + f)::INT", "round(round(f) + f)::INT"),
+        ("trim(street)", "trim(street, ' ')", "trim(street, ' ' || chr(160))"),
+        ("upper(street)", "upper(replace(street, 'ß', 'SS'))", "upper(replace(street, 'ß', 'ẞ'))"),
+        ("stamp::DATE", "stamp::TIMESTAMPTZ::DATE", "left(stamp, 19)::DATE"),
+        ("stamp::TIMESTAMP", "stamp::TIMESTAMPTZ", "left(stamp, 19)::TIMESTAMP"),
+        ("floor(p)::TEXT", "floor(p)::DECIMAL(38, 2)::TEXT", "floor(p)::BIGINT::TEXT"),
+        ("round(1.005, 2)", "round(1.005e0, 2)", "round(1.005::DECIMAL(4, 3), 2)"),
+        ("list_distinct(gaps)", "list_union(gaps, gaps)", "list_distinct(list_compact(gaps))"),
+        (
+            "list_sort(gaps)",
+            "list_sort(gaps, 'ASC', 'NULLS FIRST')",
+            "list_sort(gaps, 'ASC', 'NULLS LAST')",
+        ),
+        (
+            r"regexp_replace(s, '(a)', '\\1')",
+            r"regexp_replace(s, '(a)', '\1')",
+            r"regexp_replace(s, '(a)', '\\${}1')",
+        ),
+        (
+            "hour(d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo')",
+            "hour(d::TIMESTAMP)",
+            "hour((d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo')::TIMESTAMP)",
+        ),
         ("sha256(s)", "digest(s, 'sha256')", "encode(sha256(s), 'hex')"),
         (
             "CASE WHEN i > 0 THEN i ELSE '0' END",
@@ -124,6 +153,21 @@ def test_query_of_a_database_gets_one_warning(capsys) -> None:
     assert capsys.readouterr().err.count("warning") == 1
 
 
+def test_rare_value_in_a_database_is_warned_of(capsys) -> None:
+    with closing(sqlite3.connect("shop.db")) as database:
+        database.executescript("CREATE TABLE t (s TEXT); INSERT INTO t VALUES ('Straße')")
+    assert list(grid.sql("SELECT upper(s) FROM t", t="shop.db")) == [("STRASSE",)]
+    assert capsys.readouterr().err.count("warning") == 1
+
+
+def test_length_needs_no_known_type() -> None:
+    tree = DIALECT.parse("SELECT len(l), len(s), len(nullif(l, l)) FROM t")[0]
+    query = write(rules.applied(tree, rules.Context("", ())))
+    session = datafusion.SessionContext()
+    session.from_arrow(ROWS, "t")
+    assert [*session.sql(query).to_pydict().values()] == [[2, 1], [4, 2], [None, None]]
+
+
 def test_query_gets_one_warning_for_all_its_findings(capsys) -> None:
     ours("sum(i) / count(*), sum(i ^ 2) / 3, avg(p), first(i)")
     head, *findings = capsys.readouterr().err.splitlines()
@@ -141,6 +185,10 @@ def test_query_gets_one_warning_for_all_its_findings(capsys) -> None:
         "coalesce(nullif(d, '2024-01-31'), '2000-01-01'), greatest(d, '2024-02-01')",
         "try_cast('2024/01/31' AS DATE), try_cast(' ' || d || ' ' AS DATE), try_cast(s AS DATE)",
         "len([CASE WHEN i IS NOT NULL THEN i END, 0]), len(CASE WHEN i NOT IN (1, 2) THEN l END)",
+        r"regexp_replace(s, '(a)', '\\\\x'), regexp_replace(s, '(a)', '\\\1\10\\')",
+        "trim(s), upper(s), lower(street), trim(stamp), d::TEXT::DATE",
+        "try_cast('2024/1/5 9:30' AS TIMESTAMP), try_cast(' ' || d || ' 9:30:00.5' AS TIMESTAMP)",
+        "5 = ANY(gaps), 2 = ANY(gaps)",
         "i > 0.1, f * 0.1 > 1, p * 0.1 > 1, i * 0.5 = 3.5",
         "(d + 1)::TEXT, try_cast('12' AS INT), try_cast('x' AS INT) IS NULL",
     ],

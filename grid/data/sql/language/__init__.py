@@ -13,7 +13,7 @@ query through these steps, and is the place to start reading:
    - `functions/` supplies the functions that DataFusion lacks. A few run in Python, in `udfs.py`.
    - `operators.py`, `floats.py` and `coercions.py` correct arithmetic and comparisons, with the
      help of `numbers.py`.
-   - `ambiguities.py` finds the expressions about which engines disagree, for a warning.
+   - `ambiguities.py` and `ambiguous_text.py` find the expressions about which engines disagree.
    - `subqueries.py` and `correlation.py` rewrite the subqueries that DataFusion can't join.
    - `workarounds.py`, `barriers.py` and `outer_joins.py` avoid the bugs of DataFusion's optimizer.
 4. `text_comparisons.py` warns if text is compared with a date or number of another spelling.

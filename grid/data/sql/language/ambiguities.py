@@ -3,6 +3,8 @@
 Programs rely on our meaning, so it stays, and the query gets a warning. Each finding names two
 spellings that leave no doubt, one for our meaning and one for DuckDB's. These rules replace
 nothing. They are tried first, so that they see each node as the user wrote it.
+
+The doubts about functions of text are in `ambiguous_text.py`.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from grid.data.sql.language.engine import is_a, type_of
 from grid.data.sql.language.numbers import exact, has_literal_fraction, is_whole
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import item_behind
-from grid.data.sql.language.tree import COMPARISONS, is_call, is_constant, whole_call
+from grid.data.sql.language.tree import COMPARISONS, branches, is_call, is_constant, whole_call
 
 DIVISION: Final = (
     "/ between integers drops the fraction. Write a::DOUBLE / b to keep it, or a // b to drop it"
@@ -68,17 +70,19 @@ WHOLE_TEXT: Final = (
     "Write try_cast(regexp_extract(trim(s), '^-?[0-9]+$') AS BIGINT) for that, "
     "or round(try_cast(s AS DOUBLE))::BIGINT"
 )
-DIGITS: Final = (
-    r"\d and \s know the digits and spaces of all scripts. Write \p{Nd} and \p{space} for that, "
-    r"or [0-9] and [ \t\n\f\r]"
+PLACES: Final = (
+    "floor, ceil and trunc keep a decimal's places, as in '19.00'. "
+    "Cast the result to DECIMAL(38, 2) for that, or to BIGINT"
 )
-WORDS: Final = (
-    r"\w and \b know the letters of all scripts. Write [\pL\pN_] and (?u:\b) for that, "
-    r"or [a-zA-Z0-9_] and (?-u:\b)"
+FIELDS: Final = (
+    "the day and the hour of t AT TIME ZONE z are those of t. "
+    "Write t alone for that, or (t AT TIME ZONE z)::TIMESTAMP for those in UTC"
 )
-DOLLAR: Final = r"$1 or $name in a replacement is a group. Write \1 for that, or $$1 for plain text"
-BACKSLASH: Final = (
-    r"a backslash in LIKE is an escape. Add ESCAPE '\' for that, and double it for plain text"
+SORTED_NULLS: Final = (
+    "list_sort puts nulls first. Write list_sort(l, 'ASC', 'NULLS FIRST') for that, or 'NULLS LAST'"
+)
+DISTINCT_NULLS: Final = (
+    "list_distinct keeps a null. Write list_union(l, l) for that, or list_distinct(list_compact(l))"
 )
 ALIAS: Final = (
     "in an expression of ORDER BY, a name means the alias and not the column. "
@@ -88,7 +92,13 @@ UNORDERED: Final = (
     "first and last get their rows in any order. Write any_value(x) for that, "
     "or first(x ORDER BY day)"
 )
+_UTC: Final = "UTC", "+00:00"
 _ROUNDINGS: Final = "round", "trunc", "floor", "ceil", "ceiling"
+_CALENDAR: Final = (
+    *("year", "quarter", "month", "week", "day", "hour", "dayofweek", "dayname", "date"),
+    *("date_part", "date_trunc", "strftime", "to_char"),
+)
+"""The functions whose result depends on the zone of a timestamp."""
 _COMPUTED: Final = exp.Add, exp.Sub, exp.Mul, exp.Column
 """The sides of a comparison that may have been computed with a literal."""
 _BINDING: Final[dict[type, int]] = {
@@ -178,7 +188,7 @@ def _has_fraction(cast: exp.Expr) -> bool:
     """Return whether the operand of a cast is a number that may have a fraction."""
     value = cast.this
     has_places = is_a(value, "decimal") and type_of(value).scale > 0
-    return (is_a(value, "floating") or has_places) and not _operand_is(cast, "is_rounded")
+    return (is_a(value, "floating") or has_places) and not _operand_is(cast, "has_no_fraction")
 
 
 def _may_be_decimal_text(cast: exp.Expr) -> bool:
@@ -187,7 +197,7 @@ def _may_be_decimal_text(cast: exp.Expr) -> bool:
     if value.is_string and not re.search(r"\d[.eE]|\.\d", value.name):
         return False
     is_tried = isinstance(cast, exp.TryCast) and is_a(value, "text")
-    return is_tried and not _operand_is(cast, "is_rounded")
+    return is_tried and not _operand_is(cast, "has_no_fraction")
 
 
 @rule(exp.DPipe)
@@ -204,6 +214,9 @@ def _as_text(values: list[exp.Expr], context: Context) -> None:
             context.doubt(SPAN_TEXT)
         elif is_a(value, "floating"):
             _inexact([value], context)
+        elif is_call(value, "floor", "ceil", "trunc") and is_a(value, "decimal"):
+            if not is_whole(value):
+                context.doubt(PLACES)
         elif is_a(value, "date"):
             # DuckDB makes a timestamp of a date and any interval.
             source = item_behind(value) or value
@@ -214,22 +227,39 @@ def _as_text(values: list[exp.Expr], context: Context) -> None:
 
 @rule(exp.AtTimeZone)
 def _zone(node: exp.Expr, context: Context) -> None:
-    if _operand_is(node, "is_instant") and node.args["zone"].name not in ("UTC", "+00:00"):
+    if _operand_is(node, "is_instant") and node.args["zone"].name not in _UTC:
         context.doubt(INSTANT)
+
+
+@rule(exp.Anonymous, exp.Extract, exp.Cast)
+def _field(node: exp.Expr, context: Context) -> None:
+    """Note a field of a time that AT TIME ZONE has placed in a zone.
+
+    Other engines give the field in the session's zone. `_zone` deals with an instant.
+    """
+    is_day = isinstance(node, exp.Cast) and node.to.is_type("date")
+    if not (is_day or isinstance(node, exp.Extract) or is_call(node, *_CALENDAR)):
+        return
+    if any(each.name.lower() == "epoch" for each in node.iter_expressions()):
+        return
+    if any(map(_is_placed, node.iter_expressions())):
+        context.doubt(FIELDS)
+
+
+def _is_placed(node: exp.Expr) -> bool:
+    value = (item_behind(node) or node).unalias().unnest()
+    if value.meta.get("is_local", True) or getattr(type_of(value), "tz", None) in _UTC:
+        return False
+    return not any(part.meta.get("is_instant") for part in value.walk())
 
 
 @rule(exp.Case)
 def _case(node: exp.Expr, context: Context) -> None:
-    values = _branches(node)
+    values = branches(node)
     # DuckDB refuses all other text beside a number, so there the meaning is not in doubt.
     has_digits = any(each.is_string and re.fullmatch(r"-?[\d.]+", each.name) for each in values)
     if has_digits and any(is_a(each, "number") for each in values):
         context.doubt(MIXED)
-
-
-def _branches(case: exp.Expr) -> list[exp.Expr]:
-    values = [each.args["true"] for each in case.args["ifs"]]
-    return [*values, *filter(None, [case.args.get("default")])]
 
 
 @rule(exp.Mod)
@@ -254,7 +284,7 @@ def _inexact(values: list[exp.Expr], context: Context) -> None:
             followed.append(item)
             values.append(item.unalias())
         elif isinstance(node, exp.Case):
-            values += _branches(node)
+            values += branches(node)
         elif isinstance(node, exp.Add | exp.Sub | exp.Mul | exp.Neg) or is_call(node, "sum"):
             values += node.iter_expressions()
         elif isinstance(node, exp.Distinct | exp.Order):
@@ -270,19 +300,28 @@ def _inexact(values: list[exp.Expr], context: Context) -> None:
 
 
 @rule(exp.Anonymous)
-def _call(node: exp.Expr, context: Context) -> None:
-    arguments = node.expressions
-    if not arguments:
+def _numeric_call(node: exp.Expr, context: Context) -> None:
+    if not node.expressions:
         return
-    first = arguments[0]
+    first, *rest = node.expressions
     if is_call(node, *_ROUNDINGS):
-        _user_of(node).meta["is_rounded"] = not arguments[1:] or exact(arguments[1]) == 0
+        _user_of(node).meta["has_no_fraction"] = not rest or exact(rest[0]) == 0
         _inexact([first], context)
+        constant = exact(first)
+        if rest and str(constant).endswith("5") and float(constant or 0) != constant:
+            context.doubt(LITERAL)
     elif is_call(node, "avg", "mean") and not isinstance(first, exp.Order):
         value = first.expressions[0] if isinstance(first, exp.Distinct) else first
         if is_a(value, "decimal") and not is_whole(value):
             _quotient(whole_call(node), (value,), context)
-    elif is_call(node, "to_timestamp"):
+
+
+@rule(exp.Anonymous)
+def _call(node: exp.Expr, context: Context) -> None:
+    if not (arguments := node.expressions):
+        return
+    is_compact = is_call(arguments[0], "list_compact", "array_compact")
+    if is_call(node, "to_timestamp"):
         _user_of(node).meta["is_instant"] = True
     elif is_call(node, "sha256") and not is_call(_user_of(node), "encode"):
         context.doubt(DIGEST)
@@ -292,40 +331,10 @@ def _call(node: exp.Expr, context: Context) -> None:
     elif is_call(node, "first", "last"):
         if whole_call(node) is node and not isinstance(arguments[-1], exp.Order):
             context.doubt(UNORDERED)
-    elif node.name.lower().startswith(("regexp_", "rlike")) and arguments[1:]:
-        _pattern(arguments[1], context)
-        has_names = _has(arguments[1:2], r"\(\?P?<", escape=r"\\.")
-        group = r"\$[\w{]" if has_names else r"\$[\d{]"
-        if is_call(node, "regexp_replace") and _has(arguments[2:3], group, escape=r"\$\$"):
-            context.doubt(DOLLAR)
-        if is_call(node, "regexp_extract"):
-            _user_of(node).meta["is_rounded"] = "." not in arguments[1].name
-
-
-@rule(exp.RegexpLike, exp.RegexpILike, exp.SimilarTo)
-def _match(node: exp.Expr, context: Context) -> None:
-    _pattern(node.expression, context)
-
-
-def _pattern(node: exp.Expr, context: Context) -> None:
-    if _has([node], r"\\[wWbB]", escape=r"\\\\|\(\?-?u:\\.\)"):
-        context.doubt(WORDS)
-    if _has([node], r"\\[dDsS]", escape=r"\\\\"):
-        context.doubt(DIGITS)
-
-
-def _has(nodes: list[exp.Expr], pattern: str, escape: str) -> bool:
-    """Return whether a string among `nodes` matches `pattern`, outside the matches of `escape`."""
-    return any(
-        re.search(pattern, re.sub(escape, "", each.name)) for each in nodes if each.is_string
-    )
-
-
-@rule(exp.Like, exp.ILike)
-def _like(node: exp.Expr, context: Context) -> None:
-    pattern = node.expression
-    if pattern.is_string and "\\" in pattern.name and not isinstance(node.parent, exp.Escape):
-        context.doubt(BACKSLASH)
+    elif is_call(node, "list_sort", "array_sort") and not arguments[2:]:
+        context.doubt(SORTED_NULLS)
+    elif is_call(node, "list_distinct", "array_distinct") and not is_compact:
+        context.doubt(DISTINCT_NULLS)
 
 
 @rule(exp.Column)

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from sqlglot import exp
 
@@ -27,6 +27,14 @@ _FIRST = ("with_", "from_", "joins", "this", "expression", "expressions")
 """The order in which the parts of a node are visited. Tables precede the expressions that read
 them, and the items of a SELECT precede the clauses that may refer to them.
 """
+
+
+class Suspicion(NamedTuple):
+    """A finding that counts only if a sample of the text `value` has a match of `pattern`."""
+
+    finding: str
+    value: exp.Expr
+    pattern: str
 
 
 @dataclass(frozen=True)
@@ -43,6 +51,7 @@ class Context:
 
     doubts: dict[str, None] = field(default_factory=dict)
     """The findings of `ambiguities.py`, in their order."""
+    suspicions: list[Suspicion] = field(default_factory=list)
 
     def doubt(self, text: str) -> None:
         """Note that other engines give a part of the query another meaning."""

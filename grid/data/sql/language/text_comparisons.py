@@ -34,7 +34,8 @@ _WRAPPERS = (exp.Alias, exp.Paren, exp.Any, exp.All, exp.Array, exp.Subquery, ex
 class Checker:
     """Checks one query and its views. `sample` returns some values of a table's column of text.
 
-    `is_final` is False if the query will be checked again, after its databases have been read.
+    `is_final` is False if the query will be checked again, after its databases have been read. It
+    then reports only what the samples of those databases show.
     """
 
     def __init__(self, sample: Callable[[str, str], list[str]], is_final: bool = True) -> None:
@@ -58,20 +59,28 @@ class Checker:
         view must be checked before the queries that use it. The findings of `ambiguities.py` in the
         query and its views share one warning.
         """
-        self._doubts |= tree.meta["doubts"]
-        if self._doubts and self._is_final and not view:
+        self._views[view] = tree.meta.get("fields") or []
+        for name, fields in tables.items():
+            self._tables |= dict.fromkeys(fields or (), scope[name] if scope else name)
+        self._collect_doubts(tree)
+        if self._doubts and not view:
             findings = "".join(f"\n  {each}" for each in self._doubts)
             print(
                 f"grid: warning: SQL engines disagree about this query:{findings}", file=sys.stderr
             )
-        self._views[view] = tree.meta.get("fields") or []
-        for name, fields in tables.items():
-            self._tables |= dict.fromkeys(fields or (), scope[name] if scope else name)
         for node, one, others in _operands(tree):
             strings = (each for other in others for each in self._values(other, is_constant=True))
             bounds = [each for each in strings if _TIME.fullmatch(each) or _NUMBER.fullmatch(each)]
             if bounds and (column := one.find(exp.Column)) and is_a(one, "text"):
                 self._compare(column.name, self._values(one), bounds[:BOUNDS_MAX], node)
+
+    def _collect_doubts(self, tree: exp.Expr) -> None:
+        if self._is_final:
+            self._doubts |= tree.meta["doubts"]
+        for finding, value, pattern in tree.meta["suspicions"]:
+            is_due = self._is_final or value.find(exp.Column)
+            if is_due and any(re.search(pattern, each) for each in self._values(value)):
+                self._doubts[finding] = None
 
     def _compare(self, name: str, values: list[str], bounds: list[str], node: exp.Expr) -> None:
         for bound in bounds:

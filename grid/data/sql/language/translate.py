@@ -13,6 +13,7 @@ from grid.data.sql.errors import SqlError
 # Importing a module registers its rules. The rules for one node are tried in this order.
 from grid.data.sql.language import (  # noqa: F401
     ambiguities,
+    ambiguous_text,
     coercions,
     correlation,
     floats,
@@ -62,7 +63,7 @@ def translate(
             (resolver := Resolver(text, tables, plan)).query(tree, None, ())
             outer_joins.rename_namesakes(tree)
             tree = rules.applied(tree, context := rules.Context(text, huge))
-            tree.meta["doubts"] = context.doubts
+            tree.meta.update(doubts=context.doubts, suspicions=context.suspicions)
             if check:
                 check(tree, resolver.tables)
             return statement.prefix + write(with_hidden_orders(tree, is_view))

@@ -64,6 +64,12 @@ def with_filter(call: exp.Expr, condition: exp.Expr) -> None:
         outer.set("this", call)
 
 
+def branches(case: exp.Expr) -> list[exp.Expr]:
+    """Return the values that a CASE may yield."""
+    values = [each.args["true"] for each in case.args["ifs"]]
+    return [*values, *filter(None, [case.args.get("default")])]
+
+
 def is_aggregate(node: exp.Expr) -> TypeGuard[exp.Anonymous]:
     """Return whether `node` is a call that combines the rows of a group.
 

@@ -70,6 +70,10 @@ _TYPE_NAMES = {
 def _length(call: Call) -> Replacement:
     """Count the items of a list. DataFusion would count the characters of its text."""
     (value,) = call.plain(1)
+    if type_of(value) is None:
+        # Only a list gives `[value]` a second dimension.
+        items = "CAST(array_length(make_array($1), 2) AS INT)"
+        return build(f"CASE WHEN $1 IS NOT NULL THEN coalesce({items}, length($1)) END", value)
     return build("CAST(array_length($1) AS INT)", value) if is_a(value, "any_list") else None
 
 
@@ -102,14 +106,27 @@ def _regexp_replace(call: Call) -> None:
     groups = {*names, *map(str, range(len(names) + 1))}
 
     def spelled(found: re.Match[str]) -> str:
-        name = found[1]
-        if name is None:
-            return {"$": "$$", "\\\\": "\\"}.get(found[0], found[0])
-        return f"${{{name}}}" if name in groups or not pattern.is_string else f"${found[0]}"
+        name, number = found["name"], found["number"]
+        if number:
+            is_one_group = number in groups or not pattern.is_string
+            return f"${{{number}}}" if is_one_group else f"${{{number[0]}}}{number[1:]}"
+        if name:
+            return f"${{{name}}}" if name in groups or not pattern.is_string else f"${found[0]}"
+        # The group without a name is empty. It keeps a backslash apart from a digit that follows.
+        return "\\${}" if found[0] == "\\\\" else "$$"
 
     if replacement.is_string:
-        special = r"\$(?:\$|(\d+|\w+)|(?=\\))|\\\\(?![\\\d])"
+        special = r"\$(?:\$|(?P<name>\d+|\w+)|(?=\\))|(?:(?<!\\)\\)?\\(?P<number>\d+)|\\\\"
         replacement.set("this", re.sub(special, spelled, replacement.name))
+
+
+@rule(exp.EQ)
+def _equals_any(node: exp.Expr, context: Context) -> Replacement:
+    """Yield null if no item of a list is equal, but one is null. DataFusion would yield false."""
+    items = node.expression.this if isinstance(node.expression, exp.Any) else None
+    if items is None or isinstance(items, exp.Query) or not items.find(exp.Column, exp.Null):
+        return None
+    return build("NOT ($1 <> ALL ($2))", node.this, items) if is_a(items, "any_list") else None
 
 
 @rule(exp.Bracket)

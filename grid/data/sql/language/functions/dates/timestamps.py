@@ -22,7 +22,7 @@ from grid.data.sql.language.engine import cast, cast_in_place, hidden, is_a, typ
 from grid.data.sql.language.functions.calls import Call, function
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.scopes import Field, item_behind
-from grid.data.sql.language.tree import ALL_COMPARISONS, is_call, is_constant, selects
+from grid.data.sql.language.tree import ALL_COMPARISONS, branches, is_call, is_constant, selects
 
 NANOSECOND_YEARS = range(1678, 2262)
 """The years that a timestamp in nanoseconds can hold completely."""
@@ -213,8 +213,7 @@ def _if(call: Call) -> None:
 def _case(node: exp.Expr, context: Context) -> None:
     if node.this:
         _align_zoned([node.this, *(each.this for each in node.args["ifs"])])
-    values = [*(each.args["true"] for each in node.args["ifs"]), node.args.get("default")]
-    align([each for each in values if each])
+    align(branches(node))
 
 
 @rule(exp.Union, exp.Intersect, exp.Except)
@@ -253,6 +252,8 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
             node.set("this", timestamp(value, "ns", zone_of(value)))
     if not _TYPE.fullmatch(kind.meta.get("text", "")):
         return None
+    if isinstance(node, exp.TryCast) and is_a(value, "text"):
+        value = _in_iso_form(value)
     is_instant = kind.is_type("timestamptz")
     if _is_local(value) and not is_instant:
         value = build("to_local_time($1)", value)
@@ -264,6 +265,13 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
     kind.meta["text"] = f"TIMESTAMPTZ({digits})" if is_instant else f"TIMESTAMP({digits})"
     node.meta["was_nanoseconds"] = True
     return None
+
+
+def _in_iso_form(text: exp.Expr) -> exp.Expr:
+    """Complete a time such as '2024/1/5 9:30', which DataFusion would silently turn into null."""
+    text = build(r"regexp_replace(btrim($1), '^([0-9]+)/([0-9]+)/', '\1-\2-')", text)
+    text = build(r"regexp_replace($1, '([- T:])([0-9])\b', '${1}0${2}', 'g')", text)
+    return build(r"regexp_replace($1, '^(.{11}[0-9]{2}:[0-9]{2})$', '\1:00')", text)
 
 
 def _is_local(node: exp.Expr) -> bool:

@@ -1,0 +1,119 @@
+"""Finds the functions of text to which the usual engines give different meanings.
+
+These rules work as those of `ambiguities.py` do. Some everyday functions, such as `upper`, differ
+only for rare values. A warning for each call would teach users to ignore warnings, so such a doubt
+counts only if a sample of the argument has such a value.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from sqlglot import exp
+
+from grid.data.sql.language.engine import is_a
+from grid.data.sql.language.rules import Context, Suspicion, rule
+from grid.data.sql.language.tree import is_call
+
+DIGITS: Final = (
+    r"\d and \s know the digits and spaces of all scripts. Write \p{Nd} and \p{space} for that, "
+    r"or [0-9] and [ \t\n\f\r]"
+)
+WORDS: Final = (
+    r"\w and \b know the letters of all scripts. Write [\pL\pN_] and (?u:\b) for that, "
+    r"or [a-zA-Z0-9_] and (?-u:\b)"
+)
+DOLLAR: Final = r"$1 or $name in a replacement is a group. Write \1 for that, or $$1 for plain text"
+BACKSLASH: Final = (
+    r"a backslash in LIKE is an escape. Add ESCAPE '\' for that, and double it for plain text"
+)
+DOUBLED: Final = r"\\1 in a replacement is a group. Write \1 for that, or \\${}1 for plain text"
+SPACES: Final = (
+    "trim keeps the non-breaking spaces in this text. Write trim(s, ' ') for that, "
+    "or trim(s, ' ' || chr(160))"
+)
+LETTERS: Final = (
+    "upper and lower follow Unicode's full rules, so 'ß' becomes 'SS'. Replace such letters first, "
+    "as in upper(replace(s, 'ß', 'SS')) or upper(replace(s, 'ß', 'ẞ'))"
+)
+OFFSET: Final = (
+    "a cast converts text with an offset to UTC. Write s::TIMESTAMPTZ first for that, "
+    "or left(s, 19) for the local time"
+)
+_WIDE_SPACE: Final = "[\xa0\u1680\u2000-\u200a\u202f\u205f\u3000]"
+_PADDED: Final = f"^ *{_WIDE_SPACE}|{_WIDE_SPACE} *$"
+_WITH_OFFSET: Final = r":\d\d(\.\d+)? ?[+-](?!00(:?00)?$)\d\d"
+_RARE_VALUES: Final = {
+    "upper": (LETTERS, "[ßŉǰΐΰև\ufb00-\ufb17]"),
+    "lower": (LETTERS, r"İ|\wΣ\b"),
+    "date": (OFFSET, _WITH_OFFSET),
+    **dict.fromkeys(("trim", "ltrim", "rtrim"), (SPACES, _PADDED)),
+}
+"""For functions of one argument, the finding and a pattern for the values to which it applies."""
+
+
+@rule(exp.Anonymous)
+def _call(node: exp.Expr, context: Context) -> None:
+    if node.name.lower() in _RARE_VALUES and len(node.expressions) == 1:
+        _suspect(node.expressions[0], *_RARE_VALUES[node.name.lower()], context)
+
+
+@rule(exp.Trim)
+def _trim(node: exp.Expr, context: Context) -> None:
+    if not node.expression:
+        _suspect(node.this, SPACES, _PADDED, context)
+
+
+@rule(exp.Cast, exp.TryCast)
+def _cast(node: exp.Expr, context: Context) -> None:
+    kind = node.args["to"]
+    if kind.is_type(*exp.DataType.TEMPORAL_TYPES) and not kind.is_type("timestamptz"):
+        _suspect(node.this, OFFSET, _WITH_OFFSET, context)
+
+
+def _suspect(value: exp.Expr, finding: str, pattern: str, context: Context) -> None:
+    if is_a(value, "text"):
+        context.suspicions.append(Suspicion(finding, value, pattern))
+
+
+@rule(exp.Anonymous)
+def _regular_expression(node: exp.Expr, context: Context) -> None:
+    if not node.name.lower().startswith(("regexp_", "rlike")) or not node.expressions[1:]:
+        return
+    _, pattern, *rest = node.expressions
+    _pattern(pattern, context)
+    if is_call(node, "regexp_extract") and node.parent:
+        node.parent.meta["has_no_fraction"] = "." not in pattern.name
+    if is_call(node, "regexp_replace"):
+        has_names = _has([pattern], r"\(\?P?<", escape=r"\\.")
+        if _has(rest[:1], r"\$[\w{]" if has_names else r"\$[\d{]", escape=r"\$\$|\$\{\}"):
+            context.doubt(DOLLAR)
+        if _has(rest[:1], r"(?<!\\)\\\\\d", escape="^$"):
+            context.doubt(DOUBLED)
+
+
+@rule(exp.RegexpLike, exp.RegexpILike, exp.SimilarTo)
+def _match(node: exp.Expr, context: Context) -> None:
+    _pattern(node.expression, context)
+
+
+def _pattern(node: exp.Expr, context: Context) -> None:
+    if _has([node], r"\\[wWbB]", escape=r"\\\\|\(\?-?u:\\.\)"):
+        context.doubt(WORDS)
+    if _has([node], r"\\[dDsS]", escape=r"\\\\"):
+        context.doubt(DIGITS)
+
+
+def _has(nodes: list[exp.Expr], pattern: str, escape: str) -> bool:
+    """Return whether a string among `nodes` matches `pattern`, outside the matches of `escape`."""
+    return any(
+        re.search(pattern, re.sub(escape, "", each.name)) for each in nodes if each.is_string
+    )
+
+
+@rule(exp.Like, exp.ILike)
+def _like(node: exp.Expr, context: Context) -> None:
+    pattern = node.expression
+    if pattern.is_string and "\\" in pattern.name and not isinstance(node.parent, exp.Escape):
+        context.doubt(BACKSLASH)
