@@ -3,8 +3,8 @@
     python -m benchmarks published FOLDER [--only NAME …]
 
 Each command's output goes to FOLDER/NAME.txt, below the commit and the command. A command that
-fails doesn't stop the others. All of them take about an hour, and need root and the programs that
-README.md names.
+fails doesn't stop the others. All of them take one to three hours, and need root and the programs
+that README.md names.
 """
 
 from __future__ import annotations
