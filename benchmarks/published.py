@@ -39,10 +39,7 @@ COMMANDS = {
     "failover": "benchmarks.failover --only deaths --kills 3 --tasks 1000",
     "long-tasks": "benchmarks.long_tasks --kills 4",
     "instructions": "benchmarks counts --only round_trip small_maps eff_1ms --counts instructions",
-    **{
-        f"scale-{seed}": f"simulations run scale --tasks-each 30 --seed {seed}"
-        for seed in (1, 2, 3)
-    },
+    "scale": "simulations run scale --tasks-each 30 --seed 1",
     "envelope": "benchmarks.envelope --only machines running broadcast",
 }
 """The commands, each of which follows `python -m`."""
