@@ -27,7 +27,7 @@ def test_copy_of_a_machine_leaves_its_jobs_alone_and_becomes_another(
     grid: Grid, tmp_path: Path
 ) -> None:
     peers = grow(grid, 3)
-    first, original, _ = peers
+    first, original, third = peers
     job = submit(original, peers, steady(COUNT, task_s=0))
     job.goes_on()
     copy = grid.home("copy")
@@ -41,8 +41,13 @@ def test_copy_of_a_machine_leaves_its_jobs_alone_and_becomes_another(
     assert command.wait(PATIENCE_S) == 3
     assert "grid join --new-identity" in command.read("stderr")
     assert "grid join --new-identity" in copy("status").err
-    for peer in (first, original):
-        until(lambda peer=peer: original.id in copied(peer), "the copy is told of")  # type: ignore[misc]
+    # The copy stops at the first refusal, so only one of the other machines may have met it.
+    until(lambda: original.id in copied(original), "the original tells of the copy")
+    witnesses = until(
+        lambda: [peer for peer in (first, third) if original.id in copied(peer)],
+        "the machine that refused the copy tells of it",
+    )
+    for peer in (original, *witnesses):
         assert any("a copy of peer1" in news["text"] for news in peer.status()["news"])
     assert job.leader() is original
     copy.start("--new-identity")
