@@ -280,11 +280,14 @@ class TaskRunner:
 
         The leader offers any tasks beyond this number to other machines. Queued tasks may wait
         because other jobs have the slots, or because each of them needs several slots or a GPU.
+        A task whose worker is starting does not wait in this sense. If it did, a machine that has
+        just received a task would look full, and the leader would stop referring it to others.
         """
-        if not self.queue:
+        starting = self.supervisor.starting.total()
+        if self.queue.total <= starting:
             return self.slots.working
         running = sum(1 for worker in self.workers if worker.bundles)
-        return running + self.supervisor.starting.total() + len(self.fetches)
+        return running + starting + len(self.fetches)
 
     @property
     def blocked(self) -> int:

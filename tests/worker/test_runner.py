@@ -82,6 +82,17 @@ async def started(place: Place, tasks: int, segment: int = 0) -> FakeChild:
 # ---- bundles ----
 
 
+@pytest.mark.parametrize("tasks", [2, 4, 9])
+async def test_machine_reports_its_free_slots_while_workers_start(make: Make, tasks: int) -> None:
+    """A leader stops referring a machine to others once its tasks fill its reported width."""
+    place = make(4)
+    place.processes.gate = trio.Event()
+    place.hold(0, tasks)
+    place.runner.push([TaskRange(0, 0, tasks)])
+    await settle()
+    assert place.runner.width == 4
+
+
 async def test_worker_runs_everything_in_order(make: Make, scheduler: FakeScheduler) -> None:
     place = make()
     child = await started(place, 100, 30)
