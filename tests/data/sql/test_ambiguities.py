@@ -67,7 +67,7 @@ def duckdbs(items: str) -> list:
         (r"chr(160) ~ '\s'", r"chr(160) ~ '\p{space}'", r"chr(160) ~ '[ \t\n\f\r]'"),
         (
             "coalesce(try_cast(f::TEXT AS INT), 0)",
-            "coalesce(try_cast(regexp_extract(f::TEXT, '^-?[0-9]+$') AS INT), 0)",
+            "coalesce(try_cast((regexp_extract(f::TEXT, '^-?[0-9]+$')) AS INT), 0)",
             "round(try_cast(f::TEXT AS DOUBLE))::INT",
         ),
         (
@@ -138,6 +138,12 @@ def test_both_spellings_of_a_warning_are_right(capsys, doubtful, as_ours, as_duc
         "SELECT string_agg(d::TIMESTAMP, ',' ORDER BY i) FROM t",
         "SELECT sum(i) FILTER (WHERE s IS NOT NULL) / 3 FROM t",
         "SELECT (INTERVAL 90 MINUTE)::TEXT",
+        *(
+            f"SELECT {field}(d::TIMESTAMP AT TIME ZONE 'Asia/Kolkata') FROM t"
+            for field in ("minute", "isodow", "weekofyear", "weekday", "monthname", "last_day")
+        ),
+        "SELECT datepart('hour', d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo') FROM t",
+        "SELECT date_format(d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo', 'HH') FROM t",
         "SELECT x AT TIME ZONE 'Asia/Tokyo' FROM (SELECT d::TIMESTAMPTZ AS x FROM t)",
     ],
 )

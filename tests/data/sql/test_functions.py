@@ -135,6 +135,7 @@ def test_a_sample_with_a_limit_is_taken_from_the_whole_file() -> None:
         ("SELECT id FROM t WHERE j->'a' = 'x'", "Write ->> to compare"),
         ("SELECT {'a': [k]}->>'a' FROM t", "leads to a struct or a list"),
         ("SELECT list_transform([k], x -> x + 1) FROM t", "lambda functions are not supported"),
+        ("SELECT 2 IN l FROM (SELECT [k] AS l FROM t)", r"write x = ANY\(list\)"),
         ('FROM t WHERE s = "Oslo"', "For text, write 'Oslo'"),
         ("SELECT listagg(s ORDER BY id), listagg(s ORDER BY f) FROM t", "different ORDER BY"),
         ("PIVOT t ON g USING sum(k)", "PIVOT needs the list of values"),

@@ -15,11 +15,18 @@ from typing import Final
 
 from sqlglot import exp
 
-from grid.data.sql.language.engine import is_a, type_of
+from grid.data.sql.language.engine import UTC_NAMES, is_a, type_of, zone_of
 from grid.data.sql.language.numbers import exact, has_literal_fraction, is_whole
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import item_behind
-from grid.data.sql.language.tree import COMPARISONS, branches, is_call, is_constant, whole_call
+from grid.data.sql.language.tree import (
+    COMPARISONS,
+    branches,
+    is_call,
+    is_constant,
+    user_of,
+    whole_call,
+)
 
 DIVISION: Final = (
     "/ between integers drops the fraction. Write a::DOUBLE / b to keep it, or a // b to drop it"
@@ -92,13 +99,13 @@ UNORDERED: Final = (
     "first and last get their rows in any order. Write any_value(x) for that, "
     "or first(x ORDER BY day)"
 )
-_UTC: Final = "UTC", "+00:00"
 _ROUNDINGS: Final = "round", "trunc", "floor", "ceil", "ceiling"
-_CALENDAR: Final = (
-    *("year", "quarter", "month", "week", "day", "hour", "dayofweek", "dayname", "date"),
-    *("date_part", "date_trunc", "strftime", "to_char"),
+_CALENDAR: Final = re.compile(
+    r"millennium|century|decade|year|quarter|month|week|day|dow$|hour|minute"
+    r"|date(_?(part|trunc|diff|format))?$|time_bucket|strftime|to_char",
+    re.IGNORECASE,
 )
-"""The functions whose result depends on the zone of a timestamp."""
+"""Finds the functions whose result depends on the zone of a timestamp, under all their names."""
 _COMPUTED: Final = exp.Add, exp.Sub, exp.Mul, exp.Column
 """The sides of a comparison that may have been computed with a literal."""
 _BINDING: Final[dict[type, int]] = {
@@ -130,15 +137,9 @@ def _quotient(node: exp.Expr, sides: tuple[exp.Expr, ...], context: Context) -> 
         context.doubt(QUOTIENT)
 
 
-def _user_of(node: exp.Expr) -> exp.Expr:
-    """Return the node that takes the value of `node`, which may be in brackets."""
-    assert node.parent is not None
-    return _user_of(node.parent) if isinstance(node.parent, exp.Paren) else node.parent
-
-
 def _places_kept(node: exp.Expr) -> int | Decimal | None:
     """Return the number of places to which the value of `node` is rounded at once, or None."""
-    if isinstance(outer := _user_of(node), exp.Cast) and outer.to.is_type("decimal"):
+    if isinstance(outer := user_of(node), exp.Cast) and outer.to.is_type("decimal"):
         digits = outer.to.expressions
         return int(digits[1].name) if digits[1:] else 0 if digits else None
     if is_call(outer, "round"):
@@ -168,7 +169,7 @@ def _cast(node: exp.Expr, context: Context) -> None:
     elif kind.is_type("decimal"):
         _inexact([value], context)
     elif kind.is_type("timestamptz") and not is_constant(value):
-        _user_of(node).meta["is_instant"] = True
+        user_of(node).meta["is_instant"] = True
     is_bare = kind.meta.get("text", "").upper() in ("DECIMAL", "NUMERIC")
     # `round(x::NUMERIC, 2)` is how one rounds a float in PostgreSQL.
     if is_bare and _places_kept(node) is None and _has_fraction(node):
@@ -227,7 +228,7 @@ def _as_text(values: list[exp.Expr], context: Context) -> None:
 
 @rule(exp.AtTimeZone)
 def _zone(node: exp.Expr, context: Context) -> None:
-    if _operand_is(node, "is_instant") and node.args["zone"].name not in _UTC:
+    if _operand_is(node, "is_instant") and node.args["zone"].name not in UTC_NAMES:
         context.doubt(INSTANT)
 
 
@@ -238,7 +239,8 @@ def _field(node: exp.Expr, context: Context) -> None:
     Other engines give the field in the session's zone. `_zone` deals with an instant.
     """
     is_day = isinstance(node, exp.Cast) and node.to.is_type("date")
-    if not (is_day or isinstance(node, exp.Extract) or is_call(node, *_CALENDAR)):
+    is_calendar = isinstance(node, exp.Anonymous) and _CALENDAR.search(node.name)
+    if not (is_day or is_calendar or isinstance(node, exp.Extract)):
         return
     if any(each.name.lower() == "epoch" for each in node.iter_expressions()):
         return
@@ -248,7 +250,7 @@ def _field(node: exp.Expr, context: Context) -> None:
 
 def _is_placed(node: exp.Expr) -> bool:
     value = (item_behind(node) or node).unalias().unnest()
-    if value.meta.get("is_local", True) or getattr(type_of(value), "tz", None) in _UTC:
+    if value.meta.get("is_local", True) or zone_of(value) in UTC_NAMES:
         return False
     return not any(part.meta.get("is_instant") for part in value.walk())
 
@@ -305,7 +307,7 @@ def _numeric_call(node: exp.Expr, context: Context) -> None:
         return
     first, *rest = node.expressions
     if is_call(node, *_ROUNDINGS):
-        _user_of(node).meta["has_no_fraction"] = not rest or exact(rest[0]) == 0
+        user_of(node).meta["has_no_fraction"] = not rest or exact(rest[0]) == 0
         _inexact([first], context)
         constant = exact(first)
         if rest and str(constant).endswith("5") and float(constant or 0) != constant:
@@ -322,8 +324,8 @@ def _call(node: exp.Expr, context: Context) -> None:
         return
     is_compact = is_call(arguments[0], "list_compact", "array_compact")
     if is_call(node, "to_timestamp"):
-        _user_of(node).meta["is_instant"] = True
-    elif is_call(node, "sha256") and not is_call(_user_of(node), "encode"):
+        user_of(node).meta["is_instant"] = True
+    elif is_call(node, "sha256") and not is_call(user_of(node), "encode"):
         context.doubt(DIGEST)
     elif is_call(node, "concat", "concat_ws", "string_agg"):
         values = [each.this if isinstance(each, exp.Order) else each for each in arguments]

@@ -14,7 +14,7 @@ from sqlglot import exp
 
 from grid.data.sql.language.engine import is_a
 from grid.data.sql.language.rules import Context, Suspicion, rule
-from grid.data.sql.language.tree import is_call
+from grid.data.sql.language.tree import is_call, user_of
 
 DIGITS: Final = (
     r"\d and \s know the digits and spaces of all scripts. Write \p{Nd} and \p{space} for that, "
@@ -50,7 +50,7 @@ _RARE_VALUES: Final = {
     "date": (OFFSET, _WITH_OFFSET),
     **dict.fromkeys(("trim", "ltrim", "rtrim"), (SPACES, _PADDED)),
 }
-"""For functions of one argument, the finding and a pattern for the values to which it applies."""
+"""Each function of one argument maps to its finding, and to a pattern for the affected values."""
 
 
 @rule(exp.Anonymous)
@@ -83,13 +83,13 @@ def _regular_expression(node: exp.Expr, context: Context) -> None:
         return
     _, pattern, *rest = node.expressions
     _pattern(pattern, context)
-    if is_call(node, "regexp_extract") and node.parent:
-        node.parent.meta["has_no_fraction"] = "." not in pattern.name
+    if is_call(node, "regexp_extract"):
+        user_of(node).meta["has_no_fraction"] = "." not in pattern.name
     if is_call(node, "regexp_replace"):
         has_names = _has([pattern], r"\(\?P?<", escape=r"\\.")
         if _has(rest[:1], r"\$[\w{]" if has_names else r"\$[\d{]", escape=r"\$\$|\$\{\}"):
             context.doubt(DOLLAR)
-        if _has(rest[:1], r"(?<!\\)\\\\\d", escape="^$"):
+        if _has(rest[:1], r"(?<!\\)\\\\\d"):
             context.doubt(DOUBLED)
 
 
@@ -105,7 +105,7 @@ def _pattern(node: exp.Expr, context: Context) -> None:
         context.doubt(DIGITS)
 
 
-def _has(nodes: list[exp.Expr], pattern: str, escape: str) -> bool:
+def _has(nodes: list[exp.Expr], pattern: str, escape: str = "") -> bool:
     """Return whether a string among `nodes` matches `pattern`, outside the matches of `escape`."""
     return any(
         re.search(pattern, re.sub(escape, "", each.name)) for each in nodes if each.is_string

@@ -12,13 +12,11 @@ from __future__ import annotations
 from sqlglot import exp
 
 from grid.data.sql.language.dialect import build, call, identifier, operand
-from grid.data.sql.language.engine import SCALARS, hidden, is_a, type_of
+from grid.data.sql.language.engine import SCALARS, UTC_NAMES, hidden, is_a, type_of, zone_of
 from grid.data.sql.language.functions.dates.timestamps import (
-    UTC_NAMES,
     is_far_date,
     timestamp,
     unit_of,
-    zone_of,
 )
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.tree import (

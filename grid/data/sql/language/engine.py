@@ -24,6 +24,8 @@ from grid.data.sql.language.scopes import Field, Fields
 
 ANSWERS_KEPT_MAX = 4096
 """The number of answers about types that a process remembers for later queries."""
+UTC_NAMES = ("", "UTC", "+00:00")
+"""The usual zones of timestamps whose local time is UTC. "" stands for no zone."""
 SCALARS = ("number", "text", "boolean", "date", "timestamp")
 """The families of types, as `is_a` takes them, whose values can be `hidden`."""
 
@@ -190,6 +192,11 @@ def is_a(node: exp.Expr, *families: str) -> bool:
         for family in families
         for name in groups.get(family, (family,))
     )
+
+
+def zone_of(node: exp.Expr) -> str:
+    """Return the time zone of a timestamp, or "" if `node` has none."""
+    return getattr(type_of(node), "tz", None) or ""
 
 
 def cast(node: exp.Expr, name: str) -> exp.Expr:

@@ -86,6 +86,11 @@ def _lambda(node: exp.Expr) -> None:
     raise _RefusedError(message, "")
 
 
+def _in(node: exp.Expr) -> None:
+    if node.args.get("field"):
+        raise _RefusedError("IN needs brackets. For a list or an array, write x = ANY(list)", "")
+
+
 def _null_treatment(node: exp.Expr) -> None:
     """Move IGNORE NULLS from within a call's brackets to behind them, where DataFusion heeds it."""
     for inner in node.expressions:
@@ -298,6 +303,7 @@ _REWRITES: dict[type[exp.Expr], Callable[[exp.Expr], None]] = {
     exp.Anonymous: _call,
     exp.DataType: _type,
     exp.Fetch: _limit,
+    exp.In: _in,
     exp.Join: _join,
     exp.Comprehension: _lambda,
     exp.Lambda: _lambda,

@@ -34,6 +34,12 @@ def is_call(node: exp.Expr | None, *names: str) -> bool:
     return isinstance(node, exp.Anonymous) and node.name.lower() in names
 
 
+def user_of(node: exp.Expr) -> exp.Expr:
+    """Return the node that takes the value of `node`, which may be in brackets."""
+    assert node.parent is not None
+    return user_of(node.parent) if isinstance(node.parent, exp.Paren) else node.parent
+
+
 def whole_call(node: exp.Expr) -> exp.Expr:
     """Return the node that consists of the call `node` and the clauses that follow it."""
     while isinstance(node.parent, MODIFIERS) and node.arg_key == "this":

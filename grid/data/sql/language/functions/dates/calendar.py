@@ -9,7 +9,7 @@ from __future__ import annotations
 from sqlglot import exp
 
 from grid.data.sql.language.dialect import build
-from grid.data.sql.language.engine import cast, is_a
+from grid.data.sql.language.engine import UTC_NAMES, cast, is_a, zone_of
 from grid.data.sql.language.functions.calls import Call, function, templates
 from grid.data.sql.language.functions.dates.intervals import (
     MICROSECONDS,
@@ -21,13 +21,11 @@ from grid.data.sql.language.functions.dates.intervals import (
 )
 from grid.data.sql.language.functions.dates.timestamps import (
     NANOSECOND_YEARS,
-    UTC_NAMES,
     date,
     in_one_zone,
     moment,
     timestamp,
     unit_of,
-    zone_of,
 )
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.tree import is_constant

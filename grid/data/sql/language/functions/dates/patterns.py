@@ -18,7 +18,7 @@ from typing import NamedTuple
 from sqlglot import exp
 
 from grid.data.sql.language.dialect import build
-from grid.data.sql.language.functions.dates.timestamps import UTC_NAMES, zone_of
+from grid.data.sql.language.engine import UTC_NAMES, zone_of
 
 
 class PatternError(ValueError):

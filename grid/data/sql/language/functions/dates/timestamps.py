@@ -18,7 +18,15 @@ from sqlglot import exp
 
 from grid.data.sql.language.coercions import with_seconds
 from grid.data.sql.language.dialect import build
-from grid.data.sql.language.engine import cast, cast_in_place, hidden, is_a, type_of
+from grid.data.sql.language.engine import (
+    UTC_NAMES,
+    cast,
+    cast_in_place,
+    hidden,
+    is_a,
+    type_of,
+    zone_of,
+)
 from grid.data.sql.language.functions.calls import Call, function
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.scopes import Field, item_behind
@@ -26,8 +34,6 @@ from grid.data.sql.language.tree import ALL_COMPARISONS, branches, is_call, is_c
 
 NANOSECOND_YEARS = range(1678, 2262)
 """The years that a timestamp in nanoseconds can hold completely."""
-UTC_NAMES = ("", "UTC", "+00:00")
-"""The usual zones of timestamps whose local time is UTC. "" stands for no zone."""
 _CHOICES = frozenset({"coalesce", "ifnull", "nvl", "nullif", "greatest", "least"})
 """The functions that convert all their arguments to one type."""
 _TYPE = re.compile(r"datetime|timestamp(tz|_ntz|\s+with(out)?\s+time\s+zone)?", re.IGNORECASE)
@@ -36,11 +42,6 @@ _TYPE = re.compile(r"datetime|timestamp(tz|_ntz|\s+with(out)?\s+time\s+zone)?", 
 def unit_of(node: exp.Expr) -> str:
     """Return the unit of a timestamp, such as "us", or "" if `node` has another type."""
     return str(getattr(type_of(node), "unit", "")) if is_a(node, "timestamp") else ""
-
-
-def zone_of(node: exp.Expr) -> str:
-    """Return the time zone of a timestamp, or "" if `node` has none."""
-    return getattr(type_of(node), "tz", None) or ""
 
 
 def timestamp(node: exp.Expr, unit: str = "us", zone: str = "") -> exp.Expr:
