@@ -82,11 +82,33 @@ def duckdbs(items: str) -> list:
         ),
         ("i * 0.1 = 0.7", "i * 0.1e0 = 0.7e0", "i * 0.1::DECIMAL(2, 1) = 0.7"),
         ("CAST(round(f) + f AS INT)", "trunc(round(f) + f)::INT", "round(round(f) + f)::INT"),
-        ("trim(street)", "trim(street, ' ')", "trim(street, ' ' || chr(160))"),
+        (
+            "trim(street)",
+            "trim(street, ' ')",
+            r"regexp_replace(street, '^\p{Zs}+|\p{Zs}+$', '', 'g')",
+        ),
         ("upper(street)", "upper(replace(street, 'ß', 'SS'))", "upper(replace(street, 'ß', 'ẞ'))"),
-        ("stamp::DATE", "stamp::TIMESTAMPTZ::DATE", "left(stamp, 19)::DATE"),
-        ("stamp::TIMESTAMP", "stamp::TIMESTAMPTZ", "left(stamp, 19)::TIMESTAMP"),
+        (
+            "stamp::DATE",
+            "stamp::TIMESTAMPTZ::DATE",
+            "regexp_extract(stamp, '^.{10}[ T0-9:.]*')::DATE",
+        ),
+        (
+            "stamp::TIMESTAMP",
+            "stamp::TIMESTAMPTZ",
+            "regexp_extract(stamp, '^.{10}[ T0-9:.]*')::TIMESTAMP",
+        ),
         ("floor(p)::TEXT", "floor(p)::DECIMAL(38, 2)::TEXT", "floor(p)::BIGINT::TEXT"),
+        (
+            "(floor(p) + 1)::TEXT",
+            "(floor(p)::DECIMAL(30, 2) + 1)::TEXT",
+            "(floor(p)::INT + 1)::TEXT",
+        ),
+        (
+            "upper(s || ' ' || street)",
+            "upper(replace(s || ' ' || street, 'ß', 'SS'))",
+            "upper(replace(s || ' ' || street, 'ß', 'ẞ'))",
+        ),
         ("round(1.005, 2)", "round(1.005e0, 2)", "round(1.005::DECIMAL(4, 3), 2)"),
         ("list_distinct(gaps)", "list_union(gaps, gaps)", "list_distinct(list_compact(gaps))"),
         (
@@ -138,6 +160,8 @@ def test_both_spellings_of_a_warning_are_right(capsys, doubtful, as_ours, as_duc
         "SELECT string_agg(d::TIMESTAMP, ',' ORDER BY i) FROM t",
         "SELECT sum(i) FILTER (WHERE s IS NOT NULL) / 3 FROM t",
         "SELECT (INTERVAL 90 MINUTE)::TEXT",
+        "WITH a AS (SELECT floor(p) AS x FROM t) SELECT y || '+' FROM (SELECT x + 1 AS y FROM a)",
+        "SELECT upper(x) FROM (SELECT concat(street, i + 1) AS x FROM t)",
         *(
             f"SELECT {field}(d::TIMESTAMP AT TIME ZONE 'Asia/Kolkata') FROM t"
             for field in ("minute", "isodow", "weekofyear", "weekday", "monthname", "last_day")

@@ -10,6 +10,7 @@ The doubts about functions of text are in `ambiguous_text.py`.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from decimal import Decimal
 from typing import Final
 
@@ -86,7 +87,8 @@ FIELDS: Final = (
     "Write t alone for that, or (t AT TIME ZONE z)::TIMESTAMP for those in UTC"
 )
 SORTED_NULLS: Final = (
-    "list_sort puts nulls first. Write list_sort(l, 'ASC', 'NULLS FIRST') for that, or 'NULLS LAST'"
+    "list_sort puts nulls first. Write list_sort(l, 'ASC', 'NULLS FIRST') for that, "
+    "or list_sort(l, 'ASC', 'NULLS LAST')"
 )
 DISTINCT_NULLS: Final = (
     "list_distinct keeps a null. Write list_union(l, l) for that, or list_distinct(list_compact(l))"
@@ -215,15 +217,24 @@ def _as_text(values: list[exp.Expr], context: Context) -> None:
             context.doubt(SPAN_TEXT)
         elif is_a(value, "floating"):
             _inexact([value], context)
-        elif is_call(value, "floor", "ceil", "trunc") and is_a(value, "decimal"):
-            if not is_whole(value):
+        elif is_a(value, "decimal") and not is_whole(value):
+            roundings = (part for part in _parts(value) if is_call(part, "floor", "ceil", "trunc"))
+            if any(is_a(each, "decimal") for each in roundings):
                 context.doubt(PLACES)
-        elif is_a(value, "date"):
-            # DuckDB makes a timestamp of a date and any interval.
-            source = item_behind(value) or value
-            parts = source.walk(prune=lambda part: isinstance(part, exp.Cast))
-            if any(is_a(part, "interval") for part in parts):
-                context.doubt(DAY_TEXT)
+        # DuckDB makes a timestamp of a date and any interval.
+        elif is_a(value, "date") and any(is_a(part, "interval") for part in _parts(value)):
+            context.doubt(DAY_TEXT)
+
+
+def _parts(value: exp.Expr) -> Iterator[exp.Expr]:
+    """Yield the nodes that determine the type of `value`, also those in subqueries."""
+    sources = [value]
+    # The list grows during the loop. An item that is reached twice is followed only once.
+    for source in sources:
+        for part in source.walk(prune=lambda part: isinstance(part, exp.Cast)):
+            yield part
+            if (item := item_behind(part)) and not any(item is each for each in sources):
+                sources.append(item)
 
 
 @rule(exp.AtTimeZone)

@@ -31,15 +31,16 @@ BACKSLASH: Final = (
 DOUBLED: Final = r"\\1 in a replacement is a group. Write \1 for that, or \\${}1 for plain text"
 SPACES: Final = (
     "trim keeps the non-breaking spaces in this text. Write trim(s, ' ') for that, "
-    "or trim(s, ' ' || chr(160))"
+    r"or regexp_replace(s, '^\p{Zs}+|\p{Zs}+$', '', 'g') to remove them"
 )
 LETTERS: Final = (
-    "upper and lower follow Unicode's full rules, so 'ß' becomes 'SS'. Replace such letters first, "
-    "as in upper(replace(s, 'ß', 'SS')) or upper(replace(s, 'ß', 'ẞ'))"
+    "upper and lower follow Unicode's full rules for ß, İ, a final Σ and ligatures. "
+    "Replace such letters first: upper(replace(s, 'ß', 'SS')) for that, "
+    "or upper(replace(s, 'ß', 'ẞ')) for one letter"
 )
 OFFSET: Final = (
     "a cast converts text with an offset to UTC. Write s::TIMESTAMPTZ first for that, "
-    "or left(s, 19) for the local time"
+    "or regexp_extract(s, '^.{10}[ T0-9:.]*') for the local time"
 )
 _WIDE_SPACE: Final = "[\xa0\u1680\u2000-\u200a\u202f\u205f\u3000]"
 _PADDED: Final = f"^ *{_WIDE_SPACE}|{_WIDE_SPACE} *$"

@@ -132,7 +132,7 @@ def _probe(query: str, columns: list[Any]) -> Any:
 
 
 def evaluated(node: exp.Expr, texts: list[str]) -> list[str]:
-    """Return the values of the expression `node` if its only column has the values `texts`.
+    """Return the values of the expression `node` if each of its columns has the values `texts`.
 
     The result is empty if the expression can't be computed from those alone.
     """

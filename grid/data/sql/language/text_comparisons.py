@@ -79,7 +79,8 @@ class Checker:
             self._doubts |= tree.meta["doubts"]
         for finding, value, pattern in tree.meta["suspicions"]:
             is_due = self._is_final or value.find(exp.Column)
-            if is_due and any(re.search(pattern, each) for each in self._values(value)):
+            texts = self._values(value, is_loose=True) if is_due else []
+            if any(re.search(pattern, each) for each in texts):
                 self._doubts[finding] = None
 
     def _compare(self, name: str, values: list[str], bounds: list[str], node: exp.Expr) -> None:
@@ -95,8 +96,15 @@ class Checker:
                     file=sys.stderr,
                 )
 
-    def _values(self, root: exp.Expr, is_constant: bool = False) -> list[str]:
-        """Return some texts that `root` yields. With `is_constant`, return only plain strings."""
+    def _values(
+        self, root: exp.Expr, is_constant: bool = False, is_loose: bool = False
+    ) -> list[str]:
+        """Return some texts that `root` yields. With `is_constant`, return only plain strings.
+
+        A sample has single columns and no rows, so an expression of several columns yields nothing.
+        With `is_loose`, all its columns get the same value instead, and an expression that still
+        can't be computed yields those values. That suffices to look for rare characters.
+        """
         found: list[str] = []
         waiting: list[exp.Expr | Field] = [root]
         # The list grows during the loop. A field that is reached twice is followed only once.
@@ -117,10 +125,18 @@ class Checker:
             # The rules put `greatest` around some operands, and it returns one of its arguments.
             elif isinstance(node, _WRAPPERS) or node.name == "greatest":
                 waiting += node.expressions or node.iter_expressions()
-            elif not is_constant and len(columns := [*{*node.find_all(exp.Column)}]) == 1:
-                texts = self._values(columns[0]) if is_a(columns[0], "text") else []
-                found += evaluated(node, texts) if texts else []
+            elif not is_constant:
+                found += self._computed(node, is_loose)
         return [*filter(None, dict.fromkeys(found))]
+
+    def _computed(self, node: exp.Expr, is_loose: bool) -> list[str]:
+        columns = dict.fromkeys(node.find_all(exp.Column))
+        texts: list[str] = []
+        for column in columns:
+            if is_a(column, "text") and (is_loose or len(columns) == 1):
+                texts += self._values(column, is_loose=is_loose)
+        results = evaluated(node, texts) if texts else []
+        return texts if is_loose and not results else results
 
 
 def _operands(tree: exp.Expr) -> Iterator[tuple[exp.Expr, exp.Expr, list[exp.Expr]]]:
