@@ -10,3 +10,4 @@ latency-wait: 60
 cluster-generic-submit-cmd: grid submit -d --in-place --name {name} --cpus {threads}
 cluster-generic-status-cmd: status.sh
 cluster-generic-cancel-cmd: cancel.sh
+cluster-generic-sidecar-cmd: sidecar.sh

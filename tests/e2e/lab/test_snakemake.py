@@ -20,6 +20,15 @@ rule one:
     output: "out/{{i}}.txt"
     shell: "{command}; echo {{wildcards.i}} > {{output}}"
 """
+GRID = Path(sys.executable).with_name("grid")
+HELD_GRID = f"""#!/bin/sh
+if [ "$1" = show ]; then
+    touch "$0.asked"
+    until [ -e "$0.released" ]; do sleep 0.1; done
+fi
+exec {GRID} "$@"
+"""
+"""A `grid` command that tells a job's state only when the test releases it."""
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +52,7 @@ def peers(grid: Grid) -> list[Peer]:
 
 def start(peer: Peer, environment: Path, count: int, command: str) -> subprocess.Popen[str]:
     peer.script(SNAKEFILE.format(count=count, command=command), "Snakefile")
-    path = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
+    path = os.pathsep.join([str(peer.folder.parent / "bin"), str(GRID.parent), os.environ["PATH"]])
     with (peer.folder.parent / "snakemake.log").open("w") as log:
         return subprocess.Popen(
             [environment / "bin/snakemake", "--profile", ROOT / "examples/snakemake"],
@@ -77,9 +86,20 @@ def test_failing_rule_is_reported(peers: list[Peer], environment: Path) -> None:
     assert "Error in rule one" in (peers[0].folder.parent / "snakemake.log").read_text()
 
 
-def test_ctrl_c_cancels_the_jobs(peers: list[Peer], environment: Path) -> None:
+@pytest.mark.parametrize("is_asking", [False, True])
+def test_ctrl_c_cancels_the_jobs(peers: list[Peer], environment: Path, is_asking: bool) -> None:
+    """Snakemake itself doesn't cancel the jobs whose state it is asking for at that moment."""
+    held = peers[0].folder.parent / "bin/grid"
+    held.parent.mkdir()
+    if is_asking:
+        held.write_text(HELD_GRID)
+        held.chmod(0o755)
     with start(peers[0], environment, 6, "sleep 1000") as snakemake:
         log = peers[0].folder.parent / "snakemake.log"
         until(lambda: log.read_text().count("Submitted job") == 6, "all rules are submitted")
+        if is_asking:
+            until(held.with_suffix(".asked").exists, "Snakemake asks for a job's state")
         snakemake.send_signal(signal.SIGINT)
+        until(lambda: "Terminating processes" in log.read_text(), "Snakemake notices the signal")
+        held.with_suffix(".released").touch()
         until(lambda: states(peers[0]) == ["cancelled"] * 6, "all jobs are cancelled")
