@@ -10,4 +10,5 @@ latency-wait: 60
 cluster-generic-submit-cmd: grid submit -d --in-place --name {name} --cpus {threads}
 cluster-generic-status-cmd: status.sh
 cluster-generic-cancel-cmd: cancel.sh
+# The sidecar cancels the jobs that outlive Snakemake. Remove this line for --immediate-submit.
 cluster-generic-sidecar-cmd: sidecar.sh
