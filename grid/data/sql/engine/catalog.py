@@ -63,7 +63,7 @@ def register(
     whose types in different files are incompatible. Raises `refit.Needed` if `query` can't read
     some files as they are.
     """
-    from grid.data.sql.language.text_comparisons import Checker
+    from grid.data.sql.language.checker import Checker
 
     numbered, first, size = enumerate(paths), 0, 0
     queries = queries_of(query, tables)

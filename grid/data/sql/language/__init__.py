@@ -16,7 +16,8 @@ query through these steps, and is the place to start reading:
    - `ambiguities.py` and `ambiguous_text.py` find the expressions about which engines disagree.
    - `subqueries.py` and `correlation.py` rewrite the subqueries that DataFusion can't join.
    - `workarounds.py`, `barriers.py` and `outer_joins.py` avoid the bugs of DataFusion's optimizer.
-4. `text_comparisons.py` warns if text is compared with a date or number of another spelling.
+4. `checker.py` prints the warnings. `text_comparisons.py` finds text that is compared with a date
+   or number of another spelling. Both look at the values that `samples.py` finds.
 5. `dialect.py` writes the tree as text again.
 
 Before all that, `shared_queries.py` cuts out the WITH queries that must be computed only once.

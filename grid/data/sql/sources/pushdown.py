@@ -45,7 +45,7 @@ def plan_reads(query: str, tables: Tables, asked: Mapping[str, Described]) -> di
     A table that the optimized query never reads gets no statement. Raises SqlError if the query is
     invalid.
     """
-    from grid.data.sql.language.text_comparisons import Checker
+    from grid.data.sql.language.checker import Checker
 
     def sample(key: str, name: str) -> list[str]:
         return _sample(asked[key], name) if key in asked else []

@@ -1,0 +1,65 @@
+"""Prints the warnings about a translated query.
+
+The rules have noted the forms about which engines disagree. Some of those count only if a sample of
+the data has an affected value. `text_comparisons.py` finds the comparisons that look like mistakes.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Mapping
+
+from sqlglot import exp
+
+from grid.data.sql.language.samples import Samples
+from grid.data.sql.language.scopes import Fields
+from grid.data.sql.language.text_comparisons import doubtful_comparisons
+
+
+class Checker:
+    """Checks one query and its views. `sample` returns some values of a table's column of text.
+
+    `is_final` is False if the query will be checked again, after its databases have been read. It
+    then reports only what the samples of those databases show.
+    """
+
+    def __init__(self, sample: Callable[[str, str], list[str]], is_final: bool = True) -> None:
+        self._is_final = is_final
+        self._samples = Samples(sample)
+        self._warned: set[str] = set()
+        self._doubts: dict[str, None] = {}
+
+    def check(
+        self,
+        tree: exp.Expr,
+        tables: Mapping[str, Fields],
+        view: str = "",
+        scope: Mapping[str, str] | None = None,
+    ) -> None:
+        """Print the warnings about a translated `tree`, which uses `tables`.
+
+        For a view, `view` is its key, and `scope` maps the names of its tables to their keys. A
+        view must be checked before the queries that use it. The findings of `ambiguities.py` in the
+        query and its views share one warning.
+        """
+        self._samples.add(tree, tables, view, scope)
+        self._collect_doubts(tree)
+        if self._doubts and not view:
+            findings = "".join(f"\n  {each}" for each in self._doubts)
+            print(
+                f"grid: warning: SQL engines disagree about this query:{findings}", file=sys.stderr
+            )
+        for column, warning in doubtful_comparisons(tree, self._samples):
+            if column not in self._warned:
+                self._warned.add(column)
+                print(f"grid: warning: {warning}", file=sys.stderr)
+
+    def _collect_doubts(self, tree: exp.Expr) -> None:
+        if self._is_final:
+            self._doubts |= tree.meta["doubts"]
+        for finding, value, pattern in tree.meta["suspicions"]:
+            is_due = self._is_final or value.find(exp.Column)
+            texts = self._samples.values(value, is_loose=True) if is_due else []
+            if any(re.search(pattern, each) for each in texts):
+                self._doubts[finding] = None
