@@ -67,7 +67,7 @@ def duckdbs(items: str) -> list:
         (r"chr(160) ~ '\s'", r"chr(160) ~ '\p{space}'", r"chr(160) ~ '[ \t\n\f\r]'"),
         (
             "coalesce(try_cast(f::TEXT AS INT), 0)",
-            "coalesce(try_cast((regexp_extract(f::TEXT, '^-?[0-9]+$')) AS INT), 0)",
+            "coalesce(try_cast((regexp_extract(f::TEXT, '^[-+]?[0-9]+$')) AS INT), 0)",
             "round(try_cast(f::TEXT AS DOUBLE))::INT",
         ),
         (
@@ -126,6 +126,37 @@ def duckdbs(items: str) -> list:
             "hour(d::TIMESTAMP)",
             "hour((d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo')::TIMESTAMP)",
         ),
+        (
+            "try_cast('20240105' AS DATE)",
+            "arrow_try_cast('20240105', 'Date32')",
+            "try_strptime('20240105', '%Y-%m-%d')",
+        ),
+        (
+            "try_cast('1e3' AS DECIMAL(9, 2))",
+            "arrow_try_cast('1e3', 'Decimal128(9, 2)')",
+            "try_cast(replace('1e3', '_', '') AS DOUBLE)",
+        ),
+        ("ceiling(p)::TEXT", "ceiling(p)::DECIMAL(38, 2)::TEXT", "ceiling(p)::BIGINT::TEXT"),
+        (
+            "coalesce(p, 0.0)::TEXT",
+            "coalesce(p, 0.0::DECIMAL(30, 15))::TEXT",
+            "coalesce(p, 0.0::DECIMAL(2, 1))::TEXT",
+        ),
+        (
+            "(d + INTERVAL '0.6 seconds')::TIMESTAMP(0)",
+            "date_trunc('second', d + INTERVAL '0.6 seconds')",
+            "date_trunc('second', d + INTERVAL '0.6 seconds' + INTERVAL '0.5 seconds')",
+        ),
+        (
+            "d::TIMESTAMP + '90'::INTERVAL",
+            "d::TIMESTAMP + arrow_try_cast('90', 'Interval(MonthDayNano)')",
+            "d::TIMESTAMP + ('90' || ' seconds')::INTERVAL",
+        ),
+        (
+            "try_cast('2024-01-05 09:30' AS TIME)",
+            "arrow_try_cast('2024-01-05 09:30', 'Time64(ns)')",
+            "try_strptime('2024-01-05 09:30', '%Y-%m-%d %H:%M')::TIME",
+        ),
         ("sha256(s)", "digest(s, 'sha256')", "encode(sha256(s), 'hex')"),
         (
             "CASE WHEN i > 0 THEN i ELSE '0' END",
@@ -160,6 +191,8 @@ def test_both_spellings_of_a_warning_are_right(capsys, doubtful, as_ours, as_duc
         "SELECT string_agg(d::TIMESTAMP, ',' ORDER BY i) FROM t",
         "SELECT sum(i) FILTER (WHERE s IS NOT NULL) / 3 FROM t",
         "SELECT (INTERVAL 90 MINUTE)::TEXT",
+        "SELECT ucase(street) FROM t",
+        "SELECT lcase('İ')",
         "WITH a AS (SELECT floor(p) AS x FROM t) SELECT y || '+' FROM (SELECT x + 1 AS y FROM a)",
         "SELECT upper(x) FROM (SELECT concat(street, i + 1) AS x FROM t)",
         *(
@@ -174,6 +207,29 @@ def test_both_spellings_of_a_warning_are_right(capsys, doubtful, as_ours, as_duc
 def test_other_use_of_a_doubtful_value_is_warned_of(capsys, query) -> None:
     list(grid.sql(query, t=ROWS))
     assert capsys.readouterr().err.count("warning") == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "texts"),
+    [
+        ("DATE", ["2024-1-5", "2024-01-05 24:00:00", "20240105", "24-01-05", "1/5/2024", "inf"]),
+        ("TIMESTAMP", ["2024-01-05 9:30", "2024-01-05 24:00:00", "2024-1-5T9:30:00", "info"]),
+        ("TIME", ["9:30", "2:30 PM", "930", "2024-01-05 09:30:00", "noon"]),
+        ("DECIMAL(9, 2)", [" 1.5 ", "1E-2", "1_000", "1,000", "n/a"]),
+        ("DOUBLE", ["1e3", "1_000", "a_1"]),
+        ("BOOLEAN", ["yes", "on", " true", "maybe"]),
+    ],
+)
+def test_try_cast_warns_exactly_where_duckdb_differs(capsys, kind, texts) -> None:
+    for text in texts:
+        item = f"try_cast('{text}' AS {kind})"
+        differs = ours(item) != duckdbs(item)
+        assert capsys.readouterr().err.count("warning") == differs, text
+
+
+def test_adding_months_is_no_field_of_a_time(capsys) -> None:
+    ours("add_months(d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo', 1)")
+    assert capsys.readouterr().err == ""
 
 
 def test_query_of_a_database_gets_one_warning(capsys) -> None:
@@ -218,6 +274,13 @@ def test_query_gets_one_warning_for_all_its_findings(capsys) -> None:
         r"regexp_replace(s, '(a)', '\\\\x'), regexp_replace(s, '(a)', '\\\1\10\\')",
         "trim(s), upper(s), lower(street), trim(stamp), d::TEXT::DATE",
         "try_cast('2024/1/5 9:30' AS TIMESTAMP), try_cast(' ' || d || ' 9:30:00.5' AS TIMESTAMP)",
+        "try_cast(d || 'T09:30Z' AS TIMESTAMP), try_cast(d || ' 09:30' AS DATE)",
+        "try_cast('2024/1/5 9:30:00 PM' AS DATE), try_cast(d || 'T09:30Z' AS DATE)",
+        "(CASE WHEN d < now() - INTERVAL 1 DAY THEN d END)::TEXT",
+        "(CASE WHEN floor(p) > 1 THEN p END)::TEXT",
+        "(max(d) FILTER (WHERE d < d + INTERVAL 1 DAY))::TEXT",
+        "coalesce(p, 0)::TEXT, round(coalesce(p, 0.0), 2)::TEXT, (p * 0.5)::TEXT",
+        "d::TIMESTAMP + (i || ' days')::INTERVAL, d::TIMESTAMP + (i::TEXT || ' hours')::INTERVAL",
         "5 = ANY(gaps), 2 = ANY(gaps)",
         "i > 0.1, f * 0.1 > 1, p * 0.1 > 1, i * 0.5 = 3.5",
         "(d + 1)::TEXT, try_cast('12' AS INT), try_cast('x' AS INT) IS NULL",
@@ -243,6 +306,8 @@ def test_date_plus_whole_days_stays_a_date(span) -> None:
         ("s[2:]", "substr"),
         ("l[2:]", "both bounds"),
         ("quantile_cont(i, [0.25, 0.5])", "percentile"),
+        ("date_diff('minute', TIME '09:00', TIME '10:00')", "epoch"),
+        ("string_agg(s, ',' ORDER BY i) OVER ()", "UNBOUNDED FOLLOWING"),
         ("f ^ 2", "a power"),
     ],
 )

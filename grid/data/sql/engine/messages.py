@@ -123,7 +123,8 @@ _REWORDINGS = (
     ),
     (
         r"Aggregate ORDER BY is not implemented for window",
-        "a call with OVER can't have ORDER BY among its arguments. Move that into OVER (…)",
+        "a call with OVER can't have ORDER BY among its arguments. Move that into OVER (…), "
+        "and add ROWS BETWEEN UNBOUNDED PRECEDING AND UNBOUNDED FOLLOWING for the whole partition",
     ),
     (
         r"`retract_batch` is not implemented",

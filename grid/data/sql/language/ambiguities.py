@@ -75,12 +75,20 @@ DIGEST: Final = (
 )
 WHOLE_TEXT: Final = (
     "try_cast to an integer gives null for '1.5'. "
-    "Write try_cast(regexp_extract(trim(s), '^-?[0-9]+$') AS BIGINT) for that, "
+    "Write try_cast(regexp_extract(trim(s), '^[-+]?[0-9]+$') AS BIGINT) for that, "
     "or round(try_cast(s AS DOUBLE))::BIGINT"
 )
 PLACES: Final = (
     "floor, ceil and trunc keep a decimal's places, as in '19.00'. "
     "Cast the result to DECIMAL(38, 2) for that, or to BIGINT"
+)
+PADDED: Final = (
+    "a choice between a decimal and a literal such as 0.0 has 15 places. "
+    "Write 0.0::DECIMAL(30, 15) for that, or 0.0::DECIMAL(2, 1)"
+)
+PRECISION: Final = (
+    "a cast to TIMESTAMP(0) or TIMESTAMP(3) cuts off the other digits. Write "
+    "date_trunc('second', t) for that, or date_trunc('second', t + INTERVAL '0.5 seconds') to round"
 )
 FIELDS: Final = (
     "the day and the hour of t AT TIME ZONE z are those of t. "
@@ -103,13 +111,17 @@ UNORDERED: Final = (
 )
 _ROUNDINGS: Final = "round", "trunc", "floor", "ceil", "ceiling"
 _CALENDAR: Final = re.compile(
-    r"millennium|century|decade|year|quarter|month|week|day|dow$|hour|minute"
+    r"millennium|century|decade|year|quarter|month(?!s)|week|day|dow$|hour|minute"
     r"|date(_?(part|trunc|diff|format))?$|time_bucket|strftime|to_char",
     re.IGNORECASE,
 )
 """Finds the functions whose result depends on the zone of a timestamp, under all their names."""
 _COMPUTED: Final = exp.Add, exp.Sub, exp.Mul, exp.Column
 """The sides of a comparison that may have been computed with a literal."""
+_FLOAT_PLACES: Final = 15
+"""The number of places that DataFusion gives a float when it needs a decimal."""
+_OPAQUE: Final = exp.Cast, exp.Predicate, exp.Where, exp.Ordered
+"""The nodes whose operands have no effect on the type of the expression around them."""
 _BINDING: Final[dict[type, int]] = {
     exp.BitwiseOr: 0,
     exp.BitwiseXor: 1,
@@ -172,7 +184,10 @@ def _cast(node: exp.Expr, context: Context) -> None:
         _inexact([value], context)
     elif kind.is_type("timestamptz") and not is_constant(value):
         user_of(node).meta["is_instant"] = True
-    is_bare = kind.meta.get("text", "").upper() in ("DECIMAL", "NUMERIC")
+    spelling = kind.meta.get("text", "").upper()
+    if spelling in ("TIMESTAMP(0)", "TIMESTAMP(3)") and is_a(value, "timestamp", "text"):
+        context.doubt(PRECISION)
+    is_bare = spelling in ("DECIMAL", "NUMERIC")
     # `round(x::NUMERIC, 2)` is how one rounds a float in PostgreSQL.
     if is_bare and _places_kept(node) is None and _has_fraction(node):
         context.doubt(NUMERIC)
@@ -218,12 +233,18 @@ def _as_text(values: list[exp.Expr], context: Context) -> None:
         elif is_a(value, "floating"):
             _inexact([value], context)
         elif is_a(value, "decimal") and not is_whole(value):
-            roundings = (part for part in _parts(value) if is_call(part, "floor", "ceil", "trunc"))
-            if any(is_a(each, "decimal") for each in roundings):
-                context.doubt(PLACES)
+            _decimal_as_text(value, context)
         # DuckDB makes a timestamp of a date and any interval.
         elif is_a(value, "date") and any(is_a(part, "interval") for part in _parts(value)):
             context.doubt(DAY_TEXT)
+
+
+def _decimal_as_text(value: exp.Expr, context: Context) -> None:
+    for part in _parts(value):
+        if is_call(part, "floor", "ceil", "trunc") and is_a(part, "decimal"):
+            context.doubt(PLACES)
+        elif isinstance(exact(part), Decimal) and type_of(value).scale >= _FLOAT_PLACES:
+            context.doubt(PADDED)
 
 
 def _parts(value: exp.Expr) -> Iterator[exp.Expr]:
@@ -231,7 +252,7 @@ def _parts(value: exp.Expr) -> Iterator[exp.Expr]:
     sources = [value]
     # The list grows during the loop. An item that is reached twice is followed only once.
     for source in sources:
-        for part in source.walk(prune=lambda part: isinstance(part, exp.Cast)):
+        for part in source.walk(prune=lambda part: isinstance(part, _OPAQUE)):
             yield part
             if (item := item_behind(part)) and not any(item is each for each in sources):
                 sources.append(item)

@@ -46,12 +46,56 @@ _WIDE_SPACE: Final = "[\xa0\u1680\u2000-\u200a\u202f\u205f\u3000]"
 _PADDED: Final = f"^ *{_WIDE_SPACE}|{_WIDE_SPACE} *$"
 _WITH_OFFSET: Final = r":\d\d(\.\d+)? ?[+-](?!00(:?00)?$)\d\d"
 _RARE_VALUES: Final = {
-    "upper": (LETTERS, "[ßŉǰΐΰև\ufb00-\ufb17]"),
-    "lower": (LETTERS, r"İ|\wΣ\b"),
+    **dict.fromkeys(("upper", "ucase"), (LETTERS, "[ßŉǰΐΰև\ufb00-\ufb17]")),
+    **dict.fromkeys(("lower", "lcase"), (LETTERS, r"İ|\wΣ\b")),
     "date": (OFFSET, _WITH_OFFSET),
     **dict.fromkeys(("trim", "ltrim", "rtrim"), (SPACES, _PADDED)),
 }
 """Each function of one argument maps to its finding, and to a pattern for the affected values."""
+_ODD_DAY: Final = r"(?i)^ *(\d\d?[-/]\d\d?[-/]\d\d?\b|-?inf(inity)?$|epoch$)"
+_RARE_SPELLINGS: Final = {
+    ("date",): (
+        "try_cast to a date reads '20240105', but no year of two digits. "
+        "Write arrow_try_cast(s, 'Date32') for that, or try_strptime with your pattern",
+        rf"{_ODD_DAY}|^ *\d{{8}} *$",
+    ),
+    ("timestamp", "timestampntz", "timestamptz", "datetime"): (
+        "try_cast to a timestamp gives null for '24-01-05', '2024-1-5T9:30' and the hour 24. "
+        "Write arrow_try_cast(s, 'Timestamp(us)') for that, or try_strptime with your pattern",
+        rf"{_ODD_DAY}|[ T]24:00|-\dT",
+    ),
+    ("time",): (
+        "try_cast to a time reads '2:30 PM', takes '0930' as nanoseconds, and accepts no date. "
+        "Write arrow_try_cast(s, 'Time64(ns)') for that, or try_strptime(s, PATTERN)::TIME",
+        r"(?i)^[-+]?\d+$|^\d+[-/]\d+[-/]|\d ?[AP]M$|^24:00",
+    ),
+    ("interval",): (
+        "a cast to an interval takes '90' as months, and can't read '01:30:00'. "
+        "Write arrow_try_cast(s, 'Interval(MonthDayNano)') for that, "
+        "or add the units to the text, as in s || ' seconds'",
+        r"^ *-?[\d.]+ *$|\d:\d| ago$",
+    ),
+    ("decimal",): (
+        "try_cast to a decimal gives null for '1e3' and '1_000'. "
+        "Write arrow_try_cast(s, 'Decimal128(18, 2)') for that, "
+        "or try_cast(replace(s, '_', '') AS DOUBLE)",
+        r"^[-+ \d.]+[eE_][-+\d]",
+    ),
+    ("double", "float"): (
+        "try_cast to a float gives null for '1_000'. "
+        "Write arrow_try_cast(s, 'Float64') for that, or replace(s, '_', '') first",
+        r"^[-+ \d.]+_\d",
+    ),
+    ("boolean",): (
+        "try_cast to a boolean reads 'on' and 'off', and ignores spaces. "
+        "Write arrow_try_cast(s, 'Boolean') for that, or a CASE with your words",
+        r"(?i)^(on|off)$|^\s+\w|\w\s+$",
+    ),
+}
+"""Each group of types maps to its finding, and to a pattern for the affected text.
+
+Where only one engine can read a text, a plain CAST fails in the other, and so needs no warning.
+"""
 
 
 @rule(exp.Anonymous)
@@ -71,6 +115,11 @@ def _cast(node: exp.Expr, context: Context) -> None:
     kind = node.args["to"]
     if kind.is_type(*exp.DataType.TEMPORAL_TYPES) and not kind.is_type("timestamptz"):
         _suspect(node.this, OFFSET, _WITH_OFFSET, context)
+    # Both engines read '90' as an interval, so there even a plain CAST differs without an error.
+    is_silent = isinstance(node, exp.TryCast) or kind.is_type("interval")
+    for types, (finding, pattern) in _RARE_SPELLINGS.items():
+        if is_silent and kind.is_type(*types):
+            _suspect(node.this, finding, pattern, context)
 
 
 def _suspect(value: exp.Expr, finding: str, pattern: str, context: Context) -> None:

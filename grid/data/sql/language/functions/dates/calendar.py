@@ -238,6 +238,11 @@ def _time_bucket(call: Call) -> Replacement:
 def _date_diff(call: Call) -> exp.Expr:
     """Count the boundaries of a unit that lie between two times, as DuckDB does."""
     *name, first, second = call.plain(2, 3)
+    if is_a(first, "time") or is_a(second, "time"):
+        raise call.error(
+            f"{call.name} takes dates or timestamps. "
+            "For the seconds between two times of day, write epoch(later - earlier)"
+        )
     first, second = moment(call, first), moment(call, second)
     # Spark's form has no unit, and has the later date first.
     unit, start, end = (_unit(call, *name), first, second) if name else ("day", second, first)

@@ -36,6 +36,8 @@ NANOSECOND_YEARS = range(1678, 2262)
 """The years that a timestamp in nanoseconds can hold completely."""
 _CHOICES = frozenset({"coalesce", "ifnull", "nvl", "nullif", "greatest", "least"})
 """The functions that convert all their arguments to one type."""
+_TIME_OF_DAY = "[ T]+[0-9]+:[0-9:.]+ ?(?:Z|UTC|[AP]M)?$"
+"""The time after a date, unless it has an offset, which could change the day."""
 _TYPE = re.compile(r"datetime|timestamp(tz|_ntz|\s+with(out)?\s+time\s+zone)?", re.IGNORECASE)
 
 
@@ -243,7 +245,8 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
     value, kind = node.this, node.args["to"]
     if isinstance(node, exp.TryCast) and kind.is_type("date") and is_a(value, "text"):
         # Other engines read these dates, which DataFusion would silently turn into nulls.
-        node.set("this", build("replace(btrim($1), '/', '-')", value))
+        day = build("regexp_replace(btrim($1), $2, '')", value, _TIME_OF_DAY)
+        node.set("this", build("replace($1, '/', '-')", day))
     if kind.is_type("date") and is_a(value, "integer"):
         return date(value, "TRY_CAST" if isinstance(node, exp.TryCast) else "CAST")
     if kind.is_type(*exp.DataType.NUMERIC_TYPES) and value.unnest().meta.get("was_nanoseconds"):
@@ -272,7 +275,7 @@ def _in_iso_form(text: exp.Expr) -> exp.Expr:
     """Complete a time such as '2024/1/5 9:30', which DataFusion would silently turn into null."""
     text = build(r"regexp_replace(btrim($1), '^([0-9]+)/([0-9]+)/', '\1-\2-')", text)
     text = build(r"regexp_replace($1, '([- T:])([0-9])\b', '${1}0${2}', 'g')", text)
-    return build(r"regexp_replace($1, '^(.{11}[0-9]{2}:[0-9]{2})$', '\1:00')", text)
+    return build(r"regexp_replace($1, '^(.{11}[0-9]{2}:[0-9]{2})($|[^:0-9])', '\1:00\2')", text)
 
 
 def _is_local(node: exp.Expr) -> bool:
