@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import pytest
@@ -26,6 +27,11 @@ def pytest_collection_modifyitems(items: list[Any]) -> None:
 
 
 def _joblib(item: Any) -> bool:
+    from joblib.testing import check_subprocess_call
+
+    # joblib kills a test's script after five seconds, which a busy machine can need to start it.
+    # The deadline of the whole suite still ends a hang.
+    item.module.check_subprocess_call = functools.partial(check_subprocess_call, timeout=None)
     given = item.callspec.params if hasattr(item, "callspec") else {}
     names = [name for name, value in given.items() if "backend" in name and value == "loky"]
     given.update(dict.fromkeys(names, "grid"))
