@@ -281,6 +281,7 @@ def test_query_gets_one_warning_for_all_its_findings(capsys) -> None:
         "(max(d) FILTER (WHERE d < d + INTERVAL 1 DAY))::TEXT",
         "coalesce(p, 0)::TEXT, round(coalesce(p, 0.0), 2)::TEXT, (p * 0.5)::TEXT",
         "d::TIMESTAMP + (i || ' days')::INTERVAL, d::TIMESTAMP + (i::TEXT || ' hours')::INTERVAL",
+        "try_cast(d || ' 99:99' AS DATE), try_cast(d || ' 09:30.5' AS TIMESTAMP)",
         "5 = ANY(gaps), 2 = ANY(gaps)",
         "i > 0.1, f * 0.1 > 1, p * 0.1 > 1, i * 0.5 = 3.5",
         "(d + 1)::TEXT, try_cast('12' AS INT), try_cast('x' AS INT) IS NULL",

@@ -36,8 +36,11 @@ NANOSECOND_YEARS = range(1678, 2262)
 """The years that a timestamp in nanoseconds can hold completely."""
 _CHOICES = frozenset({"coalesce", "ifnull", "nvl", "nullif", "greatest", "least"})
 """The functions that convert all their arguments to one type."""
-_TIME_OF_DAY = "[ T]+[0-9]+:[0-9:.]+ ?(?:Z|UTC|[AP]M)?$"
-"""The time after a date, unless it has an offset, which could change the day."""
+_TIME_OF_DAY = (
+    "[ T]+(?:(?:[01]?[0-9]|2[0-3]):[0-5]?[0-9](?::[0-5]?[0-9](?:[.][0-9]+)?)?|24:00(?::00)?)"
+    " ?(?:Z|UTC|[AP]M)?$"
+)
+"""A valid time after a date, unless it has an offset, which could change the day."""
 _TYPE = re.compile(r"datetime|timestamp(tz|_ntz|\s+with(out)?\s+time\s+zone)?", re.IGNORECASE)
 
 
@@ -275,7 +278,7 @@ def _in_iso_form(text: exp.Expr) -> exp.Expr:
     """Complete a time such as '2024/1/5 9:30', which DataFusion would silently turn into null."""
     text = build(r"regexp_replace(btrim($1), '^([0-9]+)/([0-9]+)/', '\1-\2-')", text)
     text = build(r"regexp_replace($1, '([- T:])([0-9])\b', '${1}0${2}', 'g')", text)
-    return build(r"regexp_replace($1, '^(.{11}[0-9]{2}:[0-9]{2})($|[^:0-9])', '\1:00\2')", text)
+    return build(r"regexp_replace($1, '^(.{11}[0-9]{2}:[0-9]{2})($|[-+Z ])', '\1:00\2')", text)
 
 
 def _is_local(node: exp.Expr) -> bool:
