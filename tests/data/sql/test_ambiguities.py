@@ -148,6 +148,11 @@ def duckdbs(items: str) -> list:
             "date_trunc('second', d + INTERVAL '0.6 seconds' + INTERVAL '0.5 seconds')",
         ),
         (
+            "(d + INTERVAL '0.0016 seconds')::TIMESTAMP(3)",
+            "date_trunc('millisecond', d + INTERVAL '0.0016 seconds')",
+            "date_trunc('millisecond', d + INTERVAL '0.0016 seconds' + INTERVAL '0.0005 seconds')",
+        ),
+        (
             "d::TIMESTAMP + '90'::INTERVAL",
             "d::TIMESTAMP + arrow_try_cast('90', 'Interval(MonthDayNano)')",
             "d::TIMESTAMP + ('90' || ' seconds')::INTERVAL",
@@ -214,6 +219,7 @@ def test_other_use_of_a_doubtful_value_is_warned_of(capsys, query) -> None:
     [
         ("DATE", ["2024-1-5", "2024-01-05 24:00:00", "20240105", "24-01-05", "1/5/2024", "inf"]),
         ("TIMESTAMP", ["2024-01-05 9:30", "2024-01-05 24:00:00", "2024-1-5T9:30:00", "info"]),
+        ("TIMESTAMP", ["2024-01-05 09:30 PM", "2024/1/5 9:30:10 am", "1/5/2024 9:30 PM", "9 PM"]),
         ("TIME", ["9:30", "2:30 PM", "930", "2024-01-05 09:30:00", "noon"]),
         ("DECIMAL(9, 2)", [" 1.5 ", "1E-2", "1_000", "1,000", "n/a"]),
         ("DOUBLE", ["1e3", "1_000", "a_1"]),

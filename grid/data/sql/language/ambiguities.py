@@ -87,8 +87,9 @@ PADDED: Final = (
     "Write 0.0::DECIMAL(30, 15) for that, or 0.0::DECIMAL(2, 1)"
 )
 PRECISION: Final = (
-    "a cast to TIMESTAMP(0) or TIMESTAMP(3) cuts off the other digits. Write "
-    "date_trunc('second', t) for that, or date_trunc('second', t + INTERVAL '0.5 seconds') to round"
+    "a cast to TIMESTAMP(0) or TIMESTAMP(3) cuts off the other digits. "
+    "Write date_trunc('second', t) for that, or date_trunc('second', t + INTERVAL '0.5 seconds') "
+    "to round. For three digits, use 'millisecond' and '0.0005 seconds'"
 )
 FIELDS: Final = (
     "the day and the hour of t AT TIME ZONE z are those of t. "

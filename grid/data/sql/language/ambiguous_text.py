@@ -60,9 +60,9 @@ _RARE_SPELLINGS: Final = {
         rf"{_ODD_DAY}|^ *\d{{8}} *$",
     ),
     ("timestamp", "timestampntz", "timestamptz", "datetime"): (
-        "try_cast to a timestamp gives null for '24-01-05', '2024-1-5T9:30' and the hour 24. "
+        "try_cast to a timestamp gives null for '24-01-05', '2024-1-5T9:30', PM and the hour 24. "
         "Write arrow_try_cast(s, 'Timestamp(us)') for that, or try_strptime with your pattern",
-        rf"{_ODD_DAY}|[ T]24:00|-\dT",
+        rf"{_ODD_DAY}|[ T]24:00|-\dT|^ *\d{{4}}[-/].*\d [AP]M *$",
     ),
     ("time",): (
         "try_cast to a time reads '2:30 PM', takes '0930' as nanoseconds, and accepts no date. "
