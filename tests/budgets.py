@@ -13,8 +13,10 @@ from pathlib import Path, PurePosixPath
 
 from tests.costs import JOURNEY, PLAIN, Row
 
-QUICK_S = 110.0
+QUICK_S = 80.0
 """The budget of the README's command, which must end within two minutes on two slow cores."""
+ALWAYS_S = 110.0
+"""The budget of the journeys and the cheapest tests that each run of CI has, in either tier."""
 CI_S = 900.0
 """The budget for CI's further tests. With CI's other steps, they must end within 25 minutes."""
 PREFERRED_SHARE = 0.6

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests import PATIENCE_S, budgets
-from tests.costs import HEAVY, JOURNEY, PLAIN, Row
+from tests.costs import HEAVY, JOURNEY, PLAIN, Row, row_of
 from tests.program import ROOT, shell
 from tests.tiers import COSTS, QUICK, TIERS
 
@@ -40,6 +40,9 @@ def test_the_tiers_together_contain_every_test_once():
     everything = collect("-m", "quick or not quick")
     assert [name for name, marks in everything.items() if len({*marks} & {*TIERS}) != 1] == []
     assert set(collect()) == {name for name, marks in everything.items() if "quick" in marks}
+    always = {name for name, marks in everything.items() if {"quick", "essential"} & {*marks}}
+    cheapest = budgets.quick_rows(COSTS, budgets.ALWAYS_S)
+    assert {name for name in everything if row_of(name, {*everything[name]}) in cheapest} <= always
     files = {str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py")}
     assert files == {name.partition("::")[0] for name in everything}
     late = [name for name, marks in everything.items() if "journey" in marks and "slow" in marks]
@@ -89,7 +92,7 @@ def test_the_parts_hold_each_file_once_and_cost_about_the_same():
     assert max(loads) - min(loads) < 20
 
 
-def test_the_workflow_runs_all_that_everything_does_but_the_benchmarks():
+def test_the_workflow_runs_all_that_everything_does_but_guests_and_benchmarks():
     script = (ROOT / ".ci" / "run").read_text()
     environments = re.search(r"^environments=\((.*)\)", script, re.M)[1].split()
     matrix = (ROOT / ".github/workflows/ci.yml").read_text().partition("parts:")[2]

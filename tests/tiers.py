@@ -27,6 +27,7 @@ from tests.costs import Row
 TIERS = ("quick", "slow", "full")
 COSTS = costs.load()
 QUICK = budgets.quick_rows(COSTS)
+CHEAPEST_SLOW = budgets.quick_rows(COSTS, budgets.ALWAYS_S) - QUICK
 QUICK_FILES = {row.file for row in QUICK}
 FULL_TIMEOUT_S = 3600
 """The time after which a test of the full tier counts as hung. Some take ten minutes if busy."""
@@ -119,6 +120,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     # cover the same behaviour with examples.
     if item.name == "runTest" or item.get_closest_marker("full"):
         item.add_marker("long")
+    if _row_of(item) in CHEAPEST_SLOW:
+        item.add_marker("essential")
     if not item.get_closest_marker("full"):
         item.add_marker("quick" if _row_of(item) in QUICK else "slow")
     elif not item.get_closest_marker("timeout"):

@@ -1,5 +1,6 @@
 # All checks are in .ci/run, so that they are the same here and on a contributor's machine.
-# Together these jobs run every test. Shared runners are too noisy for the benchmarks.
+# Together these jobs run every test but those on guests, which need root on Debian.
+# Shared runners are too noisy for the benchmarks.
 name: CI
 
 on:
