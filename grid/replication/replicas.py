@@ -386,12 +386,16 @@ class ReplicaManager:
 
     # ---- dormant groups (see `dormant.py`) ----
 
+    def has_newcomers(self, spec: JobSpec, members: tuple[PeerId, ...]) -> bool:
+        """Return True if a peer outside `members` could join the job's group."""
+        return bool(placement.newcomers(self._client.candidates(spec), members))
+
     def put_to_sleep(self, replica: Replica) -> None:
         """Close the group that `replica` leads, unless it needs repair or a member can't sleep."""
         raft, client = replica.raft, self._client
         present = [peer for peer in replica.members if peer in client.ages()]
         is_short = len(present) < replica.spec.options.replicas
-        if is_short and placement.newcomers(client.candidates(replica.spec), replica.members):
+        if is_short and self.has_newcomers(replica.spec, replica.members):
             return
         for node, progress in raft.progress.items():
             peer = PeerId(node.peer)
