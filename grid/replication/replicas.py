@@ -174,6 +174,8 @@ class ReplicaManager:
         self._clock = environment.clock
         self._held: dict[JobId, dict[bytes, Replica]] = {}
         self._dormant: dict[JobId, dormant.Dormant] = {}
+        # The peers that could keep each job when its replica here began to fall asleep.
+        self._closing: dict[Replica, set[PeerId]] = {}
         self._branches = BranchChoice(self.me, self._client, knowledge, self._clock)
         self.name = name
         """A function that returns a machine's name for a message to the user."""
@@ -351,6 +353,7 @@ class ReplicaManager:
     async def _leave(self, replica: Replica) -> None:
         """Clean up after an ended replica. `Replica.fate` decides whether its files are kept."""
         place = self._place(replica.info)
+        candidates_before = self._closing.pop(replica, None)
         unreadable = replica.fate == aside.BROKEN and self._store.holds_data(place)
         if replica.fate not in KEPT_FATES and not unreadable:
             log.debug(
@@ -367,6 +370,8 @@ class ReplicaManager:
         )
         if replica.fate == dormant.FATE:
             record = dormant.Dormant(replica.info, replica.term, replica.leader, replica.members)
+            # A peer that came or went while the journal was closing found no record to mark.
+            record.is_stale = candidates_before != set(self._client.candidates(replica.spec))
             dormant.save(place, record)
             self._note_dormant(record)
         elif replica.fate not in UNREPORTED_FATES:
@@ -386,16 +391,12 @@ class ReplicaManager:
 
     # ---- dormant groups (see `dormant.py`) ----
 
-    def has_newcomers(self, spec: JobSpec, members: tuple[PeerId, ...]) -> bool:
-        """Return True if a peer outside `members` could join the job's group."""
-        return bool(placement.newcomers(self._client.candidates(spec), members))
-
     def put_to_sleep(self, replica: Replica) -> None:
         """Close the group that `replica` leads, unless it needs repair or a member can't sleep."""
         raft, client = replica.raft, self._client
         present = [peer for peer in replica.members if peer in client.ages()]
         is_short = len(present) < replica.spec.options.replicas
-        if is_short and self.has_newcomers(replica.spec, replica.members):
+        if is_short and placement.newcomers(client.candidates(replica.spec), replica.members):
             return
         for node, progress in raft.progress.items():
             peer = PeerId(node.peer)
@@ -407,7 +408,7 @@ class ReplicaManager:
                 return
         is_settled = replica.leads() and membership.is_settled(raft)
         if is_settled and self._may_sleep(replica) and len(self._dormant) < DORMANT_MAX:
-            replica.stop(dormant.FATE)
+            self._close(replica)
             for node in raft.progress:
                 replica.loop.post_data(node, dormant.NOTICE)
 
@@ -416,6 +417,12 @@ class ReplicaManager:
         state = replica.job_state
         has_begun = state.next_stage or state.outcome is not None
         return not has_begun and state.provisional is None and self._of(replica.job) == [replica]
+
+    def _close(self, replica: Replica) -> None:
+        """Stop a replica that still runs. `_leave` makes its record once the journal is closed."""
+        if not replica.fate:
+            self._closing[replica] = set(self._client.candidates(replica.spec))
+            replica.stop(dormant.FATE)
 
     def _note_dormant(self, record: dormant.Dormant) -> None:
         self._dormant[JobId(record.info.job)] = record
@@ -674,7 +681,7 @@ class ReplicaManager:
         is_member = sender in replica.raft.log.config.members
         if mail.data == dormant.NOTICE:
             if sender == replica.raft.leader and self._may_sleep(replica):
-                replica.stop(dormant.FATE)
+                self._close(replica)
         elif replica.leads() and not is_member and membership.is_settled(replica.raft):
             self._client.dismiss(mail.job, mail.branch, sender)
         elif self._branches.may_write(peer, replica):

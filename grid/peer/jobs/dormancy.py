@@ -85,16 +85,11 @@ class Dormancy:
     def _tend(self, line: list[HostedJob]) -> None:
         hosted, now_s = self.hosted, time.time()
         checks = sum(held.dormant is None for held in line[AWAKE_JOBS:])
-        peers = 1 + len(hosted.led.mesh.connected())
         for position, held in enumerate(line):
             if (record := held.dormant) is None:
                 if position >= AWAKE_JOBS and (run := self._idle_run(held)):
                     hosted.replicas.put_to_sleep(run.replica)
                 continue
-            # `_changed` misses a peer that arrives while the group is closing and has no record.
-            is_short = len(record.members) < min(peers, held.spec.options.replicas)
-            if is_short and record.leader == hosted.jobs.me and not record.is_stale:
-                record.is_stale = hosted.replicas.has_newcomers(held.spec, record.members)
             front = AWAKE_JOBS if record.leader == hosted.jobs.me else AWAKE_JOBS // 2
             timeout_s = held.spec.options.timeout_s
             is_overdue = timeout_s and now_s > held.spec.created_s + timeout_s

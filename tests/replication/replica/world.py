@@ -30,6 +30,7 @@ from grid.protocol.job import (
 )
 from grid.protocol.messages import Dismissed, Mail, Message, decode, encode
 from grid.replication import placement
+from grid.replication.dormant import Dormant
 from grid.replication.replica import Replica
 from grid.replication.replicas import Admission, Environment, ReplicaManager
 from grid.replication.state.events import Ended, JobEvent, Output
@@ -70,6 +71,7 @@ class Host:
         self.shown: dict[JobId, dict[int, bytes]] = {}
         self.final: set[JobId] = set()
         self.news: dict[JobId, tuple[Standing, PeerId, float]] = {}
+        self.dormant: dict[bytes, Dormant] = {}
         self.ups = 0
 
     def clock(self) -> float:
@@ -112,6 +114,9 @@ class Host:
     def changed(self, replica: Replica) -> None:
         self.said.append(("changed", replica.voters))
 
+    def slept(self, record: Dormant) -> None:
+        self.dormant[record.info.job] = record
+
     def gone(self, replica: Replica) -> None:
         if replica.job_state.outcome is not None:
             self.final.add(replica.job)
@@ -152,7 +157,8 @@ class Host:
         host = self.world.by_id[peer]
         if not self.world.linked(self, host):
             return None
-        return Hello(host.identity.public, b"", (), "", info=placement.hello_info(host.started_s))
+        info = placement.hello_info(host.started_s)
+        return Hello(host.identity.public, b"", (), "", info=info, features=self.world.features)
 
     def post(self, peer: PeerId, message: bytes, urgent: bool = False) -> bool:
         host = self.world.by_id[peer]
@@ -204,6 +210,7 @@ class World:
         self.folder = folder
         self.nursery = nursery
         self.rng = random.Random(seed)
+        self.features: tuple[str, ...] = ()
         self.loss = 0.0
         self.cut: set[tuple[int, int]] = set()
         self.silent: set[int] = set()
