@@ -56,9 +56,10 @@ class Dormancy:
     )
 
     def declare(self, wiring: Wiring) -> None:
-        """Check the lines regularly, and follow the connections."""
+        """Check the lines regularly, and follow the connections and the other peers' policies."""
         wiring.on_up.append(lambda peer, hello: self._changed(peer))
         wiring.on_lost.append(self._changed)
+        wiring.on_peer_policy.append(self._changed)
         wiring.task(self._run)
 
     def _changed(self, peer: PeerId) -> None:

@@ -52,6 +52,19 @@ def test_dormant_jobs_answer_and_outlive_all_their_first_machines(
     assert not dormant(heirs[0])
 
 
+def test_dormant_jobs_are_copied_to_a_machine_that_begins_to_trust_them(
+    grid: Grid, tmp_path: Path
+) -> None:
+    (laptop,) = lab(grid, 1)
+    _, back = fill_queue([laptop], tmp_path / "gate", 6)
+    bare = grid.home("bare")
+    bare.wrapper, bare.trusts_all = ["env", "GRID_SANDBOX=off"], False
+    bare.start(laptop.invite, "--no-work")
+    until(lambda: len(bare.status()["peers"]) == 2, "the peers see each other")
+    assert bare("trust", laptop.id[:16]).status == 0
+    until(lambda: dormant(bare) >= set(back[-3:]), "the last jobs have a second copy")
+
+
 def test_dormant_jobs_survive_a_restart(grid: Grid, tmp_path: Path) -> None:
     (peer,) = lab(grid, 1)
     jobs, back = fill_queue([peer], tmp_path / "gate", 4)
