@@ -6,6 +6,7 @@ None of this touches a file system, so a dead file server can't block it.
 from __future__ import annotations
 
 import os
+import re
 from typing import Final, NamedTuple
 
 from grid.platform.features import read_kernel_file
@@ -40,11 +41,15 @@ def read() -> list[Mounted]:
     """Return all mounts. One that covers another comes after it."""
     found = []
     for line in read_kernel_file("/proc/self/mountinfo").splitlines():
-        # The kernel writes a space in a path as \040, which Python reads in the same way.
-        words = [word.decode("unicode_escape").encode("latin-1") for word in line.split(b" ")]
-        row = [*map(os.fsdecode, words)]
+        row = [*map(_unescape, line.split(b" "))]
         found.append(Mounted(row[4], row[-3], row[2], f"{row[5]},{row[-1]}".split(",")))
     return found
+
+
+def _unescape(word: bytes) -> str:
+    # The kernel writes a space as \040. A codec could read that, but Python imports it at its first
+    # use, from a file system that may be dead by then.
+    return os.fsdecode(re.sub(rb"\\([0-3][0-7]{2})", lambda code: bytes([int(code[1], 8)]), word))
 
 
 def holding(path: str, mounts: list[Mounted]) -> Mounted:

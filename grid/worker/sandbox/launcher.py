@@ -51,6 +51,16 @@ def check(result: int, what: str) -> None:
         sys.exit(f"can't {what}: {os.strerror(ctypes.get_errno())}")
 
 
+def forbid_imports() -> None:
+    """Make every further import fail, including Python's own of codecs and in error reports.
+
+    The helper enters the sandbox's view of the files with all capabilities. This Python's library
+    may be missing there, or a job may have written the files at its path. With the ban, a late
+    import runs no such code, and fails on every machine, so that any test of a sandbox reveals it.
+    """
+    sys.meta_path.clear()
+
+
 def protect(devices: list[str]) -> None:
     """Enter a mount namespace in which the devices can be used but not modified. Needs root."""
     # Root in a container may lack the capability to create a mount namespace. It then has to create
@@ -220,6 +230,7 @@ def set_last_pid(init: int, pid_max: int) -> None:
 
 
 if __name__ == "__main__":
+    forbid_imports()
     end = sys.argv.index("--")
     if devices := [word for word in sys.argv[3:end] if word.startswith("/")]:
         protect(devices)

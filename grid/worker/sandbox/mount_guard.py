@@ -17,7 +17,8 @@ ELOOP.
 A share whose file server doesn't answer is copied in the same way, once it does. Until then, a FUSE
 file system that nobody serves stands in for it, so that an access waits as it would outside.
 
-This module runs in the helper process of `launcher.py`, and imports only the standard library.
+This module runs in the helper process of `launcher.py`, and imports only the standard library. Its
+functions can import nothing, not even a codec (see `launcher.forbid_imports`).
 """
 
 import ctypes
@@ -68,8 +69,14 @@ def read_table(table: int) -> dict[str, list[bytes]]:
     with open(table, "rb", closefd=False) as file:
         file.seek(0)
         rows = [line.split() for line in file]
-    # The kernel writes a space in a path as \040.
-    return {os.fsdecode(row[4].decode("unicode_escape").encode("latin-1")): row for row in rows}
+    return {_unescape(row[4]): row for row in rows}
+
+
+def _unescape(path: bytes) -> str:
+    """Decode a path in which the kernel wrote some bytes as a backslash and three octal digits."""
+    first, *escaped = path.split(b"\\")
+    rest = (bytes([int(part[:3], 8)]) + part[3:] for part in escaped)
+    return os.fsdecode(first + b"".join(rest))
 
 
 class MountGuard:
