@@ -16,7 +16,8 @@ These files produce the bytes that are sent:
 
 These files handle particular kinds of objects:
 
-- `arrays.py` pickles tensors, and keeps arrays that share memory together.
+- `arrays.py` pickles tensors, and keeps arrays that share memory together. `layouts.py` packs
+  those into one buffer, and `slices.py` leaves out the bytes that a single view hides.
 - `classes.py` preserves the identity of the script's classes across processes.
 - `definitions.py` collects the script's global names, and `main_module.py` builds a worker's
   `__main__` module from them.

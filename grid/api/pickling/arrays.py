@@ -6,8 +6,8 @@ with the storage's address, so that equal tensors have different pickles in each
 
 A pickler meets one object at a time, and can't know that a later one overlaps it. `Arrays`
 therefore only notes them in a first pass. If some overlap, which is rare, the value is pickled
-again. Each group of overlapping arrays is then written as one stretch of bytes, and each of its
-members as a view of those.
+again. Each group of overlapping arrays is then written as one buffer, and each of its members as a
+view of that. The buffer holds no data that the members don't show (see `layouts.py`).
 
 The pickles name only the standard library, numpy and PyTorch, so every release can load them.
 """
@@ -25,6 +25,8 @@ from typing import Any, Final, NamedTuple
 from grid.api.call_types import Reduced
 from grid.api.errors import warn
 from grid.api.pickling import fingerprint
+from grid.api.pickling.layouts import Layout, View, pack
+from grid.api.pickling.slices import reduce_slice, without_padding
 
 COMPARED_MAX: Final = 64
 """An array is tested for overlap with at most this many others whose bounds cross its own."""
@@ -38,6 +40,10 @@ _DETACHED: Final = (
 _APART: Final = (
     "a {} and a view of it share memory in the script, but are separate copies in tasks: "
     "pass only the whole array, and make the view in the task"
+)
+_SCATTERED: Final = (
+    "views of one array overlap in the script, but are separate copies in tasks, because their "
+    "items lie far apart: pass the whole array and make the views in the task, or pass copies"
 )
 # A lambda is sent with its code.
 _warn_of_backward: Any = lambda _: warn(_DETACHED, about=_DETACHED)  # noqa: E731
@@ -54,27 +60,17 @@ class _Call:
         return self.reduced
 
 
-class _Layout(NamedTuple):
-    """The place of an array's items in memory. Strides are in bytes."""
+class _Place(NamedTuple):
+    """An array's place in a pickled buffer. The layout's address counts from the buffer's start."""
 
-    device: str
-    address: int
-    shape: tuple[int, ...]
-    strides: tuple[int, ...]
-    item_bytes: int
-
-    @property
-    def bounds(self) -> tuple[int, int]:
-        """The lowest address of the items, and the address after the highest."""
-        reach = [(count - 1) * step for count, step in zip(self.shape, self.strides, strict=True)]
-        start = self.address + sum(each for each in reach if each < 0)
-        return start, self.address + sum(each for each in reach if each > 0) + self.item_bytes
+    buffer: _Call
+    layout: Layout
 
 
 class _Member(NamedTuple):
     start: int
     end: int
-    layout: _Layout
+    layout: Layout
     array: Any
 
 
@@ -85,22 +81,25 @@ class Arrays:
         self._seen: list[Any] = []
         self._frames: list[Any] = []
         """The objects of pandas, whose arrays must stay apart: it copies them before a write."""
-        self._stretches: dict[_Layout, tuple[_Call, int]] = {}
-        """The bytes of each overlapping array's group, and the address at which those start."""
+        self._places: dict[Layout, _Place] = {}
+        """The place of each overlapping array in the buffer of its group."""
 
     def reduce(self, value: Any) -> Reduced | None:
-        """Reduce a tensor or an overlapping array. Return None for all other values."""
+        """Reduce a tensor, or an array that overlaps or hides bytes. Otherwise return None."""
         kind = type(value)
         if _is_tensor(value):
             self._seen.append(value)
-            return reduce_tensor(value, self._stretches and self._stretches.get(_layout_of(value)))
+            return reduce_tensor(value, self._place_of(value))
         if (numpy := sys.modules.get("numpy")) and isinstance(value, numpy.ndarray):
             self._seen.append(value)
-            if self._stretches and _can_share(value):
-                return _reduce_view(value, self._stretches.get(_layout_of(value)))
+            if place := self._place_of(value):
+                return _reduce_view(value, place)
         elif kind.__name__.endswith("BlockManager") and kind.__module__.startswith("pandas."):
             self._frames.append(value)
-        return None
+        return reduce_slice(value)
+
+    def _place_of(self, array: Any) -> _Place | None:
+        return self._places.get(_layout_of(array)) if self._places and _can_share(array) else None
 
     def join(self) -> bool:
         """End the first pass. Return True if arrays overlap, so that a second one is needed."""
@@ -113,7 +112,7 @@ class Arrays:
             groups = [group for group in _crossing(rest) if _overlaps(group)]
         for group in groups:
             self._join(group)
-        return bool(self._stretches)
+        return bool(self._places)
 
     def _join(self, group: list[_Member]) -> None:
         if not any(_is_tensor(each.array) or each.array.flags.writeable for each in group):
@@ -123,9 +122,10 @@ class Arrays:
                 text = _APART.format(type(each.array).__name__)
                 warn(text, about=text)
                 return
-        start = group[0].start
-        stretch = _bytes_at(start, max(each.end for each in group), group)
-        self._stretches.update((each.layout, (stretch, start)) for each in group)
+        if places := _pack([each.array for each in group]):
+            self._places.update(zip((each.layout for each in group), places, strict=True))
+        else:
+            warn(_SCATTERED, about=_SCATTERED)
 
 
 def _is_tensor(value: Any) -> bool:
@@ -152,13 +152,13 @@ def _can_share(array: Any) -> bool:
     )
 
 
-def _layout_of(array: Any) -> _Layout:
+def _layout_of(array: Any) -> Layout:
     if _is_tensor(array):
         size = array.element_size()
         strides = tuple(step * size for step in array.stride())
-        return _Layout(str(array.device), array.data_ptr(), tuple(array.shape), strides, size)
+        return Layout(str(array.device), array.data_ptr(), tuple(array.shape), strides, size)
     address = array.__array_interface__["data"][0]
-    return _Layout("cpu", address, array.shape, array.strides, array.itemsize)
+    return Layout("cpu", address, array.shape, array.strides, array.itemsize)
 
 
 def _crossing(arrays: list[Any]) -> Iterator[list[_Member]]:
@@ -183,11 +183,9 @@ def _overlaps(group: list[_Member]) -> bool:
     if (numpy := sys.modules.get("numpy")) is None:
         return True
     earlier: list[Any] = []
-    for _, address, shape, strides, size in (each.layout for each in group):
+    for member in group:
         # The memory is never read, so it may be on a GPU.
-        interface = {"data": (address, True), "shape": shape, "strides": strides, "version": 3}
-        holder = types.SimpleNamespace(__array_interface__={**interface, "typestr": f"|V{size}"})
-        array = numpy.asarray(holder)
+        array = member.layout.as_array()
         try:
             if any(numpy.shares_memory(array, each, max_work=OVERLAP_WORK_MAX) for each in earlier):
                 return True
@@ -210,30 +208,34 @@ def _arrays_in(value: Any) -> list[Any]:
     return found
 
 
-def _bytes_at(start: int, end: int, owner: Any) -> _Call:
-    """Return an object that unpickles as a copy of the memory at these addresses of `owner`."""
-    # The import is delayed, because a script should not have to load ctypes.
-    import ctypes
-
-    memory: Any = (ctypes.c_ubyte * (end - start)).from_address(start)
-    # A large buffer is written after the pickler has ended.
-    memory.owner = owner
-    return _Call(bytearray, pickle.PickleBuffer(memory))
+def _view_of(array: Any) -> View:
+    layout = _layout_of(array)
+    if not _is_tensor(array):
+        shown = without_padding(array.dtype).itemsize
+        if shown < layout.item_bytes:
+            return View(layout, shown, array.dtype)
+    return View(layout, layout.item_bytes)
 
 
-def _reduce_view(array: Any, shared: tuple[_Call, int] | None) -> Reduced | None:
-    if shared is None:
-        return None
-    stretch, start = shared
-    offset = _layout_of(array).address - start
-    made = type(array), (array.shape, array.dtype, stretch, offset, array.strides)
+def _pack(arrays: list[Any]) -> list[_Place]:
+    """Return each array's place in a common buffer, or nothing if they can't be packed."""
+    if (packed := pack([*map(_view_of, arrays)], owner=arrays)) is None:
+        return []
+    memory, layouts = packed
+    buffer = _Call(bytearray, pickle.PickleBuffer(memory))
+    return [_Place(buffer, layout) for layout in layouts]
+
+
+def _reduce_view(array: Any, place: _Place) -> Reduced:
+    buffer, layout = place
+    made = type(array), (array.shape, array.dtype, buffer, layout.address, layout.strides)
     return made if array.flags.writeable else (*made, False, None, None, type(array).setflags)
 
 
-def reduce_tensor(value: Any, shared: Any = None) -> Reduced | None:
+def reduce_tensor(value: Any, shared: _Place | None = None) -> Reduced | None:
     """Reduce a PyTorch tensor to its own items. Return None for other values.
 
-    `shared` has the bytes of which it is a view, and their address, if it overlaps another array.
+    `shared` is its place in the buffer of its group, if it overlaps another array.
 
     A graph of operations can't be pickled. The copy of a computed tensor is thus a leaf, on which
     `backward` succeeds and does nothing. It gets a hook that warns when a gradient reaches it.
@@ -244,11 +246,12 @@ def reduce_tensor(value: Any, shared: Any = None) -> Reduced | None:
     start, end = _layout_of(data).bounds
     if not shared and end - start > data.nbytes:
         data = data.contiguous()
-        start, end = _layout_of(data).bounds
-    stretch, first = shared or (_bytes_at(start, end, data), start)
-    count = (end - start) // data.element_size()
-    load = functools.partial(torch.frombuffer, dtype=data.dtype, count=count, offset=start - first)
-    made = _Call(torch.as_strided, _Call(load, stretch), tuple(data.shape), data.stride())
+    buffer, layout = shared or (_pack([data]) or _pack([data.contiguous()]))[0]
+    start, end = layout.bounds
+    count = (end - start) // layout.item_bytes
+    strides = tuple(step // layout.item_bytes for step in layout.strides)
+    load = functools.partial(torch.frombuffer, dtype=data.dtype, count=count, offset=start)
+    made = _Call(torch.as_strided, _Call(load, buffer), layout.shape, strides)
     # A clone has storage of its own, which can be resized. It would fill an expanded tensor out.
     made = _Call(torch.detach if shared or end - start < data.nbytes else torch.clone, made)
     if not value.is_cpu:
