@@ -9,11 +9,11 @@ machine still passes.
 
 
 def seeds(first: int, count: int) -> list[Any]:
-    """Return `count` seeds for `parametrize`. Seeds from `first` onwards are marked `long`."""
+    """Return `count` seeds for `parametrize`. Seeds from `first` onwards are marked `slow`."""
     # Every command of every test imports this package, and should not have to import pytest.
     import pytest
 
     return [
-        pytest.param(seed, marks=[pytest.mark.long] if seed >= first else [])
+        pytest.param(seed, marks=[pytest.mark.slow] if seed >= first else [])
         for seed in range(count)
     ]

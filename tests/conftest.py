@@ -15,7 +15,7 @@ from hypothesis.internal.conjecture import providers
 
 from tests import clocks
 
-pytest_plugins = ["tests.tiers"]
+pytest_plugins = ["tests.tiers", "tests.ci"]
 
 # A shell without job control starts background jobs with SIGINT ignored, and that is inherited:
 # tests of Ctrl-C would hang.

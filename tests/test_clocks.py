@@ -9,6 +9,9 @@ import pytest
 from tests import PATIENCE_S, clocks
 from tests.program import STOP_CLOCKS, shell
 
+pytestmark = pytest.mark.slow
+
+
 REPORT = """
 import json
 from cli.display import progress

@@ -1,6 +1,5 @@
-"""Tests that no test falls between the tiers, and that the selections keep their budgets."""
+"""Tests which tests a command runs, in a small project that uses this project's plugins."""
 
-import json
 import random
 import re
 import subprocess
@@ -8,85 +7,123 @@ import sys
 
 import pytest
 
-from tests import PATIENCE_S, budgets
-from tests.costs import HEAVY, JOURNEY, PLAIN, Row, row_of
+from tests import PATIENCE_S, ci, tiers
 from tests.program import ROOT, shell
-from tests.tiers import COSTS, QUICK, TIERS
 
-COLLECT = """
-import json, sys, pytest
-
-marks = {}
-
-class Plugin:
-    def pytest_collection_finish(self, session):
-        marks.update({item.nodeid: [mark.name for mark in item.iter_markers()] for item in session.items})
-
-status = pytest.main(["--collect-only", "-qqq", "-n", "0", *sys.argv[1:]], [Plugin()])
-print(json.dumps(marks))
-sys.exit(status)
+MIXED = """
+import pytest
+def test_new(): pass
+@pytest.mark.slow
+def test_long(): pass
+@pytest.mark.full
+def test_huge(): pass
+"""
+ALL_SLOW = """
+import os, pytest
+pytestmark = pytest.mark.slow
+def test_kill(): assert not os.path.exists("broken")
+def test_tool(): pytest.skip("frobnicate is not on PATH")
 """
 
 
-def collect(*options):
-    """Return the marks of each test that pytest selects with these options."""
-    command = [sys.executable, "-c", COLLECT, *options]
-    out = subprocess.check_output(command, cwd=ROOT, env=shell(), timeout=4 * PATIENCE_S)
-    return json.loads(out.splitlines()[-1])
+@pytest.fixture
+def passes(tmp_path):
+    """A function that runs pytest in the small project, and returns the tests that have passed."""
+    (tmp_path / "tests/part").mkdir(parents=True)
+    (tmp_path / "tests/part/test_mixed.py").write_text(MIXED)
+    (tmp_path / "tests/part/test_real.py").write_text(ALL_SLOW)
+    (tmp_path / "pytest.ini").write_text("[pytest]\ntestpaths = tests\n")
+
+    def run(words):
+        options = "-pxdist.plugin", "-ptests.tiers", "-ptests.ci", "-rp"
+        done = subprocess.run(
+            [sys.executable, "-P", "-m", "pytest", *options, *words.split()],
+            cwd=tmp_path,
+            env=shell(PYTEST_DISABLE_PLUGIN_AUTOLOAD="1"),
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE_S,
+        )
+        assert not done.stderr
+        return set(re.findall(r"^PASSED .*::test_(\w+)", done.stdout, re.MULTILINE))
+
+    return run
 
 
-@pytest.mark.long
-def test_the_tiers_together_contain_every_test_once():
-    everything = collect("-m", "quick or not quick")
-    assert [name for name, marks in everything.items() if len({*marks} & {*TIERS}) != 1] == []
-    assert set(collect()) == {name for name, marks in everything.items() if "quick" in marks}
-    always = {name for name, marks in everything.items() if {"quick", "essential"} & {*marks}}
-    cheapest = budgets.quick_rows(COSTS, budgets.ALWAYS_S)
-    assert {name for name in everything if row_of(name, {*everything[name]}) in cheapest} <= always
-    files = {str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py")}
-    assert files == {name.partition("::")[0] for name in everything}
-    late = [name for name, marks in everything.items() if "journey" in marks and "slow" in marks]
-    assert late == [], "measure the files of these journeys: pytest --record-costs FILE"
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("", {"new"}),
+        ("tests", {"new"}),
+        ("tests/part", {"new"}),
+        ("tests/part/test_real.py", {"kill"}),
+        ("tests/part/test_mixed.py", {"new", "long", "huge"}),
+        ("tests/part/test_mixed.py::test_huge", {"huge"}),
+        ("tests tests/part/test_real.py", {"new", "kill"}),
+        ("-k kill", {"kill"}),
+        ("-k mixed", {"new", "long"}),
+        ("-m slow", {"long", "huge", "kill"}),
+        ("-m slow --part 2/2", {"kill"}),
+    ],
+)
+def test_marks_and_names_decide_what_runs(passes, words, expected):
+    assert passes(words) == expected
 
 
-def test_the_quick_tier_is_within_its_budget():
-    assert sum(COSTS[row] for row in QUICK) <= budgets.QUICK_S
+@pytest.mark.slow
+def test_slow_test_that_has_failed_is_repeated(passes, tmp_path):
+    (tmp_path / "broken").touch()
+    assert passes("-k kill") == set()
+    (tmp_path / "broken").unlink()
+    assert passes("--last-failed") == {"kill"}
 
 
-def test_the_quick_tier_takes_the_journeys_first_and_then_the_cheapest_plain_tests():
-    seconds = {
-        (JOURNEY, "a"): 6,
-        (PLAIN, "b"): 3,
-        (PLAIN, "c"): 1,
-        (PLAIN, "d"): 2,
-        (HEAVY, "e"): 0,
-    }
-    costs = {Row("file", *key): cost for key, cost in seconds.items()}
-    assert {row.function for row in budgets.quick_rows(costs, 10)} == {"a", "c", "d"}
+@pytest.mark.slow
+def test_skipped_tests_are_noted_with_their_reason(passes, tmp_path):
+    passes("-m slow --share --omissions=notes")
+    expected = "tests/part/test_real.py::test_tool: frobnicate is not on PATH\n"
+    assert (tmp_path / "notes").read_text() == expected
+
+
+def test_default_run_has_files_of_every_package():
+    packages = ["cli", "dht", *(path.parent.name for path in ROOT.glob("grid/*/__init__.py"))]
+    for package in packages:
+        files = (ROOT / "tests" / package).rglob("test_*.py")
+        assert not all(tiers.SLOW_FILE.search(file.read_text()) for file in files), package
 
 
 FILES = {
-    f"tests/{name}/test_{n}.py": 1.0 + n for name in ("peer", "data", "cli") for n in range(20)
+    f"tests/{name}/test_{n}.py": ci.SHARE_S * (1 + n) / 400
+    for name in ("peer", "data", "cli")
+    for n in range(20)
 }
 
 
-def test_shares_keep_their_budget_and_reach_every_file_whatever_has_changed():
-    shares = [budgets.share(FILES, 100, str(n), {"grid/peer/peer.py"}) for n in range(300)]
-    assert all(80 < sum(map(FILES.get, files)) <= 100 for files in shares)
-    assert set().union(*shares) == FILES.keys()
-    assert budgets.share(FILES, 100, "0", {"grid/peer/peer.py"}) == shares[0]
+def test_each_share_has_the_core_and_the_changed_files_and_all_others_get_a_turn():
+    always = {"tests/cli/test_19.py", *(file for file in FILES if "/peer/" in file)}
+    shares = [ci.share(FILES, str(n), ["tests/cli/test_19.py"]) for n in range(50)]
+    assert set.intersection(*shares) == always
+    assert set.union(*shares) == FILES.keys()
+    assert all(sum(map(FILES.get, files)) <= ci.SHARE_S for files in shares)
 
 
-@pytest.mark.parametrize("commit", range(20))
-def test_a_share_prefers_changed_tests_and_changed_packages(commit):
-    files = budgets.share(FILES, 100, str(commit), {"cli/main.py", "tests/cli/test_19.py"})
+def test_change_of_all_files_keeps_the_time_limit_and_prefers_the_latest():
+    files = ci.share(FILES, "0", list(reversed(FILES)))
+    assert ci.SHARE_S < sum(map(FILES.get, files)) <= ci.SHARE_S_MAX
     assert "tests/cli/test_19.py" in files
-    assert sum(FILES[file] for file in files if "/cli/" in file) > 50
 
 
-def test_the_parts_hold_each_file_once_and_cost_about_the_same():
+def test_fixed_part_leaves_room_for_any_other_file():
+    durations = ci.durations_in(ROOT)
+    assert all((ROOT / path).exists() for path in ci.FIXED)
+    fixed_s = sum(durations.pop(file) for file in list(durations) if file.startswith(ci.FIXED))
+    assert fixed_s + max(durations.values()) <= ci.SHARE_S
+
+
+def test_the_parts_hold_each_file_once_and_take_about_as_long():
     files = {name: random.Random(name).uniform(0, 20) for name in FILES}
-    parts = [[*budgets.in_part(files, part, 6)] for part in range(1, 7)]
+    parts = ci.divide(files, 6)
     assert sorted(file for part in parts for file in part) == sorted(files)
     loads = [sum(map(files.get, part)) for part in parts]
     assert max(loads) - min(loads) < 20
@@ -100,14 +137,3 @@ def test_the_workflow_runs_all_that_everything_does_but_guests_and_benchmarks():
     tests = [part for part in parts if part.startswith("tests:")]
     assert tests == [f"tests:{number}/{len(tests)}" for number in range(1, len(tests) + 1)]
     assert {*parts} - {*tests} == {"checks", "readme", "training", *environments}
-
-
-def test_no_slow_file_is_too_costly_for_a_share():
-    files = {row.file: 0.0 for row in COSTS}
-    for row, seconds in COSTS.items():
-        files[row.file] += seconds if row.kind in (PLAIN, HEAVY) else 0
-    assert [file for file, seconds in files.items() if seconds > budgets.CI_S / 2] == []
-
-
-def test_the_table_of_costs_names_only_files_that_exist():
-    assert {row.file for row in COSTS if not (ROOT / row.file).is_file()} == set()

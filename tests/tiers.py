@@ -1,90 +1,77 @@
-"""A pytest plugin that divides the tests into three tiers, and selects those that CI runs.
+"""A pytest plugin that lets the marks `slow` and `full` decide which tests run.
 
-| Tier    | Command          | Tests                                                              |
-| ------- | ---------------- | ------------------------------------------------------------------ |
-| `quick` | `pytest`         | The journeys, and the cheapest other tests up to a fixed budget.   |
-| `slow`  | `pytest -m slow` | All tests that are in neither of the other tiers.                  |
-| `full`  | `pytest -m full` | The tests with that mark, which need much time or a special host.  |
-
-`pytest -m slow --share` runs the slow tests that are marked `essential`, and a share of the others
-that depends on the commit (see `budgets.py`). Naming a folder or a file runs all its tests that are
-not marked `long`, whatever they cost. A new test is slow until it is measured (see `costs.py`).
+| Command                       | Tests                                                     |
+| ----------------------------- | --------------------------------------------------------- |
+| `pytest`, `pytest FOLDER`     | Those with neither mark.                                  |
+| `pytest FILE`, `FILE::TEST`   | All that are named, whatever their marks.                 |
+| `pytest -k WORD`              | All that match. Those of the full tier are skipped.       |
+| `pytest -m EXPRESSION`        | Those that the expression selects. `full` implies `slow`. |
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
-from collections import Counter
-from collections.abc import Generator, Iterable, Sequence
+import re
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
 
-from tests import budgets, costs
-from tests.costs import Row
-
-TIERS = ("quick", "slow", "full")
-COSTS = costs.load()
-QUICK = budgets.quick_rows(COSTS)
-CHEAPEST_SLOW = budgets.quick_rows(COSTS, budgets.ALWAYS_S) - QUICK
-QUICK_FILES = {row.file for row in QUICK}
 FULL_TIMEOUT_S = 3600
 """The time after which a test of the full tier counts as hung. Some take ten minutes if busy."""
-PROCESSES_PER_CORE = {"quick": 1.0, "slow": 1.5}
-"""Tests on real processes spend a third of their time waiting, while the quick tests hardly wait.
+SLOW_PROCESSES_PER_CORE = 1.5
+"""Tests on real processes spend a third of their time waiting, while the others hardly wait.
 More processes would only make each test last longer, and its peers' heartbeats cost more.
+"""
+SLOW_FILE = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.(slow|full)\b", re.MULTILINE)
+"""The line that marks all tests of a file. A mark that is written in another way still counts,
+but only after the file has been imported.
 """
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    add = parser.addoption
-    add("--record-costs", action="store_true", help="measure the tests, and update costs.json")
-    add("--share", action="store_true", help="run only the share that CI runs for this commit")
-    add("--part", metavar="K/N", help="run only one of N parts of about equal cost")
+def _named_paths(config: pytest.Config) -> set[Path]:
+    """Return the files and folders on the command line, or the default folder of the tests."""
+    folder = config.invocation_params.dir
+    return {(folder / word.partition("::")[0]).resolve() for word in config.args}
 
 
-def _names_paths(config: pytest.Config) -> bool:
-    return config.args_source is pytest.Config.ArgsSource.ARGS
+def _omits_slow_tests(config: pytest.Config) -> bool:
+    """Return True if no option selects tests, so that slow ones run only if they are named."""
+    repeats_failures = config.getoption("lf", default=False) and config.cache.get(
+        "cache/lastfailed", {}
+    )
+    return not (config.option.markexpr or config.option.keyword or repeats_failures)
 
 
-def _selection(config: pytest.Config) -> str:
-    """Return the expression of marks that selects the tests of this run."""
-    if config.option.markexpr:
-        return str(config.option.markexpr)
-    if config.option.record_costs:
-        return "not full"
-    return "not long" if _names_paths(config) or config.option.keyword else "quick"
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    config.option.markexpr = _selection(config)
-    if config.option.record_costs:
-        config.pluginmanager.register(costs.Meter())
-        if not hasattr(config, "workerinput"):
-            config.pluginmanager.register(costs.Recorder())
+def is_default_run(config: pytest.Config) -> bool:
+    """Return True if no slow test can be in this run."""
+    return _omits_slow_tests(config) and all(path.is_dir() for path in _named_paths(config))
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Return the number of test processes.
 
-    Named files and folders run in the main process, which starts at once and allows a debugger.
+    Named files and subfolders run in the main process, which starts at once and allows a debugger.
     """
-    per_core = PROCESSES_PER_CORE["quick" if _selection(config) == "quick" else "slow"]
-    return 0 if _names_paths(config) else round(per_core * (os.cpu_count() or 2))
+    if not _named_paths(config) <= {config.rootpath, config.rootpath / "tests"}:
+        return 0
+    per_core = SLOW_PROCESSES_PER_CORE if config.option.markexpr else 1
+    return round(per_core * (os.cpu_count() or 2))
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Don't import a file for the quick tier or the journeys if it has no such test.
+    """Don't import a file that has no test for this run.
 
-    This saves time, and lets the journeys run without the packages that only other tests need.
+    Importing all files would take a third of the default run's time. This also lets the journeys
+    run without the packages that only other tests need.
     """
-    if not collection_path.match("test_*.py"):
+    if not collection_path.match("test_*.py") or collection_path.resolve() in _named_paths(config):
         return None
-    if config.option.markexpr == "journey":
-        return None if "mark.journey" in collection_path.read_text("utf-8") else True
-    file = os.path.relpath(collection_path, config.rootpath)
-    return True if config.option.markexpr == "quick" and file not in QUICK_FILES else None
+    text = collection_path.read_text("utf-8")
+    if config.option.markexpr == "journey" and "mark.journey" not in text:
+        return True
+    return True if _omits_slow_tests(config) and SLOW_FILE.search(text) else None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -107,73 +94,32 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
         os.close(descriptor)
 
 
-def _row_of(item: pytest.Item) -> Row:
-    return costs.row_of(item.nodeid, {mark.name for mark in item.iter_markers()})
-
-
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Add the marks that follow from a test's fixtures and other marks, including its tier."""
-    fixtures = item._fixtureinfo.name2fixturedefs.values()  # type: ignore[attr-defined]
-    if any(each[-1].func.__module__.startswith("tests.e2e.") for each in fixtures):
-        item.add_marker("real")
-    # Hypothesis calls the test of a state machine `runTest`. It takes seconds, and ordinary tests
-    # cover the same behaviour with examples.
-    if item.name == "runTest" or item.get_closest_marker("full"):
-        item.add_marker("long")
-    if _row_of(item) in CHEAPEST_SLOW:
-        item.add_marker("essential")
-    if not item.get_closest_marker("full"):
-        item.add_marker("quick" if _row_of(item) in QUICK else "slow")
-    elif not item.get_closest_marker("timeout"):
-        item.add_marker(pytest.mark.timeout(FULL_TIMEOUT_S))
+    """Add the marks that `full` implies."""
+    if item.get_closest_marker("full"):
+        item.add_marker("slow")
+        if not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(FULL_TIMEOUT_S))
 
 
-def _costs_of(items: Sequence[pytest.Item]) -> dict[pytest.Item, float]:
-    """Return the cost of each test. The cases of one row count as equal."""
-    rows = {item: _row_of(item) for item in items}
-    cases = Counter(rows.values())
-    return {
-        item: COSTS[row] / cases[row] if row in COSTS else budgets.UNMEASURED_S
-        for item, row in rows.items()
-    }
-
-
-def _file_of(node_id: str) -> str:
-    return node_id.partition("::")[0]
-
-
-def _by_file(items: Iterable[pytest.Item], seconds: dict[pytest.Item, float]) -> dict[str, float]:
-    totals: dict[str, float] = Counter()
-    for item in items:
-        totals[_file_of(item.nodeid)] += seconds[item]
-    return totals
-
-
-@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Apply `--share` and `--part` to the tests that the marks have selected, and order them."""
-    seconds = _costs_of(items)
-    if config.option.share:
-        essential = {item for item in items if item.get_closest_marker("essential")}
-        others = _by_file((item for item in items if item not in essential), seconds)
-        free_s = budgets.CI_S - sum(seconds[item] for item in items if item in essential)
-        files = budgets.share(others, free_s, *budgets.history(config.rootpath))
-        items[:] = [item for item in items if item in essential or _file_of(item.nodeid) in files]
-    if config.option.part:
-        part, parts = map(int, config.option.part.split("/"))
-        files = {*budgets.in_part(_by_file(items, seconds), part, parts)}
-        items[:] = [item for item in items if _file_of(item.nodeid) in files]
-    if hasattr(config, "workerinput"):
-        # The longest files come first, so that no process is left with one of them at the end.
-        totals = _by_file(items, seconds)
-        items.sort(key=lambda item: -totals[_file_of(item.nodeid)])
+    """Leave out the slow tests that nobody has asked for."""
+    named = _named_paths(config)
+    unnamed = [item for item in items if item.path.resolve() not in named]
+    if _omits_slow_tests(config):
+        slow = {item for item in unnamed if item.get_closest_marker("slow")}
+        config.hook.pytest_deselected(items=list(slow))
+        items[:] = [item for item in items if item not in slow]
+    elif config.option.keyword and not config.option.markexpr:
+        for item in unnamed:
+            if item.get_closest_marker("full"):
+                item.add_marker(pytest.mark.skip("it is in the full tier: add -m full"))
 
 
-def pytest_xdist_node_collection_finished(node: object, ids: Sequence[str]) -> None:
-    """Print the files of a share, as soon as the first test process knows them."""
-    config = node.config  # type: ignore[attr-defined]
-    if config.option.share and node.gateway.id == "gw0":  # type: ignore[attr-defined]
-        write = config.pluginmanager.get_plugin("terminalreporter").write_line
-        write(f"The share of commit {budgets.history(config.rootpath)[0]}:")
-        for file, count in sorted(Counter(map(_file_of, ids)).items()):
-            write(f"{count:6} {file}")
+def pytest_terminal_summary(
+    terminalreporter: pytest.TerminalReporter, config: pytest.Config
+) -> None:
+    if is_default_run(config):
+        terminalreporter.write_line(
+            'To run the slow tests too, name their file or add -m "not full".'
+        )

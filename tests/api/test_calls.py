@@ -62,6 +62,7 @@ def endless() -> Iterator[int]:
 # ---- map ----
 
 
+@pytest.mark.slow
 def test_loop_that_makes_new_functions_reuses_their_numbers(peer: FakePeer) -> None:
     early = grid.map(functools.partial(operator.sub, 0), [1])
     for i in range(3 * FUNCTIONS_MAX):
@@ -73,6 +74,7 @@ def test_loop_that_makes_new_functions_reuses_their_numbers(peer: FakePeer) -> N
     assert list(early) == [-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "items",
     [
@@ -154,6 +156,7 @@ def test_map_feeds_a_generator_that_waits_for_its_own_results(peer: FakePeer) ->
     assert seen == [x * x for x in range(50)]
 
 
+@pytest.mark.slow
 def test_map_never_iterated_still_completes(peer: FakePeer) -> None:
     peer.window_bytes = 256 << 10
     grid.map(repr, (x + 10**50 for x in range(20_000)))
@@ -298,6 +301,7 @@ def test_submit_result_segments_of_which_only_a_part_counts(peer: FakePeer) -> N
     assert [future.result(PATIENCE_S) for future in futures] == [0, 1, 4, 9]
 
 
+@pytest.mark.slow
 @settings(
     max_examples=30, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
@@ -478,7 +482,7 @@ def test_submit_failure_kinds(peer: FakePeer, kind: str, error: type[Exception])
         future.result(PATIENCE_S)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_submit_200_mb_goes_through_a_file_once(peer: FakePeer) -> None:
     data = bytes(200 << 20)
     assert grid.submit(len, data).result(PATIENCE_S) == len(data)
@@ -502,7 +506,7 @@ def test_submit_cancel_tells_the_grid(peer: FakePeer) -> None:
     assert not futures[0].cancel()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @settings(
     max_examples=20, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
@@ -533,6 +537,7 @@ def test_submit_in_asyncio(peer: FakePeer) -> None:
     assert asyncio.run(main()) == [x * x for x in range(50)]
 
 
+@pytest.mark.slow
 def test_submit_from_many_threads(peer: FakePeer) -> None:
     def work(base: int) -> list[int]:
         return [grid.submit(square, base + x).result(PATIENCE_S) for x in range(50)]
@@ -543,13 +548,14 @@ def test_submit_from_many_threads(peer: FakePeer) -> None:
         ]
 
 
-@pytest.mark.parametrize("count", [1_000, pytest.param(10_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [1_000, pytest.param(10_000, marks=pytest.mark.slow)])
 def test_submit_many_one_by_one(peer: FakePeer, count: int) -> None:
     futures = [grid.submit(square, x) for x in range(count)]
     assert sum(future.result() for future in futures) == sum(x * x for x in range(count))
 
 
-@pytest.mark.parametrize("count", [100_000, pytest.param(1_000_000, marks=pytest.mark.long)])
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [100_000, pytest.param(1_000_000, marks=pytest.mark.slow)])
 def test_map_over_many(peer: FakePeer, count: int) -> None:
     for items in ((x for x in range(count)), range(count)):
         assert sum(grid.map(square, items)) == sum(x * x for x in range(count))

@@ -20,6 +20,8 @@ from grid.ipc import wire
 from tests import PATIENCE_S
 from tests.api.fake_peer import FakePeer, driving
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _fresh_caches(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -242,7 +244,6 @@ def submitted(tmp_path: Path) -> Any:
         yield fake
 
 
-@pytest.mark.long
 def test_files_of_a_submitted_job(
     submitted: FakePeer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

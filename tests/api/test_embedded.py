@@ -17,6 +17,9 @@ from tests import PATIENCE_S
 from tests.e2e.cases import case, outcome  # noqa: F401 - the fixture `done`
 from tests.e2e.grids import Done
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(grid.__file__).parent.parent
 
 
@@ -86,7 +89,6 @@ def test_every_exported_name_is_there() -> None:
         assert getattr(grid, name).__doc__
 
 
-@pytest.mark.real
 def test_script_with_its_own_classes_and_local_modules(tmp_path: Path) -> None:
     (tmp_path / "helper.py").write_text("def double(x):\n    return 2 * x\n")
     (tmp_path / "words.txt").write_text("a b a")
@@ -153,8 +155,6 @@ print(list(grid.options(tags=["big"]).map(flaky, range(3))), grid.context().job_
 """
 
 
-@pytest.mark.long
-@pytest.mark.real
 def test_header_options_hold_and_tags_dont_choose(tmp_path: Path) -> None:
     once, twice = run(tmp_path, HEADER), run(tmp_path, HEADER)
     assert once.returncode == 0, once.stderr
@@ -173,7 +173,6 @@ def test_header_that_is_wrong_is_said(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.real
 def test_map_never_iterated_is_done_before_the_script_ends(tmp_path: Path) -> None:
     done = run(
         tmp_path,
@@ -191,7 +190,6 @@ def test_map_never_iterated_is_done_before_the_script_ends(tmp_path: Path) -> No
     assert len(list(tmp_path.glob("mark*"))) == 20
 
 
-@pytest.mark.real
 def test_script_that_fails_does_not_wait_for_its_stages(tmp_path: Path) -> None:
     done = run(
         tmp_path,
@@ -205,7 +203,6 @@ def test_script_that_fails_does_not_wait_for_its_stages(tmp_path: Path) -> None:
     assert done.stderr.rstrip().endswith("RuntimeError: enough")
 
 
-@pytest.mark.real
 def test_embedded_grid_killed_in_mid_job_is_one_line(tmp_path: Path) -> None:
     done = run(
         tmp_path,
@@ -227,7 +224,6 @@ def test_embedded_grid_killed_in_mid_job_is_one_line(tmp_path: Path) -> None:
     assert done.returncode == 0
 
 
-@pytest.mark.real
 def test_interrupt_reaches_the_script_alone(tmp_path: Path) -> None:
     script = tmp_path / "job.py"
     script.write_text(
@@ -263,7 +259,6 @@ def test_connect_without_a_peer_is_one_line(tmp_path: Path) -> None:
         grid.connect(tmp_path)
 
 
-@pytest.mark.real
 def test_script_that_replaces_standard_functions(tmp_path: Path) -> None:
     done = run(
         tmp_path,
@@ -288,7 +283,6 @@ def test_script_that_replaces_standard_functions(tmp_path: Path) -> None:
     assert (done.stdout, done.returncode) == ("[0.0, 1.0, 2.0] 3.0\n", 0), done.stderr
 
 
-@pytest.mark.real
 def test_what_an_installed_package_has_only_once(tmp_path: Path) -> None:
     package = tmp_path / "site-packages" / "numbers_of"
     package.mkdir(parents=True)
@@ -315,7 +309,6 @@ def test_what_an_installed_package_has_only_once(tmp_path: Path) -> None:
     assert done.stdout == "[True, True]\n", done.stderr
 
 
-@pytest.mark.real
 @pytest.mark.parametrize("ending", ["future.result()", "pass"])
 def test_internal_error_ends_the_script_with_a_message(tmp_path: Path, ending: str) -> None:
     script = f"""
@@ -330,7 +323,6 @@ def test_internal_error_ends_the_script_with_a_message(tmp_path: Path, ending: s
     assert "because of an internal error: ZeroDivisionError" in done.stderr
 
 
-@pytest.mark.real
 def test_executors_and_callbacks_work_where_python_starts_no_more_threads(tmp_path: Path) -> None:
     """Python 3.12 refuses to start threads in exit handlers."""
     script = """

@@ -11,6 +11,9 @@ import grid
 from grid.api import executor
 from tests.api.fake_peer import PATIENCE_S, driving
 
+pytestmark = pytest.mark.slow
+
+
 futures: list[Future[int]] = []
 
 

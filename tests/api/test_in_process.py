@@ -16,7 +16,7 @@ import pytest
 from tests import PATIENCE_S
 from tests.api.test_embedded import ROOT
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 def run(

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 def play(folder: Path, script: str, **modules: str) -> str:

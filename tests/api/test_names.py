@@ -12,6 +12,9 @@ import pytest
 import grid
 from tests import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
+
 SCRIPT = Path(__file__).with_name("names_script.py")
 
 
@@ -28,7 +31,6 @@ def run(folder: Path, *arguments: str, typed: str = "") -> subprocess.CompletedP
     )
 
 
-@pytest.mark.real
 def test_what_scripts_define_does_in_tasks_what_it_does_at_home(tmp_path: Path) -> None:
     done = run(tmp_path, str(SCRIPT))
     assert (done.stdout, done.stderr) == ("done\n", "")
@@ -87,7 +89,6 @@ print(grid.submit(task, 1).result(), type(grid.submit(Own).result()) is Own)
 """
 
 
-@pytest.mark.real
 def test_module_run_by_its_name(tmp_path: Path) -> None:
     (tmp_path / "package").mkdir()
     (tmp_path / "package/tools.py").write_text(PACKAGE)
@@ -96,7 +97,6 @@ def test_module_run_by_its_name(tmp_path: Path) -> None:
     assert (done.stdout, done.stderr) == ("True False 6 <class '__main__.Own'>\n", "")
 
 
-@pytest.mark.real
 def test_what_is_typed_at_a_prompt(tmp_path: Path) -> None:
     done = run(tmp_path, "-i", "-q", typed=PROMPT)
     assert done.stdout == "[(True, 2)]\n4 True\n", done.stderr

@@ -20,6 +20,9 @@ from tests.api.test_embedded import run
 from tests.e2e.cases import case, outcome  # noqa: F401 - the fixture `done`
 from tests.e2e.grids import Done
 
+pytestmark = pytest.mark.slow
+
+
 SMALL_OBJECTS = """
     import grid
 
@@ -80,7 +83,6 @@ def test_small_objects_are_as_stored_in_every_task(done: Done) -> None:
     assert done.out == "{(0, 1)} []\n", done.err
 
 
-@pytest.mark.real
 def test_small_objects_are_as_stored_in_tasks_of_the_scripts_own_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,8 @@ from grid.ipc import wire
 from tests import PATIENCE_S
 from tests.program import until
 
+pytestmark = pytest.mark.slow
+
 
 def increment(x):
     return x + 1

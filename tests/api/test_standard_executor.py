@@ -23,7 +23,7 @@ import pytest
 import grid
 from grid.api.session import current
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.filterwarnings("default")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default")]
 
 NAME = "test.test_concurrent_futures"
 MIXINS = (

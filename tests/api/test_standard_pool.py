@@ -19,7 +19,7 @@ import pytest
 import grid
 from grid.api.session import current
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.filterwarnings("default")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default")]
 
 NAME = "test._test_multiprocessing"
 EXPECTED = {

@@ -6,6 +6,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
+
 api = pytest.importorskip("mypy.api")
 
 SCRIPT = """
@@ -28,7 +31,6 @@ grid.Executor(mp_context=3)
 """
 
 
-@pytest.mark.long
 def test_refs_pass_for_what_they_stand_for(tmp_path: Path) -> None:
     script = tmp_path / "job.py"
     script.write_text(SCRIPT)

@@ -10,12 +10,14 @@ import pytest
 
 from benchmarks.counts import bounds, lockstep, simulated
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("count", "roles"),
     [
-        pytest.param(lockstep.count, ("script", "worker"), id="script", marks=pytest.mark.real),
-        pytest.param(simulated.count, ("leader", "replicas"), id="peers", marks=pytest.mark.long),
+        pytest.param(lockstep.count, ("script", "worker"), id="script", marks=pytest.mark.slow),
+        pytest.param(simulated.count, ("leader", "replicas"), id="peers", marks=pytest.mark.slow),
     ],
 )
 def test_python_calls_for_one_task_stay_within_their_bounds(

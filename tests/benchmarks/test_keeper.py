@@ -17,9 +17,10 @@ import pytest
 from benchmarks.rivals import keeper
 from tests import PATIENCE_S
 
-pytestmark = pytest.mark.skipif(
-    not sys.platform.startswith("linux"), reason="subreapers are Linux's"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="subreapers are Linux's"),
+]
 
 DAEMON = """
 import os, sys, time

@@ -14,7 +14,7 @@ from benchmarks.rivals.session import Failed, Session
 from benchmarks.shapes import main as shapes
 from tests import clocks
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 
 def run(folder: Path, *words: str) -> dict[str, Any]:

@@ -10,6 +10,9 @@ from benchmarks.rivals.program import chosen
 from benchmarks.rivals.report import Found
 from benchmarks.rivals.rows import ROWS, Round, Row
 
+pytestmark = pytest.mark.slow
+
+
 ROW = {row.key: row for row in ROWS}
 
 

@@ -19,6 +19,9 @@ from grid.protocol.job import APPENDED_UNSEEN, MAYBE_UNSEEN
 from grid.storage.blobs.blob import blob_id
 from tests.cli.test_staging import JOB, ONE, TIME_NS, Machine, contents, file, machine, out
 
+pytestmark = pytest.mark.slow
+
+
 __all__ = ["machine", "out"]
 
 APPENDED, MAYBE = (stat.S_IFREG | 0o666 | flag for flag in (APPENDED_UNSEEN, MAYBE_UNSEEN))

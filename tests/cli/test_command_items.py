@@ -8,6 +8,9 @@ import pytest
 
 from tests.cli.conftest import Grid, error_line
 
+pytestmark = pytest.mark.slow
+
+
 TABLE = 'id,file\ns1,"in/a, b.fq"\ns2,in/größe.fq\n'
 
 

@@ -11,6 +11,9 @@ import pytest
 from grid.ipc.control_client import Client, Stream
 from tests.cli.conftest import FINISHED, Grid, error_line
 
+pytestmark = pytest.mark.slow
+
+
 JOB_KEYS = {"id", "name", "owner", "state"}
 REPORTING = ["status", "jobs", "invite", "explain last", "show last", "doctor"]
 NEED_PEER = [

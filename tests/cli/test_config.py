@@ -17,6 +17,8 @@ from grid.peer.home import ConfigError, Home, JoinOptions, parse_address, parse_
 from grid.platform import capacity
 from grid.storage.disk import write_file
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("text", "size"),

@@ -157,6 +157,7 @@ async def test_stream_then_call_on_one_connection(server: Server) -> None:
     assert echoed == {"x": 1}
 
 
+@pytest.mark.slow
 async def test_bodies_of_every_size_arrive_whole(server: Server) -> None:
     def work() -> list[int]:
         with Client.open(server.home.path) as client:

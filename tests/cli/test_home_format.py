@@ -13,6 +13,8 @@ from grid.peer import migration
 from grid.peer.home import FORMAT, UNNUMBERED_FORMAT, ConfigError, Home
 from tests.cli.conftest import Grid, error_line
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def old_home(tmp_path: Path) -> Home:

@@ -23,6 +23,9 @@ from tests import PATIENCE_S
 from tests.cli.conftest import Grid, error_line
 from tests.cli.test_submit import eventually, processes_of
 
+pytestmark = pytest.mark.slow
+
+
 LISTEN = ("--listen", "127.0.0.1:0")
 INVITE = Invite(b"g" * 32, b"s" * 32, int(time.time()) + 86_400, ("127.0.0.1:1",)).encode()
 
@@ -96,7 +99,6 @@ def test_invite_from_stdin_reaches_the_background_unseen(grid: Grid) -> None:
     assert grid("leave").returncode == 0
 
 
-@pytest.mark.long
 def test_settings_are_remembered_from_the_join_that_worked(grid: Grid) -> None:
     def settled() -> list[object]:
         assert grid("leave").returncode == 0
@@ -183,7 +185,6 @@ def test_reader_of_the_first_line_goes_away(grid: Grid) -> None:
         assert process.wait(PATIENCE_S) == 0
 
 
-@pytest.mark.long
 def test_leave_returns_when_the_home_is_free(grid: Grid) -> None:
     for _ in range(3):
         assert grid("join", "-d", *LISTEN).returncode == 0

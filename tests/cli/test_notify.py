@@ -9,6 +9,8 @@ import grid as package
 from tests.cli.conftest import Grid, error_line
 from tests.cli.test_older_peer import SECOND, start  # noqa: F401 - the fixture
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("command", ["", " ", "echo 'done", "if true"])
 def test_command_that_the_shell_cannot_run(grid: Grid, command: str) -> None:

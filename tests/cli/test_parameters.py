@@ -19,6 +19,9 @@ from cli.main import main
 from tests import PATIENCE_S
 from tests.program import shell
 
+pytestmark = pytest.mark.slow
+
+
 WORDS = ("a", "./job.py", "", "-", "--", "-x", "-h", "0", "1", "20", "-1", "01", "1_0", "99999")
 
 
@@ -91,7 +94,6 @@ def test_completion(
 SLOW = {"typer", "pydantic", "rich", "inspect", "pickle", "trio", "nacl", "grid.ipc.wire"}
 
 
-@pytest.mark.real
 @pytest.mark.parametrize(
     ("line", "status", "needless"),
     [

@@ -9,7 +9,7 @@ import pytest
 from tests.cli.conftest import ROOT, Grid
 from tests.worker.test_environment import make_wheel
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 SCRIPT = """
 # /// script
@@ -27,7 +27,6 @@ sys.exit(3)
 """
 
 
-@pytest.mark.long
 def test_declared_packages_are_there_and_the_exit_status_is_the_scripts(
     grid: Grid, tmp_path: Path
 ) -> None:

@@ -15,6 +15,8 @@ from grid.ipc.control_client import plain
 from grid.peer.home import JoinOptions
 from grid.peer.offered import Change, describe
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("typed", ["30d", "36h", "90m", "100s", "1.5s", "3650d"])
 def test_keep_is_shown_as_it_is_typed(grid, typed):

@@ -21,6 +21,9 @@ from grid.packing import tarball
 from grid.packing.commands.pack import calls_of, pack_command
 from grid.packing.submission import TARBALL
 
+pytestmark = pytest.mark.slow
+
+
 MIB, GIB = 1 << 20, 1 << 30
 
 

@@ -232,6 +232,7 @@ def test_early_download_leaves_room_on_the_disk(
     assert not os.listdir(out)
 
 
+@pytest.mark.slow
 def test_script_that_reads_a_downloaded_file_causes_no_second_transfer(
     machine: Machine, out: Path
 ) -> None:

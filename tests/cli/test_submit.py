@@ -18,6 +18,9 @@ from cli.peer_process import local
 from tests import PATIENCE_S
 from tests.cli.conftest import FINISHED, Grid, error_line
 
+pytestmark = pytest.mark.slow
+
+
 JOB = "00" + "e" * 62
 
 
@@ -325,7 +328,6 @@ def test_local_grid_of_three(grid: Grid) -> None:
     assert nothing_is_left(grid)
 
 
-@pytest.mark.long
 def test_local_grid_beside_a_joined_one(peer: Grid) -> None:
     done = peer("submit", "--local", "1", peer.script(["stdout", "out\n"], FINISHED))
     assert done.stdout == "out\n"
@@ -333,7 +335,6 @@ def test_local_grid_beside_a_joined_one(peer: Grid) -> None:
     assert not (peer.home / "last").exists()
 
 
-@pytest.mark.long
 def test_local_grid_is_put_away_on_errors(grid: Grid) -> None:
     assert "no such script" in error_line(grid("submit", "--local", "1", "nosuch.py"))
     assert nothing_is_left(grid)
@@ -366,7 +367,6 @@ def test_background_command_of_a_script_ignores_ctrl_c():
         assert not interrupts(signal.SIGINT)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
 def test_local_grid_ends_with_its_command(grid: Grid, number: signal.Signals) -> None:
     with grid.start("submit", "--local", "2", grid.script(["hang"])) as process:

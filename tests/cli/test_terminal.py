@@ -30,6 +30,9 @@ from grid.ipc.phrases import bar, format_duration, format_size
 from tests import PATIENCE_S
 from tests.cli.conftest import FINISHED, PROGRAM, Grid
 
+pytestmark = pytest.mark.slow
+
+
 COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
 

@@ -27,7 +27,7 @@ from tests.examples.harness import (
 )
 from tests.program import shell
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 COLLECTIONS = Path(__file__).with_name("collections_script.py")
 OPTIONS = ("--with", f"dask[array,dataframe]=={version('dask')}", "--with", "joblib", *ONE_THREAD)
@@ -114,14 +114,12 @@ def test_program_with_a_grid_of_its_own_is_not_disturbed(tmp_path: Path) -> None
     )
 
 
-@pytest.mark.long
 @pytest.mark.full
 def test_collections_on_this_machine(tmp_path: Path) -> None:
     (tmp_path / "job.py").write_text(COLLECTIONS.read_text())
     assert python(tmp_path, "job.py", GRID_SLOTS="1") == "all equal\n"
 
 
-@pytest.mark.long
 def test_collections_on_three_peers(tmp_path: Path) -> None:
     with Grid(tmp_path) as grid:
         peer = sharing_peers(grid, 3)[0]
@@ -177,13 +175,11 @@ def survived(tmp_path_factory: pytest.TempPathFactory) -> Survived:
         return three.result(job)
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_leader_dies_amid_a_shuffle(survived: Survived) -> None:
     assert survived.out.splitlines()[1:-1] == [str(sum(range(100_000)))]
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_new_leader_has_the_results_of_finished_calls(survived: Survived) -> None:
     before, _, after = survived.out.splitlines()

@@ -11,6 +11,8 @@ from grid.api import extension
 from tests import PATIENCE_S
 from tests.program import ROOT
 
+pytestmark = pytest.mark.slow
+
 
 def imports(path: Path) -> list[tuple[str | None, str]]:
     """Return the module and the name of everything that the file imports with `from`."""

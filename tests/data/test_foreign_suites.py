@@ -16,7 +16,7 @@ import pytest
 from tests.program import shell
 
 SUITE_S = 1800
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(SUITE_S)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(SUITE_S)]
 
 MANAGER = "its calls talk to a multiprocessing.Manager, which admits only the script's own child processes"
 MEMMAP = "it expects the class numpy.memmap; large arrays are mapped, but are plain arrays"

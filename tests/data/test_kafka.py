@@ -21,6 +21,9 @@ from tests.doubles.certificates import self_signed
 from tests.program import ROOT, until
 from tests.upgrade.releases import SECOND, in_history
 
+pytestmark = pytest.mark.slow
+
+
 pytest.importorskip("confluent_kafka")
 
 LOGIN = "?security.protocol=SASL_PLAINTEXT&sasl.mechanism=PLAIN&sasl.username=ada&sasl.password="

@@ -26,6 +26,9 @@ import pytest
 from grid.data.streams import files, generations, log_files
 from tests import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
+
 SOURCES = ["app.log", "*.log", "app.log*", ""]
 """A file, a pattern that leaves out rotated files, one that includes them, and the folder."""
 
@@ -453,8 +456,6 @@ for window in grid.windows(sys.argv[1], parse, size=10, until=20, state={}):
 """
 
 
-@pytest.mark.long
-@pytest.mark.real
 @pytest.mark.parametrize(("mode", "source"), [("create", "*.log"), ("copytruncate", "app.log")])
 def test_real_logrotate_beside_a_live_writer(tmp_path: Path, mode: str, source: str) -> None:
     logrotate = shutil.which("logrotate", path=f"{os.environ['PATH']}:/usr/sbin")

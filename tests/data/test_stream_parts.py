@@ -25,6 +25,7 @@ def rules(size: int, slide: int, lateness: int) -> Rules:
     )
 
 
+@pytest.mark.slow
 @settings(deadline=None, derandomize=True)
 @given(
     st.lists(st.tuples(st.lists(st.integers(-9, 40)), st.booleans())),
@@ -164,7 +165,7 @@ def test_socket_that_breaks_is_connected_again(
     assert capsys.readouterr().err.count("are lost") == 1
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_kafka_offset_that_the_broker_lacks_is_an_error() -> None:
     producer, url = kafka_topic()
     producer.produce(url.rpartition("/")[2], b"only", partition=0)

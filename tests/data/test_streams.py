@@ -18,7 +18,7 @@ from tests.e2e.grids import Grid
 from tests.e2e.survival.jobs import Watched, submit
 from tests.examples.harness import ThreePeers, reaches
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 SCRIPT = """
 import grid

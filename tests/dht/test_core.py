@@ -63,6 +63,7 @@ def test_decode_raises_codec_error_and_nothing_else(data: bytes) -> None:
         assert decode(encode(value), type_) == value  # what does decode is a value of that type
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_damaged_bytes_never_pass_for_another_valid_record(data: st.DataObject) -> None:
     good = encode(RECORD)
@@ -188,6 +189,7 @@ def test_a_worker_can_not_admit() -> None:
         verify_chain(GRID, (*worker.chain, forged), NOW_S)
 
 
+@pytest.mark.slow
 @given(held=st.integers(1, 15), given_roles=st.integers(0, 31))
 def test_roles_attenuate(held: int, given_roles: int) -> None:
     issuer = Membership(
@@ -282,6 +284,7 @@ def test_an_invite_survives_being_pasted() -> None:
     assert INVITE.key.public == GRANT.key
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.data())
 def test_a_changed_invite_is_never_accepted(data: st.DataObject) -> None:
@@ -300,7 +303,7 @@ def test_a_changed_invite_is_never_accepted(data: st.DataObject) -> None:
             Invite.decode(changed)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @given(
     st.text(max_size=200) | st.text("grid1234567abcdef", max_size=200).map(lambda t: "grid1" + t)
 )
@@ -345,6 +348,7 @@ def test_a_grant_is_checked_against_its_inviter() -> None:
         check_grant(identity(9).public, GRANT, NOW_S)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_a_changed_grant_is_never_accepted(data: st.DataObject) -> None:
     good = encode(GRANT)
@@ -400,6 +404,7 @@ def test_the_largest_record_fits_one_datagram() -> None:
         make_record(GRID, MEMBER.identity, b"k" * 20, "k", 1, 1, bytes(VALUE_BYTES_MAX + 1))
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

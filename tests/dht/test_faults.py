@@ -147,6 +147,7 @@ async def test_damaged_datagrams_of_members_do_no_harm(
 # program"
 
 
+@pytest.mark.slow
 async def test_cancelled_lookup_leaves_nothing_behind(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
@@ -171,6 +172,7 @@ async def test_cancelled_lookup_leaves_nothing_behind(autojump_clock: MockClock)
 # "FIND_NODE never returns the exact target"
 
 
+@pytest.mark.slow
 @given(
     count=st.integers(0, 60),
     n=st.integers(1, 30),
@@ -197,6 +199,7 @@ def test_find_neighbors_returns_the_exact_target_and_excludes_the_asker() -> Non
     assert len(table.find_neighbors(Target(contact(3).id), exclude=contact(3))) == 4
 
 
+@pytest.mark.slow
 @given(st.integers(1, 200))
 def test_each_contact_is_in_the_bucket_of_its_range(count: int) -> None:
     table = Table(3, contact(0), lambda: 0.0)
@@ -208,6 +211,7 @@ def test_each_contact_is_in_the_bucket_of_its_range(count: int) -> None:
         assert all(bucket.has_in_range(c) for c in bucket.get_nodes())
 
 
+@pytest.mark.slow
 async def test_a_lookup_finds_a_peer_by_its_id(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
@@ -225,7 +229,7 @@ async def test_a_lookup_finds_a_peer_by_its_id(autojump_clock: MockClock) -> Non
 # for ever"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_no_store_storm(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dht.kademlia.protocol.K", 2)
     # full buckets: most contacts are replacements only
@@ -264,6 +268,7 @@ def _count_stores(grid: Grid):  # type: ignore[no-untyped-def]
 # "welcome_if_new hashes an already hashed key: a newcomer gets 1 of its 8 keys"
 
 
+@pytest.mark.slow
 async def test_a_newcomer_gets_every_key_it_should_hold(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
@@ -470,6 +475,7 @@ async def test_a_changed_address_is_accepted_with_proof_only(autojump_clock: Moc
 # "any holder's hourly republish resets a record's age"
 
 
+@pytest.mark.slow
 async def test_a_record_dies_at_its_expiry_whoever_hands_it_on(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
@@ -514,7 +520,7 @@ async def test_bootstrap_is_tried_until_somebody_is_there(autojump_clock: MockCl
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_bootstrap_survives_heavy_loss(autojump_clock: MockClock, seed: int) -> None:
     async with trio.open_nursery() as nursery:
@@ -700,7 +706,7 @@ async def test_saved_contacts_are_data_and_a_damaged_file_is_an_empty_one(
 # "time.monotonic called inside routing and storage"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_no_clock_but_the_injected_ones_is_read(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -720,6 +726,7 @@ async def test_no_clock_but_the_injected_ones_is_read(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 def test_one_seed_gives_one_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two runs on a bad network with the same seed send the same datagrams, byte for byte."""
     monkeypatch.setattr(trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)

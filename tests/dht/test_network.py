@@ -60,7 +60,7 @@ async def test_what_can_not_be_sent_is_lost_and_the_socket_lives() -> None:
     other.close()
 
 
-@pytest.mark.real
+@pytest.mark.slow
 async def test_three_nodes_on_loopback_know_each_other(steady_clock: object) -> None:
     async with trio.open_nursery() as nursery:
         grid = loopback_grid(nursery)

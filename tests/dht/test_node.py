@@ -70,6 +70,7 @@ def failures(grid: Grid) -> int:
 # finding each other
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 3, 5, 12])
 async def test_a_few_peers_all_know_each_other_within_two_seconds(
     autojump_clock: MockClock, count: int
@@ -82,6 +83,7 @@ async def test_a_few_peers_all_know_each_other_within_two_seconds(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 3, 5])
 @pytest.mark.parametrize("seed", range(4))
 async def test_a_few_peers_meet_on_a_bad_network(
@@ -126,6 +128,7 @@ async def test_a_newcomer_joins_through_another_after_the_founder_stopped(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 3, 5])
 async def test_all_peers_restart_with_saved_contacts_only(
     autojump_clock: MockClock, tmp_path: Path, count: int
@@ -166,6 +169,7 @@ async def test_contacts_of_peers_that_are_down_stay_saved(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_a_split_grid_meets_again_when_the_link_heals(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
@@ -180,7 +184,7 @@ async def test_a_split_grid_meets_again_when_the_link_heals(autojump_clock: Mock
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_no_subtree_of_ids_stays_unknown(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -219,6 +223,7 @@ async def test_a_long_chain_of_invitations_still_introduces(autojump_clock: Mock
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_a_revoked_or_expired_member_is_nobody(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
@@ -248,6 +253,7 @@ async def test_a_node_without_valid_certificate_does_not_start(autojump_clock: M
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_peers_farther_than_any_first_wait_meet_and_then_ask_once(
     autojump_clock: MockClock,
 ) -> None:
@@ -266,6 +272,7 @@ async def test_peers_farther_than_any_first_wait_meet_and_then_ask_once(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_a_record_that_a_near_peer_fails_to_take_goes_to_the_next_nearest(
     autojump_clock: MockClock,
 ) -> None:
@@ -285,6 +292,7 @@ async def test_a_record_that_a_near_peer_fails_to_take_goes_to_the_next_nearest(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_an_advertised_address_is_used_once_it_is_proven(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
@@ -349,7 +357,8 @@ async def test_who_says_goodbye_is_dropped_at_once(autojump_clock: MockClock) ->
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("count", [2, 5, pytest.param(15, marks=pytest.mark.long)])
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [2, 5, pytest.param(15, marks=pytest.mark.slow)])
 async def test_who_dies_without_a_word_is_dropped_within_ten_seconds(
     autojump_clock: MockClock, count: int
 ) -> None:
@@ -365,6 +374,7 @@ async def test_who_dies_without_a_word_is_dropped_within_ten_seconds(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_nobody_is_dropped_on_a_lossy_network(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery, loss=0.1)
@@ -376,9 +386,8 @@ async def test_nobody_is_dropped_on_a_lossy_network(autojump_clock: MockClock) -
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize(
-    ("count", "gone"), [(14, 4), pytest.param(50, 15, marks=[pytest.mark.long, pytest.mark.full])]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "gone"), [(14, 4), pytest.param(50, 15, marks=pytest.mark.full)])
 async def test_with_many_gone_every_lookup_answers_in_two_seconds(
     autojump_clock: MockClock, count: int, gone: int
 ) -> None:
@@ -398,10 +407,8 @@ async def test_with_many_gone_every_lookup_answers_in_two_seconds(
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.real
-@pytest.mark.parametrize(
-    ("count", "gone"), [(8, 2), pytest.param(50, 15, marks=[pytest.mark.long, pytest.mark.full])]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "gone"), [(8, 2), pytest.param(50, 15, marks=pytest.mark.full)])
 async def test_with_many_gone_every_lookup_answers_on_loopback(
     steady_clock: object, count: int, gone: int
 ) -> None:
@@ -431,6 +438,7 @@ async def _lookups_without(grid: Grid, gone: int, within_s: float) -> None:
         assert len(await grid.nodes[alive[0]].crawl()) == count - gone - 1
 
 
+@pytest.mark.slow
 async def test_a_thousand_contacts_named_by_a_liar_do_not_stall_a_lookup(
     autojump_clock: MockClock,
 ) -> None:
@@ -452,6 +460,7 @@ async def test_a_thousand_contacts_named_by_a_liar_do_not_stall_a_lookup(
 # status
 
 
+@pytest.mark.slow
 async def test_crawl_and_info_tell_about_everybody(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
@@ -531,6 +540,7 @@ async def test_a_key_holds_one_record_for_each_issuer_and_the_newest_wins(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_an_old_version_does_not_come_back_with_a_returning_holder(
     autojump_clock: MockClock,
 ) -> None:
@@ -551,6 +561,7 @@ async def test_an_old_version_does_not_come_back_with_a_returning_holder(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_many_large_records_under_one_key_are_read_in_pages(
     autojump_clock: MockClock,
 ) -> None:
@@ -565,7 +576,7 @@ async def test_many_large_records_under_one_key_are_read_in_pages(
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_records_outlive_their_issuer_and_churn(autojump_clock: MockClock) -> None:
     """The issuer leaves, and newcomers replace all holders. The reader never held the record."""
     async with trio.open_nursery() as nursery:
@@ -584,7 +595,7 @@ async def test_records_outlive_their_issuer_and_churn(autojump_clock: MockClock)
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_an_issuer_renews_its_record_until_the_end_of_its_life(
     autojump_clock: MockClock,
 ) -> None:
@@ -603,6 +614,7 @@ async def test_an_issuer_renews_its_record_until_the_end_of_its_life(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_publishing_is_bounded(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
@@ -640,6 +652,7 @@ def test_storage_bounds_the_records_of_a_key() -> None:
         _put(storage, 0, b"k" * 20, "one more")
 
 
+@pytest.mark.slow
 def test_storage_bounds_an_issuers_share() -> None:
     storage = _storage()
     for number in range(ISSUER_RECORDS_MAX):
@@ -696,6 +709,7 @@ def test_storage_forgets_what_expired() -> None:
 # invites in the DHT
 
 
+@pytest.mark.slow
 async def test_any_member_can_admit_after_the_inviter_left(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)

@@ -27,6 +27,9 @@ from tests import PATIENCE_S
 from tests.docs import markdown
 from tests.program import ROOT
 
+pytestmark = pytest.mark.slow
+
+
 PROMPT = re.compile(r"[\w.@-]*\$ ")
 WITH_GRID = re.compile(r"(^|[\s(])grid ")
 
@@ -93,8 +96,6 @@ def mistake(arguments: list[str]) -> str:
     return f"Too many arguments: {' '.join(extra)}" if extra else ""
 
 
-@pytest.mark.long
-@pytest.mark.real
 @pytest.mark.parametrize(("script", "output"), list(scripts()))
 def test_script_runs_and_prints_what_the_page_shows(script, output, tmp_path):
     if "import torch" in script and not importlib.util.find_spec("torch"):

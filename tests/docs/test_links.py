@@ -9,6 +9,8 @@ import pytest
 from tests.docs import markdown
 from tests.program import ROOT
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("page", markdown.all_pages(), ids=markdown.name)
 def test_source_files_that_a_page_names_exist(page):

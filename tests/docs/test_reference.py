@@ -14,6 +14,9 @@ from grid.ipc.answers.values import Named
 from tests.docs import markdown
 from tests.upgrade import snapshot
 
+pytestmark = pytest.mark.slow
+
+
 INTERNAL_VARIABLES = {
     "GRID_CONDA_PYTHON",
     "GRID_LIBPQ",

@@ -8,6 +8,9 @@ import pytest
 
 from tests.docs import markdown
 
+pytestmark = pytest.mark.slow
+
+
 PAGE = markdown.ROOT / "docs/reference/releases.md"
 OLD_RELEASE = re.compile(
     r"871222d|19180a6|b095fa27|ca4354ad|\b[Rr]eleases?\s+(?:(?:before|after)\s+)?0\.\d"

@@ -95,9 +95,7 @@ def case(
     def decorate(test: Any) -> Any:
         file, text = f"{test.__name__}.py", textwrap.dedent(script)
         cases = [Case(file, text, way, python_slots if way == "python" else 1) for way in ways]
-        return pytest.mark.real(
-            pytest.mark.parametrize("done", cases, ids=ways, indirect=True)(test)
-        )
+        return pytest.mark.parametrize("done", cases, ids=ways, indirect=True)(test)
 
     return decorate
 

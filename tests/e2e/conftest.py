@@ -20,6 +20,7 @@ from tests import PATIENCE_S
 from tests.e2e.cables import Cables
 from tests.e2e.cases import outcome  # noqa: F401 - the fixture `done`
 from tests.e2e.grids import Done, Grid, Peer, Run, until
+from tests.tiers import is_default_run
 
 
 @pytest.fixture
@@ -52,7 +53,8 @@ def _lifetime(fixture_name: str, config: pytest.Config) -> Literal["session", "m
     idle than a new grid needs to start. Only the journeys, which are a test or two from each of
     many modules, keep their grids, so that the README's command stays quick.
     """
-    return "session" if config.option.markexpr in ("quick", "journey") else "module"
+    is_short = is_default_run(config) or config.option.markexpr == "journey"
+    return "session" if is_short else "module"
 
 
 @pytest.fixture(scope=_lifetime)

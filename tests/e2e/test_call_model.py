@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from tests.e2e import call_model
 from tests.e2e.call_model import CALLBACKS, COLLECTORS, WAYS, Burst, Map
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 MANY = 100_000
 SEVERAL = 10_000
@@ -116,7 +116,6 @@ def test_task_sees_what_it_would_with_the_standard_library(script, program):
     script.compare(program, in_task=True)
 
 
-@pytest.mark.long
 @seed(26)
 @examples(60)
 @given(programs, st.booleans())
@@ -132,7 +131,6 @@ def sizes(name, program, count=SEVERAL):
     ]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "program",
     [
@@ -156,7 +154,6 @@ def test_many_calls(script, program):
     script.compare(program)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("count", [SEGMENTS, pytest.param(MANY, marks=pytest.mark.full)])
 def test_many_calls_of_a_submitted_script(one, count):
     program = [

@@ -19,7 +19,7 @@ from tests import PATIENCE_S
 from tests.e2e.grids import Done, Grid, Peer
 from tests.program import ROOT
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 SHADES = {
     "shades.py": "BLUE = 'sky'\n",

@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Peer, until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 EVERYWHERE = """
 import grid

@@ -9,6 +9,8 @@ import grid as api
 from dht.core.invite import Invite
 from tests.e2e.grids import runs
 
+pytestmark = pytest.mark.slow
+
 
 def test_overwrite_replaces_a_file_of_the_user(one, tmp_path):
     mine = tmp_path / "made.txt"

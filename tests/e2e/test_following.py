@@ -20,8 +20,6 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, until
 from tests.e2e.survival.jobs import ask
 
-pytestmark = pytest.mark.real
-
 STEPS = """
 import sys
 import grid
@@ -109,6 +107,7 @@ def test_detached_job_is_followed_from_another_machine(three: list[Peer]) -> Non
     assert [file["name"] for file in told["files"]] == ["output/report.txt"]
 
 
+@pytest.mark.slow
 def test_logs_follow_a_running_job_to_its_end(three: list[Peer], gate: Gate) -> None:
     job = three[0].detached(steps(), *gate.options)
     follower = three[1].begin("logs", "-f", job)
@@ -120,7 +119,7 @@ def test_logs_follow_a_running_job_to_its_end(three: list[Peer], gate: Gate) -> 
     until(lambda: state(three[1], job) == "finished", "the follower's peer shows the end")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_job_cancelled_from_another_machine(three: list[Peer], gate: Gate) -> None:
     """Machines that joined with --same-owner may cancel each other's jobs."""
@@ -152,6 +151,7 @@ def test_job_of_another_owner_is_not_cancelled(three: list[Peer], endless: str) 
     assert state(three[0], endless) == "running"
 
 
+@pytest.mark.slow
 def test_wait_gives_up_and_the_job_goes_on(three: list[Peer], endless: str) -> None:
     done = three[1]("wait", "--timeout", "300ms", endless)
     assert done.status == 124
@@ -159,6 +159,7 @@ def test_wait_gives_up_and_the_job_goes_on(three: list[Peer], endless: str) -> N
     assert state(three[0], endless) == "running"
 
 
+@pytest.mark.slow
 @pytest.mark.journey
 def test_interrupted_submit_detaches(one: Peer, gate: Gate) -> None:
     command = one.begin("submit", *gate.options, one.script(steps(), "long.py"))
@@ -174,6 +175,7 @@ def test_interrupted_submit_detaches(one: Peer, gate: Gate) -> None:
     assert (result.status, result.out) == (0, "begun\n780\n")
 
 
+@pytest.mark.slow
 def test_two_interrupts_cancel_nothing(one: Peer, gate: Gate) -> None:
     command = one.begin("submit", *gate.options, one.script(steps(), "endless.py"))
     job = command.lines_until("stderr", "job ").split()[1]
@@ -185,6 +187,7 @@ def test_two_interrupts_cancel_nothing(one: Peer, gate: Gate) -> None:
     assert one("wait", job).status == 0
 
 
+@pytest.mark.slow
 def test_killed_submit_command_costs_nothing(three: list[Peer], gate: Gate) -> None:
     peer = three[1]
     command = peer.begin("submit", *gate.options, peer.script(steps(), "long.py"))
@@ -196,7 +199,7 @@ def test_killed_submit_command_costs_nothing(three: list[Peer], gate: Gate) -> N
     assert (result.status, result.out) == (0, "begun\n780\n")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_two_jobs_share_the_grid(three: list[Peer]) -> None:
     first = three[0].detached(steps(count=30))
     second = three[1].detached(steps(count=40))
@@ -206,6 +209,7 @@ def test_two_jobs_share_the_grid(three: list[Peer]) -> None:
     assert ids.index(second) < ids.index(first)  # newest first
 
 
+@pytest.mark.slow
 @pytest.mark.journey
 def test_explain_says_why_tasks_wait(three: list[Peer]) -> None:
     script = "import grid\nprint(grid.options(tags=('gpu',)).submit(abs, -1).result())\n"
@@ -222,7 +226,7 @@ def test_explain_says_why_tasks_wait(three: list[Peer]) -> None:
         three[0]("cancel", job)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_tagged_tasks_run_where_the_tag_is(grid: Grid) -> None:
     first = grid.found()
     tagged = grid.join(first, "--tag", "gpu")
@@ -235,7 +239,7 @@ print(set(grid.options(tags=("gpu",)).map(where, range(10))))
     assert (done.status, done.out) == (0, f"{{{tagged.id!r}}}\n"), done.err
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_peer_that_only_submits(grid: Grid) -> None:
     first = grid.found()
     lazy = grid.join(first, "--no-work")
@@ -247,7 +251,7 @@ def test_peer_that_only_submits(grid: Grid) -> None:
 # ---- names of jobs ----
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_job_ids_that_name_none_or_several(three: list[Peer]) -> None:
     peer = three[0]
     # An id starts with one of 16 digits, so at the latest the 17th job shares its first digit.
@@ -274,6 +278,7 @@ def test_job_ids_that_name_none_or_several(three: list[Peer]) -> None:
     assert told["error"]["code"] == "unknown-job"
 
 
+@pytest.mark.slow
 def test_last_is_the_newest_of_this_home(three: list[Peer]) -> None:
     mine = three[0].detached("print('mine')")
     theirs = three[1].detached("print('theirs')")
@@ -332,7 +337,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         subprocess.run(["umount", "-l", str(folder)], check=True)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_a_job_that_fills_a_small_disk_moves_to_a_larger_one(grid: Grid, small_disk: Path) -> None:
     peer = Peer(grid, small_disk / "home").start()
@@ -378,7 +383,7 @@ print(grid.submit(size, grid.files("big.bin")[0]).result())
     assert peer.running
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_job_of_a_peer_that_was_stopped_goes_on_when_it_is_started(grid: Grid, gate: Gate) -> None:
     peer = grid.found()

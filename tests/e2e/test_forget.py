@@ -12,7 +12,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, runs, until
 from tests.peer.test_archive import stored_job
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 JOB = "open('made.txt', 'w').write('a file')\nprint('done')\n"
 

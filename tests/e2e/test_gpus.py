@@ -13,7 +13,7 @@ from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import NO_PACKAGES, Command, Grid, Peer, runs
 from tests.program import ROOT, until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 SEES = """
 import grid, os
@@ -38,9 +38,7 @@ def python(peer: Peer, text: str, **variables: str) -> Command:
     return Command([sys.executable, script], peer.environment(**variables), peer.folder)
 
 
-@pytest.mark.parametrize(
-    "sandbox", [pytest.param("GRID_SANDBOX=on", marks=pytest.mark.long), "GRID_SANDBOX=off"]
-)
+@pytest.mark.parametrize("sandbox", ["GRID_SANDBOX=on", "GRID_SANDBOX=off"])
 def test_task_sees_only_its_devices(grid: Grid, sandbox: str) -> None:
     with_devices(grid, "2,3,4", sandbox)
     peer = grid.home().start("--gpus", "2,3")
@@ -133,7 +131,6 @@ def test_no_device_is_overbooked_across_jobs_deaths_retries_and_cancellation(
     assert not list(ledger.glob("wrong-*"))
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_task_goes_to_the_machine_with_gpus_which_remembers_them(grid: Grid) -> None:
     first = grid.found()
@@ -147,7 +144,6 @@ def test_task_goes_to_the_machine_with_gpus_which_remembers_them(grid: Grid) -> 
     runs(second.job(SEES + "print(asks())"), "None\n")
 
 
-@pytest.mark.long
 def test_device_that_appears_at_first_use_is_in_the_sandbox(grid: Grid, tmp_path: Path) -> None:
     if probe().why or not os.path.exists("/dev/fuse"):
         pytest.skip("this needs a sandbox, and a device that can stand in for a GPU")
@@ -189,7 +185,6 @@ def test_peer_checks_the_submitted_values(one: Peer, options: dict[str, object])
         list(client.stream("submit", submission={"options": options}, detach=True))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "visible", "seen"),
     [

@@ -8,7 +8,7 @@ import pytest
 
 from tests.e2e.grids import Grid, runs
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 def test_allocation_that_is_refused_after_leaks_succeeds_in_a_fresh_worker(grid: Grid) -> None:
@@ -30,7 +30,6 @@ print(type(limited.submit(leak, 300).exception()).__name__)
     )
 
 
-@pytest.mark.long
 def test_task_that_the_watcher_kills_after_leaks_succeeds_in_a_fresh_worker(grid: Grid) -> None:
     script = """
 import sys, threading, grid

@@ -10,6 +10,8 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, until
 from tests.homes import files_with
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.clocks("failures")
 def test_job_ends_while_the_submitter_is_off(grid: Grid, tmp_path: Path) -> None:

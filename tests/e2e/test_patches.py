@@ -15,7 +15,7 @@ from tests import PATIENCE_S
 from tests.e2e.grids import Peer, runs
 from tests.program import ROOT
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 SURVEY = """
 import functools, importlib, json, sys, types, warnings
@@ -226,7 +226,6 @@ grid.submit(write, "task").result()
 """
 
 
-@pytest.mark.long
 def test_hidden_folders_come_home_if_the_job_itself_has_made_them(one: Peer) -> None:
     if probe().why:
         pytest.skip(f"no sandbox here: {probe().why}")

@@ -15,7 +15,10 @@ from grid.platform.features import HAS_PROC
 from grid.worker.processes import low_priority, tools
 from tests import PATIENCE_S
 
-pytestmark = pytest.mark.skipif(os.nice(0) > 0, reason="the tests themselves run at low priority")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(os.nice(0) > 0, reason="the tests themselves run at low priority"),
+]
 
 READ = """
 import json, os, subprocess, sys, time

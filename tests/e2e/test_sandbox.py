@@ -20,8 +20,6 @@ from tests.e2e.grids import NO_PACKAGES, Command, Grid, Peer, runs
 from tests.e2e.survival.jobs import NOTE, see_each_other, submit
 from tests.program import ROOT, until
 
-pytestmark = pytest.mark.real
-
 
 @pytest.fixture(autouse=True)
 def _sandbox() -> None:
@@ -29,7 +27,7 @@ def _sandbox() -> None:
         pytest.skip(f"no sandbox here: {probe().why}")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_task_finds_what_programs_need(one: Peer) -> None:
     script = """
 import multiprocessing, os, pathlib, pwd, socket, ssl, subprocess, tempfile
@@ -71,6 +69,7 @@ WALLS = {
 }
 
 
+@pytest.mark.slow
 def test_script_is_told_what_to_type_at_each_wall(one: Peer) -> None:
     script = "import glob, os, socket, subprocess\nfrom pathlib import Path\nimport grid\n"
     for code in WALLS:
@@ -112,6 +111,7 @@ except OSError as error:
 """
 
 
+@pytest.mark.slow
 def test_wall_is_told_of_though_its_error_is_caught(one: Peer) -> None:
     done = one.job(CATCHES)
     runs(done, "1\n")
@@ -141,7 +141,7 @@ for line in (f"chmod +w {path}", f"ln {path} mine", f"ln {path} {made}2", f"ls {
     runs(one.job(script, arguments=[str(one.home)]), "a.txt\n")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_shares_are_remembered_until_they_are_ended(
     grid: Grid, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -178,7 +178,7 @@ def waiting_sandboxes(peer: Peer, count: int) -> set[str]:
     return until(look, "the spare fork servers have started")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_jobs_with_and_without_the_network_find_their_sandbox_waiting(grid: Grid) -> None:
     peer = grid.home().start("--allow-network")
     waiting = waiting_sandboxes(peer, 3)
@@ -191,7 +191,7 @@ def test_jobs_with_and_without_the_network_find_their_sandbox_waiting(grid: Grid
         assert (network == os.readlink("/proc/self/ns/net")) == bool(words)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_share_that_was_replaced_while_the_peer_was_idle_is_seen_as_it_is_now(
     grid: Grid, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -206,7 +206,7 @@ def test_share_that_was_replaced_while_the_peer_was_idle_is_seen_as_it_is_now(
     until(lambda: not outdated.exists(), "the outdated spare is gone")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_session_in_the_home_shows_its_modules_and_no_more(grid: Grid) -> None:
     peer = grid.home()
     peer.wrapper = ["env", "GRID_SHARE=", f"HOME={peer.folder}"]
@@ -218,7 +218,7 @@ def test_session_in_the_home_shows_its_modules_and_no_more(grid: Grid) -> None:
     runs(Command([sys.executable, script], peer.environment(), peer.folder).finish(), "False\n")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_gpus_go_to_the_jobs_that_ask(grid: Grid, tmp_path: Path) -> None:
     if not os.path.exists("/dev/fuse"):
         pytest.skip("no device here can stand in for a GPU")
@@ -260,7 +260,7 @@ print(grid.submit(nest).result())
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_gpu_sandbox_counts_against_the_limits_of_its_job(grid: Grid) -> None:
     peer = grid.home().start("--tag", "gpu", "--processes", "40")
     script = """
@@ -299,7 +299,7 @@ except grid.GridError:
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_files_left_in_tmp_or_the_home_come_home_or_fail_the_job(grid: Grid) -> None:
     desk = grid.found()
     grid.join(desk, "--tag", "far", slots=2)
@@ -358,7 +358,7 @@ os.remove(large)
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_leaders_death_loses_no_file_in_tmp_and_no_checkpoint(grid: Grid) -> None:
     desk = grid.home().start("--tag", "near")

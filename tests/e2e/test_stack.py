@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Peer, Run, until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 HANGING = """
 import os, threading, time, grid

@@ -16,8 +16,6 @@ from tests import PATIENCE_S
 from tests.e2e.cases import case
 from tests.e2e.grids import NO_PACKAGES, Done, Grid, Peer, runs
 
-pytestmark = pytest.mark.real
-
 
 @pytest.fixture
 def peer(three: list[Peer]) -> Peer:
@@ -25,7 +23,7 @@ def peer(three: list[Peer]) -> Peer:
     return three[0]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_what_scripts_define_does_in_tasks_what_it_does_at_home(one: Peer) -> None:
     runs(one.job((Path(__file__).parents[1] / "api" / "names_script.py").read_text()), "done\n")
 
@@ -74,6 +72,7 @@ def test_exception_arrives_as_itself_with_the_remote_traceback(done: Done) -> No
     runs(done, "1-2 1 True\n")
 
 
+@pytest.mark.slow
 @submitted(
     catching("""
 class Odd(Exception):
@@ -89,6 +88,7 @@ def test_unpicklable_exception(done: Done) -> None:
     assert "odd" in caught(done)
 
 
+@pytest.mark.slow
 @submitted(
     catching("""
 class Odd(Exception):
@@ -102,17 +102,20 @@ def test_exception_that_breaks_when_it_is_unpickled(done: Done) -> None:
     assert "Odd" in caught(done)
 
 
+@pytest.mark.slow
 @submitted(catching("def work():\n    return threading.Event()"))
 def test_unpicklable_result(done: Done) -> None:
     assert caught(done).startswith("UnpicklableResult")
     assert "queues" in caught(done)
 
 
+@pytest.mark.slow
 @submitted(catching("def work():\n    yield 1"))
 def test_generator_as_result(done: Done) -> None:
     assert "generator" in caught(done)
 
 
+@pytest.mark.slow
 @submitted("""
 import grid
 def make(n):
@@ -128,6 +131,7 @@ def test_lambda_closure_and_local_class(done: Done) -> None:
     runs(done, "[0, 2, 4, 6] [10, 11, 12]\nTrue\n")
 
 
+@pytest.mark.slow
 @submitted("""
 import grid
 print(list(grid.map(abs, [])), list(grid.map_unordered(abs, iter(()))))
@@ -183,6 +187,7 @@ def test_executor_and_futures(done: Done) -> None:
     runs(done, "2470 [0, 1, 4, 9]\n[0, 1, 2, 3, 4]\n[0, 1, 1, 2, 2, 3]\n")
 
 
+@pytest.mark.slow
 @submitted("""
 import grid
 def forever():
@@ -200,6 +205,7 @@ def test_generator_is_consumed_lazily_and_closed_early(done: Done) -> None:
     runs(done, "[0, 1, 2, 3, 4]\n")
 
 
+@pytest.mark.slow
 @submitted("import sys, grid\nlist(grid.map(sys.exit, [4]))\nprint('not reached')")
 def test_task_that_calls_sys_exit(done: Done) -> None:
     assert (done.status, done.out) == (4, "")
@@ -208,12 +214,14 @@ def test_task_that_calls_sys_exit(done: Done) -> None:
 # ---- jobs of their own ----
 
 
+@pytest.mark.slow
 def test_task_that_exits_its_process(one: Peer) -> None:
     told = caught(one.job(catching("def work():\n    os._exit(5)")))
     assert told.startswith("WorkerDied")
     assert "5" in told
 
 
+@pytest.mark.slow
 def test_task_over_its_time(one: Peer) -> None:
     body = "def work():\n    time.sleep(1000)"
     assert caught(one.job(catching(body), "--task-timeout", "300ms")).startswith("TaskTimeout")
@@ -221,6 +229,7 @@ def test_task_over_its_time(one: Peer) -> None:
     assert caught(one.job(catching(body, call))).startswith("TaskTimeout")
 
 
+@pytest.mark.slow
 def test_task_that_uses_up_memory(one: Peer) -> None:
     body = "def work():\n    data = []\n    while True:\n        data.append(bytearray(8 << 20))\n        time.sleep(0.005)"
     told = caught(one.job(catching(body), "--memory", "200M"))
@@ -241,6 +250,7 @@ print([type(x).__name__ for x in found if isinstance(x, Exception)], sum(x for x
     runs(peer.job(script), f"['WorkerDied'] {sum(range(100)) - 37}\n")
 
 
+@pytest.mark.slow
 def test_retries(one: Peer) -> None:
     script = """
 import grid
@@ -257,6 +267,7 @@ print(list(grid.options(pure=False).map(work, range(6))))
     assert "RuntimeError: not yet" in failed.err
 
 
+@pytest.mark.slow
 def test_job_over_its_time(one: Peer) -> None:
     done = one.job("import time\nprint('begun', flush=True)\ntime.sleep(1000)", "--timeout", "1s")
     assert done.status == 124
@@ -265,11 +276,12 @@ def test_job_over_its_time(one: Peer) -> None:
     assert one.show("last")["state"] == "failed"
 
 
+@pytest.mark.slow
 def test_empty_script(one: Peer) -> None:
     runs(one.job(""), "")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_argument_and_result_that_fit_neither_a_frame_nor_the_peers_memory(peer: Peer) -> None:
     large = max(BODY_BYTES_MAX, ARGUMENT_MEMORY_BYTES_MAX, RESULT_MEMORY_BYTES_MAX) + (1 << 20)
     script = f"""
@@ -286,6 +298,7 @@ print(len(grid.submit(back, {large}).result()))
     runs(done, f"({large}, 0, 120)\n{{({large}, 0, 120)}}\n{large}\n")
 
 
+@pytest.mark.slow
 def test_prints_of_tasks_are_prefixed_and_kept(peer: Peer) -> None:
     script = """
 import grid
@@ -328,7 +341,7 @@ with grid.connect() as connection:
     ] * peer.trusts_all
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_throwaway_grid_where_there_is_none(grid: Grid) -> None:
     alone = grid.home()
     done = alone.job("import grid\nprint(sum(grid.map(abs, range(10))))")

@@ -12,7 +12,7 @@ import pytest
 from tests import PATIENCE_S
 from tests.e2e.grids import Grid
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 SCRIPT = """
 import ctypes, os, grid

@@ -7,7 +7,7 @@ import pytest
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import Grid, Peer, runs, until
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 LIES = """
 import time, grid

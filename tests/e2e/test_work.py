@@ -19,8 +19,6 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, until
 from tests.examples.harness import INSTALL_S, share_environments
 
-pytestmark = pytest.mark.real
-
 COUNT = 300
 SQUARES = (
     GATE
@@ -87,7 +85,7 @@ def test_every_peer_takes_part(three: list[Peer], gate: Gate) -> None:
     assert three[0].show(job)["peers"] == shown["peers"]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_newcomer_takes_part_and_a_killed_peer_costs_no_result(grid: Grid, gate: Gate) -> None:
     first = grid.found()
@@ -109,7 +107,7 @@ def test_newcomer_takes_part_and_a_killed_peer_costs_no_result(grid: Grid, gate:
     until(lambda: third.show(job)["peers"] == shown["peers"], "the newcomer shows the same")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.clocks("failures", "speculation")
 def test_stopped_peer_is_worked_around(grid: Grid, gate: Gate) -> None:
     """A peer that gets SIGSTOP stays connected but silent. When it resumes, other peers have
@@ -134,7 +132,7 @@ def test_stopped_peer_is_worked_around(grid: Grid, gate: Gate) -> None:
     assert (again.status, again.out) == (0, SUM)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_peer_that_leaves_hands_its_work_back(grid: Grid, gate: Gate) -> None:
     first = grid.found()
@@ -184,6 +182,7 @@ def write_corpus(folder: Path, files: int, words: int) -> str:
     return "".join(f"{word} {number}\n" for word, number in best)
 
 
+@pytest.mark.slow
 @pytest.mark.journey
 def test_word_count_over_shipped_files(three: list[Peer], gate: Gate) -> None:
     expected = write_corpus(three[0].folder, files=40, words=1_000)
@@ -196,6 +195,7 @@ def test_word_count_over_shipped_files(three: list[Peer], gate: Gate) -> None:
     assert again.out == expected
 
 
+@pytest.mark.slow
 @pytest.mark.journey
 def test_plain_python_and_submit_print_the_same(three: list[Peer]) -> None:
     peer = three[2]
@@ -230,7 +230,7 @@ print(hashlib.sha256("".join(grid.map(digest, [file] * 40, range(40))).encode())
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_large_input_reaches_every_peer_whole(three: list[Peer]) -> None:
     data = random.Random(3).randbytes(40 << 20)
     (three[0].folder / "big.bin").write_bytes(data)
@@ -258,7 +258,7 @@ print(sum(grid.map(work, range({COUNT}))))
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_declared_dependency_runs_on_all_peers(three: list[Peer], gate: Gate) -> None:
     job = three[0].detached(DEPENDENT, *gate.options)
     work(gate, *three)
@@ -267,13 +267,14 @@ def test_declared_dependency_runs_on_all_peers(three: list[Peer], gate: Gate) ->
     assert (done.status, done.out) == (0, f"{sum(sum(range(i)) for i in range(COUNT))}\n")
 
 
+@pytest.mark.slow
 def test_dependency_that_does_not_exist(three: list[Peer]) -> None:
     done = three[0].job("print('never')", "--with", "no-such-package-of-ours==1.0")
     assert (done.status, done.out) == (2, "")
     assert "no-such-package-of-ours" in done.error
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_numpy_arrays_arrive_as_they_were(grid: Grid) -> None:
     first = grid.found()
     for peer in first, grid.join(first):

@@ -10,13 +10,7 @@ import pytest
 from tests.examples.harness import INSTALL_S, ThreePeers
 from tests.program import ROOT
 
-pytestmark = [
-    pytest.mark.clocks("failures"),
-    pytest.mark.real,
-    pytest.mark.long,
-    pytest.mark.full,
-    pytest.mark.timeout(3 * INSTALL_S),
-]
+pytestmark = [pytest.mark.clocks("failures"), pytest.mark.full, pytest.mark.timeout(3 * INSTALL_S)]
 
 WEIGHTS_BYTES_MIN = 80 << 20
 

@@ -18,7 +18,7 @@ from tests.e2e.grids import Grid, Peer
 from tests.examples.harness import extra_options, share_environments, source
 from tests.program import PROGRAM, ROOT, Program
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 EXAMPLES = (
     "thumbnails",

@@ -11,12 +11,7 @@ import pytest
 from tests.examples.harness import INSTALL_S, ThreePeers
 from tests.program import ROOT
 
-pytestmark = [
-    pytest.mark.clocks("failures"),
-    pytest.mark.real,
-    pytest.mark.long,
-    pytest.mark.timeout(3 * INSTALL_S),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures"), pytest.mark.timeout(3 * INSTALL_S)]
 
 
 def test_pipeline_equals_a_plain_count(three_peers: ThreePeers) -> None:

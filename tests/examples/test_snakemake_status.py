@@ -8,6 +8,9 @@ import pytest
 
 from tests.program import ROOT
 
+pytestmark = pytest.mark.slow
+
+
 RECORDING_GRID = """#!/bin/sh
 echo "$1" >> "$0.calls"
 echo '{"state":"running"}'

@@ -32,6 +32,7 @@ async def test_a_grid_without_files_pays_nothing(world: World, autojump_clock) -
     assert (world.messages, list(world.root.glob("*/files"))) == (0, [])
 
 
+@pytest.mark.slow
 async def test_of_three_who_race_to_write_the_first_file_one_wins(
     world: World, autojump_clock
 ) -> None:
@@ -56,6 +57,7 @@ async def test_catalogues_that_were_founded_apart_become_one(world: World, autoj
     assert sorted(found.values()) == [b"1", b"2", b"a", b"b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("survivor", range(3))
 async def test_any_one_of_three_can_read_all_that_was_put(
     world: World, autojump_clock, survivor: int
@@ -69,6 +71,7 @@ async def test_any_one_of_three_can_read_all_that_was_put(
         assert await last.files() == SOME
 
 
+@pytest.mark.slow
 async def test_both_sides_of_a_partition_write_and_only_the_majority_decides(
     world: World, autojump_clock
 ) -> None:
@@ -85,7 +88,7 @@ async def test_both_sides_of_a_partition_write_and_only_the_majority_decides(
     assert await a.files() == await c.files() == {"lock": b"a", "changed": b"3", "there": b"1"}
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_a_survivor_rebuilds_with_new_machines(world: World, autojump_clock) -> None:
     a, b, c = await world.add(3)
     await a.put(SOME)
@@ -99,7 +102,7 @@ async def test_a_survivor_rebuilds_with_new_machines(world: World, autojump_cloc
     assert await e.files() == SOME | {"new": b""}
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_after_a_power_cut_one_comes_back_long_before_the_others(
     world: World, autojump_clock
 ) -> None:
@@ -118,7 +121,7 @@ async def test_after_a_power_cut_one_comes_back_long_before_the_others(
     await world.heal()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", [False, True])
 async def test_those_who_handed_the_names_on_do_not_vouch_for_an_old_log(
     world: World, autojump_clock, restart: bool
@@ -161,7 +164,7 @@ async def test_a_branch_does_not_wait_for_revoked_voters(world: World, autojump_
     await survivor.put({"lock": b"first"}, overwrite=False)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_a_branch_is_not_confirmed_twice_by_the_same_machines(
     world: World, autojump_clock
 ) -> None:
@@ -193,7 +196,7 @@ async def test_a_branch_is_not_confirmed_twice_by_the_same_machines(
     assert list(await survivor.files()) == list("abcde")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_copies_spread_as_the_grid_grows_and_are_made_anew_as_it_shrinks(
     world: World, autojump_clock
 ) -> None:
@@ -213,6 +216,7 @@ async def test_copies_spread_as_the_grid_grows_and_are_made_anew_as_it_shrinks(
     assert await hosts[0].files() == SOME
 
 
+@pytest.mark.slow
 async def test_a_last_copy_does_not_wait_for_the_others_to_come_back(
     world: World, autojump_clock
 ) -> None:
@@ -240,6 +244,7 @@ async def test_a_copy_that_cannot_be_synced_is_not_promised_and_takes_no_room(
     await a.put({"last": b"fits"})
 
 
+@pytest.mark.slow
 async def test_a_full_grid_refuses_until_a_removal_has_freed_space(
     world: World, autojump_clock
 ) -> None:
@@ -275,6 +280,7 @@ def rot(path: Path, at: int) -> None:
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
+@pytest.mark.slow
 async def test_a_file_whose_every_copy_has_rotted_is_pieced_together(
     world: World, autojump_clock, monkeypatch
 ) -> None:
@@ -290,6 +296,7 @@ async def test_a_file_whose_every_copy_has_rotted_is_pieced_together(
     assert [path.read_bytes() for host in hosts for path in host.blobs()] == [data, data]
 
 
+@pytest.mark.slow
 async def test_the_last_copy_rots_and_is_never_read(world: World, autojump_clock) -> None:
     (a,) = await world.add(1)
     await a.put({"x": b"precious"})
@@ -313,7 +320,7 @@ async def test_the_only_holder_leaves(world: World, autojump_clock) -> None:
     assert await b.files() == SOME | {"new": b""}
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 40))]
 )

@@ -27,6 +27,9 @@ from tests.doubles.material import MEMBERSHIP, NOW_S, THIEF
 from tests.filesystem.test_catalogue import do, merge
 from tests.filesystem.world import Host, World, until
 
+pytestmark = pytest.mark.slow
+
+
 FILES = {"a": b"1", "b": b"2"}
 
 
@@ -51,10 +54,8 @@ async def assert_unchanged(world: World, liar: Host) -> None:
             assert await host.files() == FILES
 
 
-@pytest.mark.parametrize("replica", [True, pytest.param(False, marks=pytest.mark.long)])
-@pytest.mark.parametrize(
-    "history", [bytes(10), pytest.param(None, marks=pytest.mark.long)], ids=["older", "same"]
-)
+@pytest.mark.parametrize("replica", [True, False])
+@pytest.mark.parametrize("history", [bytes(10), None], ids=["older", "same"])
 async def test_a_worker_does_not_lead_by_its_own_word(
     world: World, autojump_clock, replica: bool, history: bytes | None
 ) -> None:
@@ -168,7 +169,6 @@ async def test_not_even_the_leader_makes_up_a_view(world: World, autojump_clock)
         assert not await is_signed()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("laptops", "workers"), [(1, 1), (1, 3), (2, 1), (4, 1)])
 async def test_workers_write_while_the_laptops_are_closed(
     world: World, autojump_clock, laptops: int, workers: int
@@ -186,7 +186,6 @@ async def test_workers_write_while_the_laptops_are_closed(
     await world.heal()
 
 
-@pytest.mark.long
 async def test_workers_that_never_met_the_others_lose_no_file(world: World, autojump_clock) -> None:
     a, b = await world.add(2, workers=True)
     b.side = 1
@@ -196,7 +195,6 @@ async def test_workers_that_never_met_the_others_lose_no_file(world: World, auto
     assert await b.files() == {"a": b"1", "b": b"2"}
 
 
-@pytest.mark.long
 async def test_a_laptop_finds_what_workers_wrote_that_it_never_met(
     world: World, autojump_clock
 ) -> None:

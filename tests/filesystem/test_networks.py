@@ -16,6 +16,8 @@ from grid.peer.home import Home, JoinOptions
 from simulations.host import PORT
 from tests.security.lab import Lab, Machine, simulated
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def options(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -30,6 +30,9 @@ from grid.ipc import file_requests
 from grid.storage.blobs.blob import blob_id
 from tests.filesystem.world import World, until
 
+pytestmark = pytest.mark.slow
+
+
 NAMES = "a", "a.b", "a0", "b", "é"
 """These names sort on both sides of "a/", where the borders of a folder are easy to get wrong."""
 

@@ -15,6 +15,9 @@ from grid.storage.loans import Loans
 from tests.cli import run_command
 from tests.filesystem.world import Host, World, until
 
+pytestmark = pytest.mark.slow
+
+
 SIZE = 100 << 10
 FILES = {name: name.encode() * SIZE for name in "abcde"}
 

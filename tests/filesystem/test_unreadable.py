@@ -14,6 +14,8 @@ from grid.replication.raft import effects as fx
 from grid.replication.raft.messages import Appended, Entry, Kind
 from tests.filesystem.world import QuickDisk, World
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("fault", ["garbage", "unknown event"])
 async def test_an_unreadable_catalogue_is_kept(world: World, autojump_clock, fault) -> None:

@@ -5,7 +5,7 @@ import pytest
 from tests.guests.machines import PATIENCE_S
 from tests.program import until
 
-pytestmark = [pytest.mark.real, pytest.mark.full]
+pytestmark = pytest.mark.full
 
 CACHED = """
 import os, grid

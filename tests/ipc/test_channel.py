@@ -26,6 +26,7 @@ def pair() -> Iterator[Pair]:
     peer.close()
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 200_000), st.integers(1, 3)), min_size=1, max_size=15))
 def test_frames_of_any_size_arrive_whole(sizes: list[tuple[int, int]]) -> None:
     one, two = socket.socketpair()

@@ -65,15 +65,17 @@ class SetTwin(RuleBasedStateMachine):
         assert RangeSet.from_compact(self.real.to_compact()) == self.real
 
 
-TestSetTwin = SetTwin.TestCase
+TestSetTwin = pytest.mark.slow(SetTwin.TestCase)
 TestSetTwin.settings = settings(deadline=None)
 
 
+@pytest.mark.slow
 @given(st.lists(pairs))
 def test_order_of_adds_does_not_matter(ranges: list[tuple[int, int]]) -> None:
     assert RangeSet(ranges) == RangeSet(reversed(ranges))
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(-3, 6), max_size=8))
 def test_decode_refuses_all_but_the_one_encoding(deltas: list[int]) -> None:
     try:

@@ -23,7 +23,10 @@ from tests import PATIENCE_S
 from tests.api.fake_peer import driving
 from tests.api.test_embedded import run
 
-pytestmark = pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="needs Linux")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="needs Linux"),
+]
 MIB = 1 << 20
 
 
@@ -139,7 +142,6 @@ def test_large_argument_goes_through_shared_memory(tmp_path: Path) -> None:
     assert [page.shared for page in pages] == [True, False]
 
 
-@pytest.mark.real
 def test_arguments_that_tasks_keep_and_change_stay_theirs(tmp_path: Path) -> None:
     """Memory is reused unless a task still refers to it. A task's changes stay private to it."""
     done = run(

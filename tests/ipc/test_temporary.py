@@ -14,6 +14,9 @@ from grid.ipc import temporary
 from tests import PATIENCE_S
 from tests.api.test_embedded import run
 
+pytestmark = pytest.mark.slow
+
+
 GIB = 1 << 30
 
 
@@ -61,7 +64,6 @@ def test_only_abandoned_folders_are_removed(places: list[Path]) -> None:
     living.remove()
 
 
-@pytest.mark.real
 def test_script_removes_the_folder_of_its_killed_grid(tmp_path: Path) -> None:
     script = """
         import os, grid
@@ -85,8 +87,6 @@ print([len(each) for each in grid.map(work, [bytes(3_000_000)] * 2, [shared] * 2
 """
 
 
-@pytest.mark.real
-@pytest.mark.long
 @pytest.mark.parametrize(
     "command",
     ['"$0" job.py', 'GRID_IN_PROCESS=1 "$0" job.py', '"$0" -m cli submit --local 2 job.py'],

@@ -52,6 +52,7 @@ def packed(command: Command) -> tuple[list[Call], set[str], list[str]]:
     return calls, {name for name in names if not name.startswith(".")}, submission.notes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dashes", [False, True])
 @pytest.mark.parametrize(
     ("name", "text"),

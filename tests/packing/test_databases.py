@@ -24,6 +24,9 @@ from grid.packing.pack import pack
 from grid.packing.submission import TARBALL
 from grid.storage.blobs.manifest import Manifest
 
+pytestmark = pytest.mark.slow
+
+
 ROWS = "CREATE TABLE t(v); INSERT INTO t VALUES (1); PRAGMA wal_checkpoint; INSERT INTO t VALUES (2), (3);"
 UNFINISHED = "PRAGMA cache_size = 1; BEGIN; DELETE FROM t; INSERT INTO t VALUES (zeroblob(99999));"
 WAL = "PRAGMA journal_mode = wal; PRAGMA wal_autocheckpoint = 0;"

@@ -18,6 +18,9 @@ from grid.worker.tarball import unpack
 from tests.compiler import compile_c, compile_library
 from tests.packing.test_pack import desk, members, packed, told, write
 
+pytestmark = pytest.mark.slow
+
+
 __all__ = ["desk"]
 
 LOADS = "import ctypes\nprint(ctypes.CDLL('./libfront.so').front())"

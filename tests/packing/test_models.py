@@ -19,7 +19,7 @@ from grid.packing.staging import Recipient
 from grid.protocol import features
 from tests.e2e.files.hub import TOKEN, Hub
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 FILES = {
     ".gitattributes": b"hidden",
@@ -185,7 +185,6 @@ def test_restricted_models_come_with_a_token_and_from_the_cache_when_the_hub_is_
                 submitted("hf://org/other")
 
 
-@pytest.mark.long
 def test_uv_supplies_the_library_if_it_is_not_installed(
     server: Hub, monkeypatch: pytest.MonkeyPatch
 ) -> None:

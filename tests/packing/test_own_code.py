@@ -18,6 +18,9 @@ from grid.packing.pack import Submission, pack
 from tests.packing.projects import environment, install_editable
 from tests.packing.test_pack import desk, members, packed, refused, told, write
 
+pytestmark = pytest.mark.slow
+
+
 __all__ = ["desk"]
 
 PROJECT = '[project]\nname = "lab-tool"\nversion = "1.2"\n'

@@ -18,6 +18,8 @@ from hypothesis import strategies as st
 from grid.ipc import patterns
 from grid.packing.pack import PackError, Submission, pack
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:

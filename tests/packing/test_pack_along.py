@@ -11,6 +11,9 @@ from grid.ipc.errors import PackError
 from grid.packing.pack import pack
 from tests.packing.test_pack import desk, manifest, members, packed, refused, told, write
 
+pytestmark = pytest.mark.slow
+
+
 __all__ = ["desk"]
 
 HOME = (

@@ -18,6 +18,9 @@ from tests.packing.test_commands import read
 from tests.packing.test_pack import desk, manifest, members, packed, refused, write
 from tests.packing.test_unsent import fill, names, of_command
 
+pytestmark = pytest.mark.slow
+
+
 __all__ = ["desk"]
 
 

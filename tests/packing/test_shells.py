@@ -12,6 +12,9 @@ import pytest
 from grid.ipc.errors import PackError
 from grid.packing.commands.placeholders import Template
 
+pytestmark = pytest.mark.slow
+
+
 ODD = "a  b; $(touch ran) `touch ran` 'c' * !d"
 
 
@@ -67,7 +70,6 @@ def test_name_is_refused_where_it_would_be_an_option(start):
         command(f"{start} {{}}", "-ctouch ran")
 
 
-@pytest.mark.real
 @pytest.mark.parametrize("shell", ["sh", "tcsh", "fish"])
 def test_hint_passes_any_name_unchanged(shell, tmp_path):
     with pytest.raises(PackError) as caught:
@@ -80,7 +82,6 @@ def test_hint_passes_any_name_unchanged(shell, tmp_path):
         assert subprocess.check_output(command(line, item), cwd=tmp_path, text=True) == item
 
 
-@pytest.mark.real
 @pytest.mark.parametrize(
     "shell", ["bash", "dash", "zsh", "mksh", "ksh93", "yash", "busybox sh", "tcsh", "fish"]
 )

@@ -27,6 +27,8 @@ from grid.platform.files import copy_some
 from grid.storage.blobs.blob import CHUNK_BYTES, blob_id
 from grid.storage.blobs.manifest import Manifest, names_in
 
+pytestmark = pytest.mark.slow
+
 
 class Desk:
     """Submits the folder `data` to a peer that is a dictionary of packs."""

@@ -20,6 +20,9 @@ from grid.packing.pack import Submission
 from tests.packing.test_commands import read
 from tests.packing.test_pack import desk, packed, write
 
+pytestmark = pytest.mark.slow
+
+
 __all__ = ["desk"]
 
 

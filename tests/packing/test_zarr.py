@@ -16,6 +16,9 @@ from grid.ipc.patterns import PACK_BYTES, ZARR_METADATA
 from tests.packing import test_commands
 from tests.packing.test_pack import desk, manifest, members, packed, refused, write
 
+pytestmark = pytest.mark.slow
+
+
 __all__ = ["desk"]
 
 STORE = {f"sea.zarr/{name}" for name in (".zgroup", ".zmetadata", "t/.zarray", "t/.zattrs", "t/0")}

@@ -70,6 +70,7 @@ def test_a_job_that_leaves_many_files_can_tell_its_end() -> None:
         unpack_outcome(b"x")
 
 
+@pytest.mark.slow
 def test_a_job_with_many_stages_can_tell_its_end() -> None:
     """A script that calls `map` in a loop can have tens of thousands of stages."""
     stages = [Stage(index=at, name="f", total=1, done=1, failed=0) for at in range(50_000)]

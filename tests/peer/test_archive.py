@@ -237,6 +237,7 @@ async def test_file_that_several_jobs_left_counts_once_and_stays_for_the_last(ma
     assert not machine.store.has(blob)
 
 
+@pytest.mark.slow
 async def test_start_reads_no_folder_that_the_index_knows_and_old_jobs_are_found(
     machine, monkeypatch
 ):
@@ -259,6 +260,7 @@ async def test_start_reads_no_folder_that_the_index_knows_and_old_jobs_are_found
     assert len(machine.archive._loaded) == archive.LOADED_MAX
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", [True, False])
 @pytest.mark.parametrize(
     "damage",
@@ -302,6 +304,7 @@ async def test_folders_that_came_went_or_changed_while_the_peer_was_off(machine)
     assert len(list((machine.home / "jobs").iterdir())) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", [True, False])
 @pytest.mark.parametrize("name", ["spec", "outcome"])
 @pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"\xff")])

@@ -24,6 +24,9 @@ from simulations.programs import Function
 from simulations.scenario import Scenario
 from tests.peer import test_links
 
+pytestmark = pytest.mark.slow
+
+
 GIB = 1 << 30
 
 

@@ -41,6 +41,7 @@ async def admitted(lab: Lab, inviter: Machine) -> Machine:
     return new
 
 
+@pytest.mark.slow
 @simulated
 async def test_admitted_machine_is_found_again_after_each_restart(lab: Lab) -> None:
     desk = await lab.join()
@@ -54,6 +55,7 @@ async def test_admitted_machine_is_found_again_after_each_restart(lab: Lab) -> N
         await lab.together(desk, vm)
 
 
+@pytest.mark.slow
 @simulated
 async def test_invite_names_a_member_that_answers_and_may_admit(lab: Lab) -> None:
     desk, laptop = await lab.row("member")
@@ -72,6 +74,7 @@ async def test_invite_names_a_member_that_answers_and_may_admit(lab: Lab) -> Non
         await worker.ask("admit", {"address": vm.name})
 
 
+@pytest.mark.slow
 @simulated
 async def test_member_finds_its_moved_grid_by_via(lab: Lab) -> None:
     desk, laptop = await lab.row("member")

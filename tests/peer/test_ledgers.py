@@ -29,6 +29,7 @@ def test_meter_counts_what_is_held_but_not_a_long_sleep():
     assert meter.take(105 + DAY_S) == {ANN: (GAP_S_MAX, 0)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("days", [0.1, 2.9, 3.4, 30, 62.2, 300])
 def test_a_period_has_exactly_its_hours_however_old_entries_were_merged(days):
     hours = [NOW_S - HOUR_S * back for back in range(500 * 24, -1, -1)]

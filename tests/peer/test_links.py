@@ -121,6 +121,7 @@ def block_tcp(story, one, other):
     return unblock
 
 
+@pytest.mark.slow
 def test_two_homes_are_relayed_and_the_doctor_finds_no_fault(play):
     async def plot(story, vm, desk, laptop):
         story.homes(desk, laptop)
@@ -148,6 +149,7 @@ def test_two_homes_are_relayed_and_the_doctor_finds_no_fault(play):
     play(plot)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kinds", "why", "remedy"),
     [
@@ -175,6 +177,7 @@ def test_two_homes_without_a_relay_are_unreachable_until_one_is_off(play, kinds,
     play(plot, **kinds)
 
 
+@pytest.mark.slow
 def test_explain_names_the_machine_that_the_leader_cannot_reach(play):
     async def plot(story, desk, vm, laptop):
         story.homes(desk, laptop)
@@ -189,6 +192,7 @@ def test_explain_names_the_machine_that_the_leader_cannot_reach(play):
     play(plot, no_relay="h1")
 
 
+@pytest.mark.slow
 def test_machine_that_answers_only_by_udp_is_not_silently_alone(play):
     async def plot(story, desk, laptop):
         unblock = block_tcp(story, desk, laptop)
@@ -222,6 +226,7 @@ def test_machine_that_reaches_nobody_says_why(play):
     play(plot, 2)
 
 
+@pytest.mark.slow
 def test_firewall_and_blocked_udp_are_notes_with_the_command(play):
     async def plot(story, desk, guarded, deaf):
         guarded.network.firewalled, deaf.network.has_udp = True, False
@@ -239,6 +244,7 @@ def test_firewall_and_blocked_udp_are_notes_with_the_command(play):
     play(plot)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("power", [True, False])
 def test_machine_that_is_off_is_gone_and_never_unreachable(play, power):
     async def plot(story, vm, desk, laptop):
@@ -254,6 +260,7 @@ def test_machine_that_is_off_is_gone_and_never_unreachable(play, power):
     play(plot)
 
 
+@pytest.mark.slow
 def test_status_dials_unconnected_members_once_for_their_resources(play, monkeypatch):
     monkeypatch.setattr(limits, "NEIGHBOURS", 2)
 

@@ -1,5 +1,7 @@
 """Tests the one spelling of an owner."""
 
+import pytest
+
 from grid.peer.owners import OWNERS_MAX, Owners
 
 ADA, LAPTOP, OTHER = "a" * 40, "b" * 40, "c" * 40
@@ -20,6 +22,7 @@ def test_owners_with_one_user_name_are_told_apart():
     assert owners.label(ADA, "") == "pi/aaaaaaaa"
 
 
+@pytest.mark.slow
 def test_damaged_file_is_replaced_and_a_full_one_still_opens(tmp_path):
     (tmp_path / "owners").write_text("{")
     owners = Owners(tmp_path / "owners")

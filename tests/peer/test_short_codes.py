@@ -17,6 +17,8 @@ from tests.transport.support import Grid, World
 from tests.transport.test_join import invite_to
 from tests.transport.test_mesh import peers
 
+pytestmark = pytest.mark.slow
+
 
 async def test_the_invite_is_revoked_if_the_machine_never_joins(autojump_clock: Any) -> None:
     world, grid = World(memory=True), Grid()

@@ -10,6 +10,9 @@ import pytest
 
 from grid.platform import activity
 
+pytestmark = pytest.mark.slow
+
+
 HOLD = (
     "import fcntl, os, sys, termios\n"
     "if sys.argv[2] == 'stranger' and os.fork(): sys.exit()\n"

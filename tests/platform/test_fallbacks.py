@@ -14,6 +14,9 @@ import pytest
 from grid.platform import features, files, memory, processes, resources, sockets
 from tests import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
+
 ON_LINUX = features.HAS_PROC
 
 

@@ -16,6 +16,9 @@ from tests import PATIENCE_S
 from tests.platform.bare.sitecustomize import LINUX_ONLY, LINUX_ONLY_IN_C
 from tests.program import ROOT
 
+pytestmark = pytest.mark.slow
+
+
 # `cli/__init__.py` is listed only because it checks whether it runs on Windows.
 MAY_USE_LINUX = ("grid/platform/", "grid/worker/sandbox/", "cli/__init__.py")
 NAME = re.compile("|".join([*LINUX_ONLY.values(), LINUX_ONLY_IN_C, "epoll", "madvise"]))

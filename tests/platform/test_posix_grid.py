@@ -22,7 +22,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import NO_PACKAGES, Done, Grid, Peer, runs, tree, until
 from tests.program import ROOT, shell
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 WAYS = {
     "removed": {"PYTHONPATH": f"{Path(__file__).with_name('bare')}:{ROOT}", features.VARIABLE: ""},
@@ -52,9 +52,7 @@ grid.output("result.txt").write_text("done")
 PRINTED = "task 1\ntask 2\n[False, False] False\nabab\n[20971520]\nWorkerDied\n"
 
 
-both_ways = pytest.mark.parametrize(
-    "way", ["removed", pytest.param("forced", marks=pytest.mark.long)]
-)
+both_ways = pytest.mark.parametrize("way", ["removed", "forced"])
 
 
 @pytest.fixture
@@ -102,7 +100,6 @@ def test_script_runs_on_the_embedded_grid(posix):
     runs(Done(done.returncode, done.stdout, done.stderr), PRINTED)
 
 
-@pytest.mark.long
 @both_ways
 def test_doctor_and_a_submitted_script(posix):
     peer = machine(posix).start("--cores", "1")
@@ -113,7 +110,6 @@ def test_doctor_and_a_submitted_script(posix):
     assert [path.read_text() for path in peer.folder.rglob("result.txt")] == ["done"]
 
 
-@pytest.mark.long
 def test_tasks_that_each_read_and_rewrite_a_file_lose_no_update_silently(posix):
     script = """
 import pathlib, grid
@@ -125,7 +121,6 @@ list(grid.map(lambda letter: path.write_text(letter + path.read_text()), "xy"))
     assert "changed 'input.txt' in place" in done.err
 
 
-@pytest.mark.long
 def test_process_with_linuxs_facilities_sends_large_arguments_to_such_a_peer(posix):
     peer = machine(posix).start()
     script = (
@@ -144,7 +139,6 @@ def test_process_with_linuxs_facilities_sends_large_arguments_to_such_a_peer(pos
     runs(Done(done.returncode, done.stdout, done.stderr), "[20971520]\n")
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_others_work_for_a_job_and_finish_it_when_its_leader_dies(posix, tmp_path):
     first = machine(posix).start()
@@ -162,7 +156,6 @@ def test_others_work_for_a_job_and_finish_it_when_its_leader_dies(posix, tmp_pat
     until(lambda: others[1].show(job)["leader"] != first.id, "the third peer knows the new leader")
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_workers_end_when_their_fork_server_is_killed(posix, tmp_path):
     peer, gate = machine(posix).start(), Gate(tmp_path / "gate")

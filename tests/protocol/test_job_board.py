@@ -263,7 +263,7 @@ class Twin(RuleBasedStateMachine):
         assert len(self.real) == len(self.twin)
 
 
-TestTwin = Twin.TestCase
+TestTwin = pytest.mark.slow(Twin.TestCase)
 TestTwin.settings = settings(max_examples=40, stateful_step_count=30, deadline=None)
 
 

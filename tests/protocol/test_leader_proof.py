@@ -149,6 +149,7 @@ def confirmed(branch: Branch) -> Branch:
     return msgspec.structs.replace(branch, shown=len(branch.ancestors))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_shortened_ancestry_ranks_near_rivals_as_the_whole_one_does(seed, monkeypatch) -> None:
     """A history loses its majority again and again. A rival may branch off at each of its steps."""

@@ -169,6 +169,7 @@ EXAMPLES: list[Message] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
 def test_every_message_survives_the_wire(message: Message) -> None:
     assert decode(encode(message)) == message

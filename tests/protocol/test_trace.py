@@ -35,6 +35,7 @@ def run(recorder, clock, seconds, row=0, size=0):
     recorder.add(span)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [1, 8, lane_recorder.ROWS_MAX])
 def test_a_long_job_gets_coarser_but_keeps_its_sums_and_its_slow_task(rows):
     clock, rng = Clock(), random.Random(rows)

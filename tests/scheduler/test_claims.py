@@ -200,7 +200,7 @@ class Naive(RuleBasedStateMachine):
             assert set(self.real.held(peer, 0).indexes()) == self.claimed.get(peer, set())
 
 
-TestNaive = Naive.TestCase
+TestNaive = pytest.mark.slow(Naive.TestCase)
 TestNaive.settings = settings(max_examples=80, stateful_step_count=40, deadline=None)
 
 

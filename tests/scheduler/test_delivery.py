@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -142,7 +143,7 @@ class UnorderedTwin(Twin):
     ordered = False
 
 
-TestOrdered = Twin.TestCase
+TestOrdered = pytest.mark.slow(Twin.TestCase)
 TestOrdered.settings = settings(max_examples=50, stateful_step_count=60, deadline=None)
-TestUnordered = UnorderedTwin.TestCase
+TestUnordered = pytest.mark.slow(UnorderedTwin.TestCase)
 TestUnordered.settings = settings(max_examples=50, stateful_step_count=60, deadline=None)

@@ -62,12 +62,14 @@ def other_files_naming(feature: str) -> list[str]:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("feature", FEATURES)
 def test_feature_does_not_spread_to_more_files(feature: str) -> None:
     files = other_files_naming(feature)
     assert 0 < len(files) <= FEATURES[feature].files_max, "\n".join(files)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("feature", [name for name in FEATURES if name != "gpus"])
 def test_run_of_a_job_names_no_extension(feature: str) -> None:
     assert "grid/scheduler/job_run.py" in words_by_file()

@@ -276,7 +276,7 @@ class DictTwin(RuleBasedStateMachine):
         assert set(stage.attempts) | set(stage.lost) <= set(wanted)
 
 
-TestDictTwin = DictTwin.TestCase
+TestDictTwin = pytest.mark.slow(DictTwin.TestCase)
 TestDictTwin.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
 
 

@@ -110,6 +110,7 @@ async def test_long_list_of_files_goes_into_pages(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "name", "fits"),
     [
@@ -174,6 +175,7 @@ async def test_stubs_are_named_without_being_read(tmp_path: Path) -> None:
     assert (len(kept.files), len(store), kept.error) == (4, 1, "")
 
 
+@pytest.mark.slow
 async def test_outcome_of_very_many_large_files_fits_into_the_log(tmp_path: Path) -> None:
     files = output_files._FileList(BlobStore(tmp_path, 1 << 30), "outcome")
     for number in range(100_000):

@@ -241,6 +241,7 @@ async def test_reader_that_does_not_read_gets_no_more_than_its_credit(
     assert len(world.driver.results()) == sent + 2
 
 
+@pytest.mark.slow
 async def test_unread_results_are_spilled_and_come_back_whole(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

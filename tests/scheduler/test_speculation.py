@@ -558,6 +558,7 @@ async def gone_bad(world: World) -> None:
     world.stop(half_dead)
 
 
+@pytest.mark.slow
 async def test_paused_half_dead_and_slow_peers_do_not_hold_a_stage_up(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
@@ -574,7 +575,7 @@ async def test_paused_half_dead_and_slow_peers_do_not_hold_a_stage_up(
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_without_copies_a_half_dead_peer_holds_the_stage_up(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
@@ -586,6 +587,7 @@ async def test_without_copies_a_half_dead_peer_holds_the_stage_up(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slots", [0, 1])
 async def test_last_long_task_of_a_slow_peer_is_run_elsewhere_and_dropped_there(
     tmp_path: Path, autojump_clock: trio.testing.MockClock, slots: int
@@ -617,6 +619,7 @@ async def test_tasks_stuck_in_the_leaders_own_worker_are_run_by_a_thief(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_impure_tasks_never_run_twice_however_slow(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
@@ -632,6 +635,7 @@ async def test_impure_tasks_never_run_twice_however_slow(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_peer_that_wakes_up_again_changes_nothing(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:

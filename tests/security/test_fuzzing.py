@@ -11,7 +11,7 @@ import pytest
 
 from tests.security.fuzz import parsers, sockets
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("count", [20_000, pytest.param(1_000_000, marks=pytest.mark.full)])
@@ -22,7 +22,6 @@ def test_no_parser_is_surprised(tmp_path: Path, count: int) -> None:
     assert figures["accepted"] > count // 10, "the inputs don't get past the first checks"
 
 
-@pytest.mark.real
 @pytest.mark.parametrize("count", [2_000, pytest.param(100_000, marks=pytest.mark.full)])
 def test_a_peer_outlasts_nonsense_at_all_its_sockets(tmp_path: Path, count: int) -> None:
     figures, faults = sockets.run(tmp_path, count, seed=1)

@@ -34,6 +34,7 @@ async def minted(lab: Lab, by: Membership, at: Machine, made: Machine | None = N
 # ---- invites ----
 
 
+@pytest.mark.slow
 @simulated
 async def test_invite_and_its_use_survive_restarts_of_the_only_member(lab: Lab) -> None:
     founder = await lab.join()
@@ -47,7 +48,7 @@ async def test_invite_and_its_use_survive_restarts_of_the_only_member(lab: Lab) 
         await lab.join(invite)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @simulated
 async def test_invite_used_on_both_sides_of_a_partition_lets_one_stay(lab: Lab) -> None:
     founder, other = await lab.row("member")
@@ -61,6 +62,7 @@ async def test_invite_used_on_both_sides_of_a_partition_lets_one_stay(lab: Lab) 
     await lab.soon(lambda: "used by another machine" in loser.why_out)
 
 
+@pytest.mark.slow
 @simulated
 async def test_revoked_invite_is_refused_by_every_member(lab: Lab) -> None:
     founder, other = await lab.row("member")
@@ -81,6 +83,7 @@ async def test_revoked_invite_is_refused_by_every_member(lab: Lab) -> None:
 # ---- revocation ----
 
 
+@pytest.mark.slow
 @simulated
 async def test_revocation_reaches_everybody_also_who_was_off(lab: Lab) -> None:
     founder, bad, child, off = await lab.row("member", "member", "worker")
@@ -100,6 +103,7 @@ async def test_revocation_reaches_everybody_also_who_was_off(lab: Lab) -> None:
     assert "the machine that let it in was revoked" in (await minted(lab, stolen, off)).why_out
 
 
+@pytest.mark.slow
 @simulated
 async def test_revoked_machine_that_will_not_stop_is_cut_off(lab: Lab) -> None:
     founder = await lab.join()
@@ -120,7 +124,7 @@ async def test_revoked_machine_that_will_not_stop_is_cut_off(lab: Lab) -> None:
         await lab.join(invite)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @simulated
 async def test_revocation_beats_renewal_and_admission_where_it_was_not_known(lab: Lab) -> None:
     founder, admin, bad = await lab.row("admin", "member")
@@ -138,7 +142,7 @@ async def test_revocation_beats_renewal_and_admission_where_it_was_not_known(lab
     await lab.soon(lambda: all(each.why_out for each in (bad, before, renewed, invited)))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @simulated
 async def test_revoking_with_the_invited_spares_only_who_is_kept(lab: Lab) -> None:
     founder, bad, child, grandchild = await lab.row("member", "member", "member")
@@ -148,7 +152,7 @@ async def test_revoking_with_the_invited_spares_only_who_is_kept(lab: Lab) -> No
     await lab.together(founder, grandchild)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @simulated
 async def test_stolen_founder_is_revoked_with_the_recovery_key(lab: Lab) -> None:
     founder, desk, old = await lab.row("member", "worker")
@@ -173,7 +177,7 @@ async def test_stolen_founder_is_revoked_with_the_recovery_key(lab: Lab) -> None
     await lab.together(fresh, desk, old, await lab.join(await desk.invite()))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @simulated
 async def test_machines_say_so_when_two_admins_have_revoked_each_other(lab: Lab) -> None:
     founder, admin, one, other = await lab.row("admin", "member", "member")
@@ -208,7 +212,7 @@ async def revoke_in_a_row(lab: Lab, machines: int, pause_s: float) -> None:
     assert all(each.up for each in row)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @simulated
 async def test_revocation_reaches_a_row_that_is_longer_than_a_chain_may_be(lab: Lab) -> None:
     with pytest.MonkeyPatch.context() as patch:
@@ -217,7 +221,6 @@ async def test_revocation_reaches_a_row_that_is_longer_than_a_chain_may_be(lab: 
         await revoke_in_a_row(lab, 10, pause_s=4)
 
 
-@pytest.mark.long
 @pytest.mark.full
 @simulated
 async def test_revocation_reaches_forty_machines_that_joined_in_a_row(lab: Lab) -> None:
@@ -227,6 +230,7 @@ async def test_revocation_reaches_forty_machines_that_joined_in_a_row(lab: Lab) 
 # ---- renewal ----
 
 
+@pytest.mark.slow
 @simulated
 async def test_grid_outlives_its_founders_certificate(lab: Lab) -> None:
     founder, desk, worker = await lab.row("member", "worker")
@@ -247,6 +251,7 @@ async def test_grid_outlives_its_founders_certificate(lab: Lab) -> None:
         )
 
 
+@pytest.mark.slow
 @simulated
 async def test_worse_certificate_is_not_adopted(lab: Lab) -> None:
     founder, _, victim = await lab.row("member", "member")

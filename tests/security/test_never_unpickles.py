@@ -21,7 +21,7 @@ from tests.e2e.grids import Grid, runs
 from tests.examples.harness import INSTALL_S, share_environments
 from tests.program import ROOT
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 USERS = ("grid.api", "grid.data", "grid.worker.child", "grid.packing.commands.late")
 """The code that runs in a job's processes. It is followed only as far as other code uses it."""
@@ -160,7 +160,6 @@ print(*(type(each).__name__ for each in grid.map(task, [0, 2], return_exceptions
 """
 
 
-@pytest.mark.real
 def test_an_audit_hook_sees_no_unpickling(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with Grid(tmp_path) as grid:
         monkeypatch.setattr("tests.e2e.grids.PROGRAM", [sys.executable, "-c", WATCHED])

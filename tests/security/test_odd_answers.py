@@ -45,6 +45,9 @@ from tests.security.fuzz.member import JOB, member_beside
 from tests.security.fuzz.parsers import HARMFUL
 from tests.security.lab import Lab, simulated
 
+pytestmark = pytest.mark.slow
+
+
 PRESENCE = SimpleNamespace(name=lambda peer: "desk", names=lambda peers: "desk", gone=dict)
 COMMANDS: dict[str, list[Callable[..., None]]] = {
     "show": [jobs.show, results.wait],
@@ -165,8 +168,6 @@ def run(command: Callable[..., None]) -> None:
             raise
 
 
-@pytest.mark.long
-@pytest.mark.real
 def test_no_answer_breaks_a_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

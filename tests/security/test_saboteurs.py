@@ -90,6 +90,7 @@ def world(kind: Saboteur, seed: int, peers: int, tasks: int) -> Counter[str]:
     return total
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_peer_that_turns_liar_once_trusted_gets_nothing_through(seed: int) -> None:
     assert (
@@ -126,7 +127,7 @@ def test_results_do_not_wait_long_for_later_ones() -> None:
     ]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [3, pytest.param(30, marks=pytest.mark.full)])
 @pytest.mark.parametrize("share", [1, 0.3, 0.1, 0.03, 0.02, 0.01, 0.003])
 def test_a_tenth_of_saboteurs_at_any_rate(share: float, seeds: int) -> None:

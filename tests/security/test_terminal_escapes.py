@@ -76,8 +76,7 @@ def on_a_terminal(peer: Peer, *words: str) -> str:
     return data.decode()
 
 
-@pytest.mark.long
-@pytest.mark.real
+@pytest.mark.slow
 def test_a_job_can_not_drive_the_terminal_and_a_pipe_gets_every_byte(tmp_path: Path) -> None:
     with Grid(tmp_path) as grid:
         peer = grid.found()

@@ -313,7 +313,7 @@ def test_mode_that_makes_no_sense_is_refused(text: str) -> None:
         parse_mode(text)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["once-trusted", "always"])
 def test_saboteur_is_caught_and_no_wrong_result_has_status_0(kind: str) -> None:
     report = sabotage.run(kind, seed=1, peers=4, tasks=800)

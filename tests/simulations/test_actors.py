@@ -17,6 +17,8 @@ from simulations.programs import Function
 from simulations.scenario import Job
 from tests.simulations import test_takeover
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def reads(monkeypatch):
@@ -62,7 +64,6 @@ async def answered(host, story, count):
             await trio.sleep(0.05)
 
 
-@pytest.mark.long
 def test_tickets_are_exact_when_reruns_read_their_answers_from_volumes(reads):
     assert world.run(scenario.load("actors"), 6).violations == []
     assert reads

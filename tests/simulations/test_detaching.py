@@ -14,6 +14,9 @@ from simulations.scenario import Job
 from tests.simulations import test_takeover
 from tests.simulations.test_takeover import play
 
+pytestmark = pytest.mark.slow
+
+
 PATIENT = {"alone-after": 3600.0}
 """With this option, a job that holds its output back doesn't end within a test."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager
 
+import pytest
 import trio
 
 from grid.protocol.job import JobId
@@ -11,6 +12,8 @@ from grid.scheduler import job_run
 from grid.scheduler.summary import progress_of
 from simulations.scenario import Job
 from tests.simulations import test_takeover
+
+pytestmark = pytest.mark.slow
 
 
 def test_leader_lists_the_same_stages_as_the_replicas_while_it_cleans_up(monkeypatch):

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from simulations.experiments import envelope
+
+pytestmark = pytest.mark.slow
 
 
 def test_every_slot_runs_a_task_at_the_same_time():

@@ -26,6 +26,9 @@ from simulations.scenario import Job, Scenario
 from simulations.scene import SimJob
 from tests.simulations import test_takeover
 
+pytestmark = pytest.mark.slow
+
+
 FEATURE = "teleport"
 RELEASES = {
     "N": (*features.SUPPORTED, FEATURE),
@@ -37,7 +40,6 @@ RELEASES = {
 is this one. "o" is the last release below the floor, and "f" is one without any features.
 """
 JOB = Job("uses", 24, 1.0)
-long = pytest.mark.long
 
 
 class Story(test_takeover.Story):
@@ -263,7 +265,7 @@ def test_an_old_machines_job_runs_with_newer_helpers(play):
     play(plot, "oto")
 
 
-@pytest.mark.parametrize("strict", [False, pytest.param(True, marks=long)])
+@pytest.mark.parametrize("strict", [False, True])
 def test_an_upgraded_leader_takes_the_old_machines_out_until_they_are_upgraded(play, strict):
     async def plot(story, laptop, new, old):
         await story.begin_old_job(strict=strict)
@@ -282,7 +284,6 @@ def test_an_upgraded_leader_takes_the_old_machines_out_until_they_are_upgraded(p
     play(plot, "oto")
 
 
-@long
 def test_a_helper_passes_no_tasks_of_a_job_with_a_raised_floor_to_an_old_machine(play):
     async def plot(story, laptop, one, old, two):
         await story.begin_old_job()
@@ -305,7 +306,6 @@ Raft group changes one member every quarter of a second.
 """
 
 
-@long
 @pytest.mark.parametrize("after_s", MOMENTS)
 def test_the_leader_dies_while_it_raises_the_floor(play, after_s):
     async def plot(story, *hosts):
@@ -320,7 +320,6 @@ def test_the_leader_dies_while_it_raises_the_floor(play, after_s):
     play(plot, "otoot", seed=MOMENTS.index(after_s))
 
 
-@long
 @pytest.mark.parametrize("release", "of")
 def test_a_leader_that_cannot_run_an_old_job_hands_it_back_to_an_old_machine(play, release):
     async def plot(story, laptop, new, old):

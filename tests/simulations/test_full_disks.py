@@ -10,6 +10,8 @@ import trio
 from tests.simulations.test_detaching import PATIENT
 from tests.simulations.test_takeover import play
 
+pytestmark = pytest.mark.slow
+
 
 def leader_first(hosts):
     return sorted(hosts, key=lambda host: not host.peer.jobs.led)

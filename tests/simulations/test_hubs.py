@@ -10,6 +10,9 @@ from simulations import world
 from simulations.checks import Checks
 from simulations.scenario import Job, Scenario
 
+pytestmark = pytest.mark.slow
+
+
 PEERS = 7
 
 

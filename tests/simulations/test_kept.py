@@ -20,7 +20,9 @@ from simulations.programs import file_of, input_of
 from simulations.scenario import Job, Scenario
 from tests.simulations import test_takeover
 
-long = pytest.mark.long
+pytestmark = pytest.mark.slow
+
+
 JOB = Job("files", 8, 0.5)
 LARGE = blake3(file_of(7)).digest()
 INPUTS = [blake3(input_of(number)).digest() for number in range(JOB.tasks)]
@@ -86,7 +88,6 @@ def play(monkeypatch):
     return play
 
 
-@long
 @pytest.mark.parametrize("how", ["kill", "leave"])
 def test_results_outlast_every_machine_that_had_them(play, how):
     async def plot(story, *hosts):
@@ -113,7 +114,6 @@ def test_one_copy_moves_to_a_machine_that_is_not_borrowed(play):
     play(plot, 3, borrowed=(1, 2))
 
 
-@long
 def test_show_counts_the_files_that_no_reachable_machine_has(play):
     async def plot(story, *hosts):
         await story.finish(hosts[0])
@@ -148,7 +148,6 @@ def test_last_keeper_needs_force_to_forget_its_membership(play):
     play(plot, 1)
 
 
-@long
 @pytest.mark.parametrize("has_ended_there", [False, True])
 def test_machine_that_was_off_drops_a_forgotten_job_with_its_inputs(play, has_ended_there):
     async def plot(story, laptop, desk, other):
@@ -177,7 +176,6 @@ def test_machine_that_was_off_drops_a_forgotten_job_with_its_inputs(play, has_en
     play(plot, 3)
 
 
-@long
 @pytest.mark.parametrize("offline_s", [0, 30])
 def test_machine_that_missed_the_end_learns_it_after_all_other_replicas_have_left(play, offline_s):
     async def plot(story, laptop, desk, *others):
@@ -224,7 +222,6 @@ def test_machine_that_was_off_finds_an_ended_job_through_a_neighbour_without_it(
     test_takeover.play(plot, 5)
 
 
-@long
 def test_first_large_file_does_not_wait_for_the_laptop_that_was_closed(play):
     async def plot(story, laptop, desk):
         assert (await story.detach())["can_close"]
@@ -235,7 +232,6 @@ def test_first_large_file_does_not_wait_for_the_laptop_that_was_closed(play):
     play(plot, 2)
 
 
-@long
 def test_expiry_stops_a_replica_but_deletes_no_other_machines_results(play):
     async def plot(story, laptop, desk, patient):
         await story.detach()
@@ -256,7 +252,6 @@ def test_expiry_stops_a_replica_but_deletes_no_other_machines_results(play):
     play(plot, 3)
 
 
-@long
 def test_only_the_owners_signed_order_removes_a_job(play):
     async def plot(story, laptop, desk, stranger):
         await story.finish(laptop)
@@ -281,7 +276,6 @@ def test_only_the_owners_signed_order_removes_a_job(play):
     play(plot, 3, one_owner=False)
 
 
-@long
 def test_inputs_stay_until_the_last_job_that_has_them_is_forgotten(play):
     async def plot(story, laptop, desk, other):
         await story.finish(laptop)

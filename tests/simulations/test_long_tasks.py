@@ -16,6 +16,9 @@ from simulations.programs import Function
 from simulations.scenario import Job, Scenario
 from tests.simulations import test_takeover
 
+pytestmark = pytest.mark.slow
+
+
 STEPS = 30
 
 
@@ -87,7 +90,6 @@ def test_task_of_a_killed_machine_loses_at_most_one_step(play, monkeypatch, vict
     play(plot)
 
 
-@pytest.mark.long
 def test_task_keeps_running_and_saving_when_only_the_leader_dies(play):
     async def plot(story, first, *others):
         await story.detach()
@@ -106,7 +108,6 @@ def test_task_keeps_running_and_saving_when_only_the_leader_dies(play):
     play(plot)
 
 
-@pytest.mark.long
 def test_tasks_resume_after_a_power_cut(play):
     async def plot(story, *hosts):
         await story.detach()
@@ -127,7 +128,6 @@ def test_tasks_resume_after_a_power_cut(play):
     play(plot)
 
 
-@pytest.mark.long
 def test_task_of_a_machine_that_leaves_resumes_elsewhere(play):
     async def plot(story, first, second, third):
         await story.detach()
@@ -166,7 +166,6 @@ def test_only_tasks_that_had_begun_count_a_lost_run(play, monkeypatch, victim):
     play(plot, tasks=15)
 
 
-@pytest.mark.long
 def test_run_that_outlives_its_leader_counts_once(play, monkeypatch):
     async def fails_late(session, setup, function, argument):
         await plain(session, setup, function, argument)
@@ -187,7 +186,6 @@ def test_run_that_outlives_its_leader_counts_once(play, monkeypatch):
     play(plot)
 
 
-@pytest.mark.long
 def test_twin_reads_the_checkpoint_but_writes_only_once_the_first_run_is_lost(play):
     async def plot(story, first, slow, third):
         story.pace = lambda step: 5.0 if step.host == slow.name else 0.1 if not step.first else 1.0
@@ -210,7 +208,6 @@ def test_twin_reads_the_checkpoint_but_writes_only_once_the_first_run_is_lost(pl
     play(plot)
 
 
-@pytest.mark.long
 def test_tight_loop_keeps_one_checkpoint_and_logs_few(play, monkeypatch):
     async def plot(story, *hosts):
         monkeypatch.setattr(long_tasks, "STEPS", 3000)
@@ -263,7 +260,6 @@ def test_replayed_call_with_another_argument_starts_from_nothing(play, monkeypat
 
 
 @pytest.mark.parametrize("is_planted", [False, True])
-@pytest.mark.long
 def test_checker_never_resumes_from_another_owner(play, monkeypatch, is_planted):
     async def plot(story, *hosts):
         story.pace = lambda step: 0.1

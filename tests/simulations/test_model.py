@@ -5,8 +5,7 @@ import pytest
 from simulations.model import spin
 
 pytestmark = [
-    pytest.mark.long,
-    pytest.mark.essential,
+    pytest.mark.slow,
     pytest.mark.skipif(not spin.is_available(), reason="Spin or a C compiler is missing"),
 ]
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+import pytest
 import trio
 
 from grid.ipc.control_client import ControlError
 from tests.simulations.test_takeover import disable, play
+
+pytestmark = pytest.mark.slow
 
 
 def test_notice_names_the_machine_that_cannot_help():

@@ -53,6 +53,9 @@ from simulations.host import memberships
 from simulations.scenario import Job, Scenario
 from simulations.world import World
 
+pytestmark = pytest.mark.slow
+
+
 SCENARIO = Scenario(
     "nonsense",
     "",

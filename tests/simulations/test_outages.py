@@ -19,7 +19,7 @@ from simulations.scenario import Job, Scenario
 from simulations.scene import SimJob
 from tests.simulations import test_takeover
 
-long = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 
 class Story(test_takeover.Story):
@@ -76,7 +76,7 @@ def play(plot, peers, seed=1, **more):
     assert not found, "\n".join(reversed(found))
 
 
-@pytest.mark.parametrize("peers", [2, pytest.param(3, marks=long)])
+@pytest.mark.parametrize("peers", [2, 3])
 def test_lone_failure_is_shown_and_then_yields_to_the_running_history(peers):
     async def plot(story, laptop, desk, *others):
         await story.submit(24)
@@ -92,7 +92,6 @@ def test_lone_failure_is_shown_and_then_yields_to_the_running_history(peers):
     play(plot, peers)
 
 
-@long
 def test_lone_failure_does_not_replace_a_success():
     async def plot(story, laptop, desk):
         await story.submit(4)
@@ -104,7 +103,6 @@ def test_lone_failure_does_not_replace_a_success():
     play(plot, 2)
 
 
-@long
 def test_timeout_of_a_machine_that_is_cut_off_does_not_replace_a_success():
     async def plot(story, laptop, desk):
         await story.submit(4, timeout=60.0)
@@ -117,7 +115,6 @@ def test_timeout_of_a_machine_that_is_cut_off_does_not_replace_a_success():
     play(plot, 2)
 
 
-@long
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_failure_that_was_held_back_is_tried_again_with_the_majority(seed):
     async def plot(story, laptop, desk):
@@ -130,7 +127,6 @@ def test_failure_that_was_held_back_is_tried_again_with_the_majority(seed):
     play(plot, 2, seed)
 
 
-@long
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_two_survivors_of_five_finish_although_the_tasks_failed_on_one_of_them(seed):
     async def plot(story, laptop, desk, *others):
@@ -145,7 +141,6 @@ def test_two_survivors_of_five_finish_although_the_tasks_failed_on_one_of_them(s
     play(plot, 5, seed)
 
 
-@long
 def test_failure_of_the_only_machine_that_stayed_on_does_not_end_the_detached_laptops_job():
     async def plot(story, laptop, desk):
         await story.detach()
@@ -158,7 +153,6 @@ def test_failure_of_the_only_machine_that_stayed_on_does_not_end_the_detached_la
     play(plot, 2)
 
 
-@long
 def test_helper_that_was_cut_off_reports_no_failures():
     async def plot(story, desk, laptop):
         await story.submit(6, 30.0, replicas=1)
@@ -170,7 +164,6 @@ def test_helper_that_was_cut_off_reports_no_failures():
     play(plot, 2)
 
 
-@long
 @pytest.mark.parametrize("offline_s", [0, 20])
 @pytest.mark.parametrize("is_detached", [True, False])
 def test_failure_stands_when_the_closed_laptop_is_opened_again(is_detached, offline_s):
@@ -194,7 +187,6 @@ def test_failure_stands_when_the_closed_laptop_is_opened_again(is_detached, offl
     play(plot, 2)
 
 
-@long
 def test_earlier_release_is_not_told_of_a_lone_failure(monkeypatch):
     hello = Profile.hello
     earlier = tuple(set(features.SUPPORTED) - {features.LONE_FAILURES, features.FLOOR})
@@ -224,7 +216,11 @@ def test_earlier_release_is_not_told_of_a_lone_failure(monkeypatch):
 
 @pytest.mark.parametrize(
     ("peers", "strict"),
-    [(2, True), pytest.param(3, False, marks=long), pytest.param(3, True, marks=long)],
+    [
+        (2, True),
+        pytest.param(3, False, marks=pytest.mark.slow),
+        pytest.param(3, True, marks=pytest.mark.slow),
+    ],
 )
 def test_cancel_on_a_machine_that_is_cut_off_ends_the_job_everywhere(peers, strict):
     async def plot(story, laptop, *others):
@@ -245,7 +241,6 @@ def test_cancel_on_a_machine_that_is_cut_off_ends_the_job_everywhere(peers, stri
     play(plot, peers)
 
 
-@long
 def test_cancel_that_reaches_no_replica_takes_effect_when_one_is_back():
     async def plot(story, desk, laptop):
         await story.submit(400, replicas=1)
@@ -263,9 +258,7 @@ def test_cancel_that_reaches_no_replica_takes_effect_when_one_is_back():
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize(
-    "outages", [pytest.param(20, marks=long), pytest.param(1_000, marks=pytest.mark.full)]
-)
+@pytest.mark.parametrize("outages", [20, pytest.param(1_000, marks=pytest.mark.full)])
 def test_job_survives_any_number_of_outages_with_a_state_of_bounded_size(outages):
     async def plot(story, one, two):
         await story.submit(2, 10.0**6, **{"alone-after": 1.0})

@@ -24,11 +24,13 @@ from simulations.programs import Function
 from simulations.scenario import Job, Scenario
 from tests.simulations import test_takeover
 
+pytestmark = pytest.mark.slow
+
+
 TASKS = 12
 SIZE = 100_000
 FAILING = 5
 """The task of the function "odd" that raises an exception after it has written its file."""
-long = pytest.mark.long
 
 
 @cache
@@ -130,7 +132,7 @@ def play(monkeypatch, tmp_path):
     return play
 
 
-@pytest.mark.parametrize("named_max", [10_000, pytest.param(3, marks=long)], ids=["list", "pages"])
+@pytest.mark.parametrize("named_max", [10_000, 3], ids=["list", "pages"])
 def test_two_machines_keep_each_file_until_the_job_is_forgotten(play, monkeypatch, named_max):
     async def plot(story, laptop, *others):
         monkeypatch.setattr(output_files, "NAMED_FILES_MAX", named_max)
@@ -169,7 +171,7 @@ def test_new_leader_neither_downloads_the_files_nor_repeats_their_tasks(play):
     play(plot, 4)
 
 
-@pytest.mark.parametrize("lost", [FAILING, pytest.param(FAILING + 1, marks=long)])
+@pytest.mark.parametrize("lost", [FAILING, pytest.param(FAILING + 1, marks=pytest.mark.slow)])
 def test_task_runs_again_if_its_file_is_lost_by_the_end(play, lost):
     async def plot(story, laptop, *others):
         await story.detach()
@@ -219,7 +221,6 @@ def test_job_pauses_while_the_disks_are_full_and_loses_nothing(play, monkeypatch
     play(plot, 2)
 
 
-@long
 def test_overwritten_files_make_room_for_new_ones(play, monkeypatch):
     async def plot(story, laptop, desk):
         limit_disks(story, monkeypatch, [4])

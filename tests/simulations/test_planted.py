@@ -15,6 +15,9 @@ from simulations import scenario, world
 from simulations.experiments.planted import BUGS, WHERE
 from tests.simulations.test_worlds import seeds_of
 
+pytestmark = pytest.mark.slow
+
+
 SEEDS = 200
 FIRST = {
     "lets a lone failure end the job everywhere": (154,),
@@ -38,7 +41,6 @@ def is_clean(name: str, seed: int) -> bool:
     return seed in seeds_of(name) or world.run(scenario.load(name), seed).ok
 
 
-@pytest.mark.long
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_caught(bug: str) -> None:

@@ -19,6 +19,8 @@ from simulations.scenario import Job
 from tests.simulations import test_takeover
 from tests.simulations.test_takeover import disable, play
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def starts(monkeypatch):
@@ -206,7 +208,7 @@ def test_submitter_is_told_to_stay_on_if_only_a_borrowed_machine_has_a_copy():
     play(plot, 2)
 
 
-@pytest.mark.parametrize("pauses_first", [True, pytest.param(False, marks=pytest.mark.long)])
+@pytest.mark.parametrize("pauses_first", [True, False])
 def test_verified_job_waits_for_checkers_that_rest(monkeypatch, pauses_first):
     long_job(monkeypatch, 12, 1.0)
 

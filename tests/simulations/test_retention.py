@@ -11,6 +11,8 @@ import trio
 from grid.ipc.control_client import ControlError
 from tests.simulations.test_takeover import play
 
+pytestmark = pytest.mark.slow
+
 
 async def states(host):
     return [row["state"] for row in await host.ask("jobs", {"older": True})]

@@ -9,9 +9,11 @@ from dht.core.membership import ROLES
 from simulations import host as hosts
 from tests.simulations.test_takeover import play
 
+pytestmark = pytest.mark.slow
+
+
 HOUR = {"alone-after": 3600.0}
 SOON_S = 30
-long = pytest.mark.long
 
 
 @pytest.fixture(autouse=True)
@@ -34,7 +36,7 @@ async def is_cancelled(story, host):
 
 @pytest.mark.parametrize(
     ("peers", "off", "strict"),
-    [(3, 1, False), (3, 1, True), pytest.param(5, 2, False, marks=long)],
+    [(3, 1, False), (3, 1, True), pytest.param(5, 2, False, marks=pytest.mark.slow)],
 )
 def test_job_of_a_revoked_machine_is_cancelled_while_other_replicas_are_off(peers, off, strict):
     async def plot(story, thief, admin, *others):

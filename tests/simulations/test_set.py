@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from tests.simulations.test_takeover import JOB, play
+
+pytestmark = pytest.mark.slow
 
 
 async def change(host, **change):

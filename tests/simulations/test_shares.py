@@ -9,15 +9,15 @@ from simulations import programs, scenario, world
 from simulations.experiments import shares
 from simulations.scenario import Job
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("owners", "peers", "seconds"),
     [
         # In a minute, sixteen slots finish too few tasks of 8 s for the shares to even out.
-        pytest.param(3, 4, 120, marks=pytest.mark.long),
-        pytest.param(
-            10, 50, 60, marks=[pytest.mark.long, pytest.mark.full, pytest.mark.timeout(3600)]
-        ),
+        pytest.param(3, 4, 120, marks=pytest.mark.slow),
+        pytest.param(10, 50, 60, marks=[pytest.mark.full, pytest.mark.timeout(3600)]),
     ],
 )
 def test_owners_get_equal_shares_of_a_busy_grid(owners, peers, seconds):

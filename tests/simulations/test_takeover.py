@@ -24,8 +24,10 @@ from simulations.programs import serial
 from simulations.scenario import Job, Scenario
 from simulations.scene import SimJob
 
+pytestmark = pytest.mark.slow
+
+
 JOB = Job("sums", 24, 2.0)
-long = pytest.mark.long
 
 
 class Story(world.World):
@@ -112,9 +114,7 @@ def disable(*hosts, step="workspace"):
         host.fails_at = step
 
 
-@pytest.mark.parametrize(
-    "step", ["workspace", pytest.param("worker", marks=long), pytest.param("driver", marks=long)]
-)
+@pytest.mark.parametrize("step", ["workspace", "worker", "driver"])
 def test_the_only_replica_that_can_start_the_job_gets_it(step):
     async def plot(story, laptop, *others):
         disable(*others[:-1], step=step)
@@ -148,7 +148,6 @@ def test_a_job_waits_quietly_and_goes_on_when_the_laptop_returns():
     play(plot, 3)
 
 
-@long
 @pytest.mark.parametrize("step", ["workspace", "worker", "driver"])
 @pytest.mark.parametrize("peers", [2, 3])
 def test_a_job_goes_on_when_the_cause_has_gone(step, peers):
@@ -163,7 +162,6 @@ def test_a_job_goes_on_when_the_cause_has_gone(step, peers):
     play(plot, peers)
 
 
-@long
 @pytest.mark.parametrize("peers", [5, pytest.param(14, marks=pytest.mark.full)])
 def test_a_machine_that_joins_is_taken_into_a_full_group(peers):
     async def plot(story, laptop, *others):
@@ -180,7 +178,6 @@ def test_a_machine_that_joins_is_taken_into_a_full_group(peers):
     play(plot, peers)
 
 
-@long
 def test_a_helper_takes_over_when_no_replica_can():
     async def plot(story, laptop, *others):
         await story.detach(replicas=3)
@@ -203,7 +200,6 @@ def test_detaching_makes_a_replica_of_a_machine_that_can_run_the_job():
     play(plot, 3)
 
 
-@long
 def test_with_one_replica_no_other_machine_gets_the_script():
     async def plot(story, laptop, other):
         await story.detach(replicas=1)
@@ -220,7 +216,6 @@ def test_with_one_replica_no_other_machine_gets_the_script():
     play(plot, 2)
 
 
-@long
 def test_detaching_gives_up_on_a_machine_that_takes_too_long(monkeypatch):
     async def hang(*arguments):
         await trio.sleep_forever()
@@ -236,7 +231,7 @@ def test_detaching_gives_up_on_a_machine_that_takes_too_long(monkeypatch):
     play(plot, 2)
 
 
-@pytest.mark.parametrize("end", ["cancelled", pytest.param("timeout", marks=long)])
+@pytest.mark.parametrize("end", ["cancelled", "timeout"])
 def test_a_waiting_job_can_be_cancelled_and_runs_out_of_time(end):
     async def plot(story, laptop, one, two):
         disable(one, two)
@@ -266,7 +261,6 @@ def test_a_job_that_no_machine_can_start_fails(step):
     play(plot, 3)
 
 
-@long
 def test_a_submitter_that_cannot_start_its_own_job_passes_it_on():
     async def plot(story, laptop, one, two):
         disable(laptop, one)

@@ -17,6 +17,8 @@ from grid.scheduler.tasks import speculation
 from simulations.doubles.sources import here
 from tests.simulations.test_takeover import JOB, play
 
+pytestmark = pytest.mark.slow
+
 
 class Events(list):
     result = None

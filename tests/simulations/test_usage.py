@@ -14,6 +14,8 @@ from grid.replication import aside
 from simulations.doubles.sources import here
 from tests.simulations.test_takeover import JOB, play
 
+pytestmark = pytest.mark.slow
+
 
 async def usage(host, period_s=86_400.0):
     """Return the core-seconds given and used by each owner, and the missing machines."""

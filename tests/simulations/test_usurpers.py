@@ -40,6 +40,9 @@ from simulations import world
 from simulations.host import Host, memberships
 from simulations.scenario import Job, Scenario
 
+pytestmark = pytest.mark.slow
+
+
 SCENARIO = Scenario(
     "usurpers", "", peers=6, job=(Job("arrivals", 60, 3.0, submitter=0, replicas=4),)
 )
@@ -181,15 +184,15 @@ class Usurped(world.World):
             [partial(announce, INVENTED, RUNNING), depose],
             True,
             id="a branch, and a higher term",
-            marks=pytest.mark.long,
+            marks=pytest.mark.slow,
         ),
         pytest.param(
             [partial(announce, Branch(), FINISHED), enlist],
             True,
             id="an epoch, and new replicas",
-            marks=pytest.mark.long,
+            marks=pytest.mark.slow,
         ),
-        pytest.param([write], False, id="writes from outside", marks=pytest.mark.long),
+        pytest.param([write], False, id="writes from outside", marks=pytest.mark.slow),
     ],
 )
 def test_one_member_takes_no_job_from_its_replicas(lies: list[Lie], replica: bool) -> None:

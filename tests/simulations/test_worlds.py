@@ -80,14 +80,16 @@ def _hashes_elsewhere(names: tuple[str, ...]) -> dict[str, str]:
     return dict(zip(names, output.split(), strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", ["pair", *(pytest.param(name, marks=pytest.mark.long) for name in LONG_ONES)]
+    "name", ["pair", *(pytest.param(name, marks=pytest.mark.slow) for name in LONG_ONES)]
 )
 def test_one_seed_replays_one_run_whatever_the_hash_seed(name: str) -> None:
     hashes = _hashes_elsewhere(LONG_ONES if name in LONG_ONES else (name,))
     assert hashes[name] == _world(name, seeds_of(name)[0]).trace_hash
 
 
+@pytest.mark.slow
 def test_shortcuts_change_no_run(monkeypatch: pytest.MonkeyPatch) -> None:
     with_shortcuts = _world("pair", 1)
     monkeypatch.setattr(timers, "SHORTCUTS", [])
@@ -95,24 +97,19 @@ def test_shortcuts_change_no_run(monkeypatch: pytest.MonkeyPatch) -> None:
     assert world.run(scenario.load("pair"), 1).trace_hash == with_shortcuts.trace_hash
 
 
+@pytest.mark.slow
 def test_another_seed_is_another_run() -> None:
     assert _world("pair", 1).trace_hash != _world("pair", 2).trace_hash
 
 
 QUICK = ("pair", "strict")
-"""The scenarios that always run. The others are slow, so they are long tests."""
-
-
-def marks_of(name: str) -> list[pytest.MarkDecorator]:
-    if name in QUICK:
-        return []
-    return [pytest.mark.long, pytest.mark.essential] if name in SEEDS else [pytest.mark.long]
+"""The scenarios of the default run."""
 
 
 @pytest.mark.parametrize(
     ("name", "seed"),
     [
-        pytest.param(name, seed, marks=marks_of(name))
+        pytest.param(name, seed, marks=[] if name in QUICK else pytest.mark.slow)
         for name in scenario.names(swarm=True)
         for seed in seeds_of(name)
     ],
@@ -121,29 +118,34 @@ def test_scenario_runs_clean(name: str, seed: int) -> None:
     assert _world(name, seed).violations == []
 
 
+@pytest.mark.slow
 def test_world_in_which_an_expected_event_never_happens_is_a_violation() -> None:
     of = scenario.Scenario("flat", "", peers=2, job=(), expects=("relayed links",))
     (violation,) = world.run(of, 1).violations
     assert "expects relayed links" in violation
 
 
+@pytest.mark.slow
 def test_scenario_with_nats_needs_the_real_dht() -> None:
     with pytest.raises(msgspec.ValidationError, match="dht = true"):
         msgspec.convert({"name": "homes", "about": "", "site": [{}]}, scenario.Scenario)
 
 
+@pytest.mark.slow
 def test_every_persist_and_send_point_is_one_that_a_seed_kills_at() -> None:
     assert {point for point in POINTS if point.startswith("before persist")}
     chosen = {POINTS[seed % len(POINTS)] for seed in range(1, len(POINTS) + 1)}
     assert chosen == set(POINTS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_serial_run_is_the_same_every_time(program: str) -> None:
     assert serial(program, 40, 0.1) == serial(program, 40, 0.1)
     assert serial(program, 40, 0.1).stdout
 
 
+@pytest.mark.slow
 def test_a_wrong_world_is_told_with_its_command(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(of: scenario.Scenario, seed: int, show: object = None) -> world.Report:
         return world.Report(of.name, seed, ["something is wrong"])
@@ -155,6 +157,7 @@ def test_a_wrong_world_is_told_with_its_command(monkeypatch: pytest.MonkeyPatch)
     assert CliRunner().invoke(app, ["run", "pair", "--seed", "7"]).exit_code == 1
 
 
+@pytest.mark.slow
 def test_a_trace_tells_messages_syncs_and_releases() -> None:
     lines: list[str] = []
     report = world.run(scenario.load("pair"), 5, lines.append)

@@ -269,6 +269,7 @@ async def test_durable_returns_once_a_majority_of_the_replicas_keeps_all(
     assert all({0, 2} <= set(world.keeping(blob)) for blob in blobs)
 
 
+@pytest.mark.slow
 async def test_what_is_missing_is_told_while_files_are_copied(
     world: World, autojump_clock: MockClock
 ) -> None:

@@ -188,6 +188,7 @@ def test_no_third_peer_copies_what_waits_for_room_at_who_has_it() -> None:
     assert obey(plan).keys() == {ME, A}
 
 
+@pytest.mark.slow
 def test_everything_is_asked_for_in_the_end_though_little_at_a_time() -> None:
     plan = table(A, B)
     for number in range(1000):
@@ -245,6 +246,7 @@ def test_peer_that_refuses_is_left_alone_for_a_while_and_another_asked() -> None
     assert asked(plan.plan(copy_plan.BLOB_PAUSE_S)) == {A: [name(1)]}
 
 
+@pytest.mark.slow
 def test_full_peer_is_not_asked_blob_by_blob() -> None:
     plan = table(A)
     for number in range(2000):
@@ -476,7 +478,7 @@ class World(RuleBasedStateMachine):
 
 
 World.TestCase.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
-TestWorld = World.TestCase
+TestWorld = pytest.mark.slow(World.TestCase)
 
 
 # ---- spread blobs ----

@@ -20,6 +20,7 @@ from tests.transport.test_mesh import peers
 NAME = b"n" * 32
 
 
+@pytest.mark.slow
 async def test_any_range(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 2) as (one, two):
         data = two.handler.blobs[NAME] = random.Random(1).randbytes(3 * BLOB_CHUNK_BYTES + 17)
@@ -67,6 +68,7 @@ async def test_fault_or_nonsense_of_the_server_is_missing(
         assert two.mesh.counters["handler_faults"] == 1
 
 
+@pytest.mark.slow
 async def test_many_streams_share_one_link(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 2) as (one, two):
         data = two.handler.blobs[NAME] = random.Random(2).randbytes(BLOB_CHUNK_BYTES)
@@ -82,6 +84,7 @@ async def test_many_streams_share_one_link(clock: Any, world: World, grid: Grid)
         assert two.mesh.counters["accepted"] == 1
 
 
+@pytest.mark.slow
 async def test_both_ends_are_bounded(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 2) as (one, two):
         running = most = asked = 0
@@ -103,6 +106,7 @@ async def test_both_ends_are_bounded(clock: Any, world: World, grid: Grid) -> No
         assert most <= BLOB_SERVED_AT_ONCE
 
 
+@pytest.mark.slow
 async def test_heartbeats_pass_megabytes(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 2) as (one, two), trio.open_nursery() as nursery:
         two.handler.blobs[NAME] = bytes(BLOB_CHUNK_BYTES)
@@ -166,6 +170,7 @@ async def test_hanging_server_is_given_up(
             await one.mesh.read_blob(two.id, NAME, 0, 1)
 
 
+@pytest.mark.slow
 async def test_idle_link_is_closed(autojump_clock: Any, memory_world: World, grid: Grid) -> None:
     async with peers(memory_world, grid, 2) as (one, two):
         two.handler.blobs[NAME] = bytes(10)
@@ -191,7 +196,7 @@ async def test_abandoned_read_frees_its_place(clock: Any, world: World, grid: Gr
             assert len(await one.mesh.read_blob(two.id, NAME, 0, 1)) == 1
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_200_megabytes_over_loopback(steady_clock: Any, grid: Grid) -> None:
     async with peers(World(memory=False), grid, 2) as (one, two):
         data = two.handler.blobs[NAME] = random.Random(3).randbytes(1 << 20) * 200
@@ -200,6 +205,7 @@ async def test_200_megabytes_over_loopback(steady_clock: Any, grid: Grid) -> Non
             assert chunk == data[at : at + BLOB_CHUNK_BYTES]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bytes_per_s", "text", "shrinks"), [(1e6, True, True), (1e6, False, False), (1e8, True, False)]
 )

@@ -282,6 +282,7 @@ async def test_cancel_closes_the_stream(autojump_clock: Any, grid: Grid) -> None
         await far.send_all(b"x")
 
 
+@pytest.mark.slow
 async def test_altered_record(grid: Grid) -> None:
     for position in range(4 + 5 + 16):
         one, two = await pair(grid)

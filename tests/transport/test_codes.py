@@ -74,6 +74,7 @@ def test_an_invite_is_not_taken_for_a_code(grid: Grid) -> None:
     assert not any(map(resembles_code, (invite, invite[4:], invite[:20], "", "-")))
 
 
+@pytest.mark.slow
 def test_two_wrong_keys_never_give_another_word() -> None:
     def without_two_letters(word: str) -> set[str]:
         sizes = range(len(word) - 2, len(word) + 1)
@@ -143,6 +144,7 @@ def guess(code: ShortCode, offer: Offer) -> Guess:
     return Guess(exchange.element, exchange.finish(offer.element).proof)
 
 
+@pytest.mark.slow
 async def test_the_right_code_gets_the_invite_once(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 2) as (one, two), offering(two) as opened:
         found = await redeem(world.network("new"), opened.code, [one.address, two.address])
@@ -150,6 +152,7 @@ async def test_the_right_code_gets_the_invite_once(clock: Any, world: World, gri
         assert (await failure(world, opened.code, two.address)).code == "code-used"
 
 
+@pytest.mark.slow
 async def test_one_wrong_guess_ends_the_code(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 1) as (peer,), offering(peer) as opened:
         wrong = await failure(world, with_other_words(opened.code), peer.address)
@@ -159,6 +162,7 @@ async def test_one_wrong_guess_ends_the_code(clock: Any, world: World, grid: Gri
         assert "somebody tried it with wrong words" in late.text
 
 
+@pytest.mark.slow
 async def test_ten_minutes_end_the_code(
     autojump_clock: Any, memory_world: World, grid: Grid
 ) -> None:

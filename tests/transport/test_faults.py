@@ -71,7 +71,7 @@ async def real_mesh(number: int) -> AsyncIterator[tuple[Mesh, Recorder]]:
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.real
+@pytest.mark.slow
 async def test_process_killed(slowed: trio.testing.MockClock) -> None:
     async with process(2) as (child, address), real_mesh(1) as (mesh, handler):
         peer = Grid().member(2).identity.id
@@ -86,8 +86,7 @@ async def test_process_killed(slowed: trio.testing.MockClock) -> None:
             await mesh.read_blob(peer, b"n" * 32, 0, 1 << 20)
 
 
-@pytest.mark.long
-@pytest.mark.real
+@pytest.mark.slow
 async def test_process_stopped(slowed: trio.testing.MockClock) -> None:
     """After SIGSTOP the kernel still acknowledges all data, so only a timeout reveals the fault."""
     async with process(2) as (child, address), real_mesh(1) as (mesh, handler):
@@ -104,7 +103,7 @@ async def test_process_stopped(slowed: trio.testing.MockClock) -> None:
         assert await mesh.request(peer, b"back", PATIENCE_S) == b"back"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 async def test_mesh_under_random_faults(autojump_clock: Any, grid: Grid, seed: int) -> None:
     """After network cuts and crashes end, peers that want a connection agree on exactly one."""
@@ -152,6 +151,7 @@ async def test_mesh_under_random_faults(autojump_clock: Any, grid: Grid, seed: i
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "address"),
     [

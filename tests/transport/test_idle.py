@@ -17,6 +17,7 @@ from tests.transport.test_mesh import hang, peers
 Clock = trio.testing.MockClock
 
 
+@pytest.mark.slow
 async def test_request_under_way_holds_its_connection(
     autojump_clock: Clock, memory_world: World, grid: Grid
 ) -> None:
@@ -28,6 +29,7 @@ async def test_request_under_way_holds_its_connection(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_closed_one_is_dialled_again_when_needed(
     autojump_clock: Clock, memory_world: World, grid: Grid
 ) -> None:

@@ -196,6 +196,7 @@ def failed_with(number: int) -> OSError:
     return error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("host", "error", "cause"),
     [

@@ -75,6 +75,7 @@ async def admit(inviter: Peer) -> Hello:
     return await admitting.admit(inviter.mesh, inviter.world.network(inviter.name), WAITS_AT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("later_s", [-10, 1, CONNECT_S, 300])
 async def test_member_dials_sooner_or_later(
     autojump_clock: Any, memory_world: World, grid: Grid, later_s: float
@@ -102,6 +103,7 @@ async def test_addresses_are_still_dialled(
         assert isinstance(await newcomer.result(), Joined)
 
 
+@pytest.mark.slow
 async def test_strangers_neither_end_nor_block_the_wait(
     autojump_clock: Any, memory_world: World, grid: Grid
 ) -> None:
@@ -139,6 +141,7 @@ async def test_both_sides_learn_of_a_refusal(
         assert getattr(newcomer.outcome, "code", None) == (code if is_final else None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("terms", "code"), [({"patience_s": 600}, "unreachable"), ({"lifetime_s": 600}, "expired")]
 )

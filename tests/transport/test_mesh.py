@@ -51,6 +51,7 @@ async def hang(peer: PeerId, message: bytes) -> bytes:
     return b""
 
 
+@pytest.mark.slow
 async def test_messages_in_order_between_up_and_down(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 2) as (one, two):
         for number in range(3000):
@@ -107,6 +108,7 @@ async def test_requests_run_beside_each_other(clock: Any, world: World, grid: Gr
         assert sorted(answers) == [b"late %d" % number for number in range(10)]
 
 
+@pytest.mark.slow
 async def test_request_errors(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 2) as (one, two):
         cancelled = trio.Event()
@@ -145,6 +147,7 @@ async def test_request_errors(clock: Any, world: World, grid: Grid) -> None:
         assert one.mesh.connected() == [two.id]
 
 
+@pytest.mark.slow
 async def test_sizes(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 2) as (one, two):
         for size in (0, 1, 16_383, 16_384, 65_536, 1 << 20, MESSAGE_BYTES_MAX):
@@ -158,6 +161,7 @@ async def test_sizes(clock: Any, world: World, grid: Grid) -> None:
                 await call
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 async def test_simultaneous_dials_end_in_one_connection(
     autojump_clock: Any, grid: Grid, seed: int
@@ -182,6 +186,7 @@ async def test_simultaneous_dials_end_in_one_connection(
         assert one.mesh.counters["connections"] == two.mesh.counters["connections"] == 1
 
 
+@pytest.mark.slow
 async def test_everybody_dials_everybody(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 8) as everyone:
         async with trio.open_nursery() as nursery:
@@ -327,6 +332,7 @@ async def test_sender_is_told_when_the_connection_breaks(
         assert trio.current_time() - start < DEAD_S + 2
 
 
+@pytest.mark.slow
 async def test_slow_handler_holds_back_its_peer_only(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 3) as (slow, fast, other):
         gate = trio.Event()
@@ -356,6 +362,7 @@ async def test_slow_handler_holds_back_its_peer_only(clock: Any, world: World, g
         assert [int(m[:6]) for m in slow.handler.messages(fast.id)] == list(range(sent))
 
 
+@pytest.mark.slow
 async def test_slow_handler_is_not_death(
     autojump_clock: Any, memory_world: World, grid: Grid
 ) -> None:
@@ -375,6 +382,7 @@ async def test_slow_handler_is_not_death(
         assert one.handler.kinds(two.id) == ["up"]
 
 
+@pytest.mark.slow
 async def test_requests_of_one_peer_are_bounded(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 2) as (one, two):
         running = most = 0
@@ -433,6 +441,7 @@ async def test_fault_in_a_handler_costs_one_connection(
         await one.handler.until(lambda: one.handler.messages(two.id) == [b"fine"])
 
 
+@pytest.mark.slow
 async def test_idle_connection_is_closed_unless_kept(
     autojump_clock: Any, memory_world: World, grid: Grid
 ) -> None:
@@ -489,6 +498,7 @@ async def test_expired_member_is_refused_and_dropped(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_revoked_member_is_dropped_at_once(clock: Any, world: World, grid: Grid) -> None:
     async with trio.open_nursery() as nursery:
         membership = grid.member(6)
@@ -519,6 +529,7 @@ async def test_stranger_is_refused(clock: Any, world: World, grid: Grid) -> None
         assert one.handler.events == []
 
 
+@pytest.mark.slow
 async def test_garbage_and_half_open_connections_are_bounded(
     autojump_clock: Any, memory_world: World, grid: Grid
 ) -> None:
@@ -724,6 +735,7 @@ async def test_urgent_message_overtakes_the_queues_of_both_sides(
         assert seen == [bytes(6), b"first", b"second"]
 
 
+@pytest.mark.slow
 async def test_a_stopping_mesh_either_takes_a_task_or_says_that_it_is_not_running(
     world: World, grid: Grid
 ) -> None:

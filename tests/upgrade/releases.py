@@ -29,6 +29,8 @@ FOURTH = "ca4354ad"
 """The release 0.9.0, which has volumes, large files, Slurm scripts and conda packages."""
 FIFTH = "46965b84"
 """The release 0.10.0, which has steps that wait for other jobs, jobs in place and pools."""
+SIXTH = "5e7b858f"
+"""The release 0.11.0, which has a queue with dormant jobs, and `grid retry`."""
 ENV = shutil.which("env") or "env"
 """The full path of `env`, because a test may give a command another PATH."""
 

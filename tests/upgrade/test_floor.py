@@ -9,7 +9,7 @@ from tests.program import until
 from tests.upgrade.jobs.machines import has_printed, peers_of, replicas, start
 from tests.upgrade.releases import FOURTH, SECOND
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 LARGE_BYTES = 3 << 20
 SCRIPT = f"""{NOTE}

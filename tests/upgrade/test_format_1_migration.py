@@ -97,8 +97,9 @@ def trust(root, *words):
     (root / "settings.json").write_text(json.dumps(settings | {"trust": words}))
 
 
-@pytest.mark.parametrize("loses_power", [pytest.param(False, marks=pytest.mark.long), True])
-@pytest.mark.parametrize("name", [pytest.param(FIRST, marks=pytest.mark.long), old_homes.SET_ASIDE])
+@pytest.mark.slow
+@pytest.mark.parametrize("loses_power", [pytest.param(False, marks=pytest.mark.slow), True])
+@pytest.mark.parametrize("name", [pytest.param(FIRST, marks=pytest.mark.slow), old_homes.SET_ASIDE])
 def test_a_migration_that_is_killed_at_any_write_finishes_at_the_next_start(
     tmp_path, name, loses_power
 ):
@@ -134,6 +135,7 @@ def test_a_migration_that_is_killed_at_any_write_finishes_at_the_next_start(
         assert files_of(root) == expected, f"killed before call {writes}, {counting.calls[writes]}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FORMAT_1_HOMES)
 def test_all_is_durable_when_the_step_returns_and_a_second_run_changes_nothing(tmp_path, name):
     root = old_homes.unpack(name, tmp_path / "home").path

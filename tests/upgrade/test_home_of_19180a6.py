@@ -17,10 +17,10 @@ from tests.program import until
 from tests.upgrade import old_homes
 from tests.upgrade.releases import FIRST
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("name", [pytest.param(FIRST, marks=pytest.mark.long), old_homes.SET_ASIDE])
+@pytest.mark.parametrize("name", [FIRST, old_homes.SET_ASIDE])
 def test_identity_jobs_and_files_survive_and_the_running_job_finishes(tmp_path, name):
     with Grid(tmp_path) as grid:
         peer = grid.home()
@@ -69,7 +69,7 @@ def plant_running_job(old, peers):
 
 @pytest.mark.parametrize(
     "alone_first",
-    [pytest.param(False, marks=pytest.mark.long), pytest.param(True, marks=pytest.mark.full)],
+    [False, pytest.param(True, marks=pytest.mark.full)],
 )
 @pytest.mark.clocks("failures")
 def test_three_replicas_that_are_upgraded_one_at_a_time_agree_on_one_run(tmp_path, alone_first):

@@ -6,7 +6,7 @@ from tests.e2e.grids import Grid
 from tests.upgrade import old_homes
 from tests.upgrade.releases import FIFTH
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 def test_waiting_step_starts_with_the_files_of_a_finished_and_a_running_job(tmp_path):

@@ -6,8 +6,6 @@ from tests.e2e.grids import Grid
 from tests.upgrade import old_homes
 from tests.upgrade.releases import SECOND
 
-pytestmark = pytest.mark.real
-
 
 @pytest.mark.journey
 def test_identity_jobs_and_files_survive_and_the_running_job_finishes(tmp_path):

@@ -7,7 +7,7 @@ from tests.e2e.grids import Grid
 from tests.upgrade import old_homes
 from tests.upgrade.releases import FOURTH
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 def test_volumes_large_files_and_the_checkpoint_that_names_one_survive(tmp_path):

@@ -15,8 +15,7 @@ def test_the_commands_keep_their_options_ranges_and_choices():
     assert snapshot.broken(snapshot.load("commands"), dict(interface.commands())) == []
 
 
-@pytest.mark.real
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_commands_keep_their_json_keys_and_exit_statuses(tmp_path):
     assert snapshot.broken(snapshot.load("answers"), tour.take(tmp_path, COMMANDS)) == []
 

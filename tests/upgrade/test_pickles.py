@@ -15,7 +15,7 @@ from tests.program import ROOT
 from tests.upgrade import pickle_names, snapshot
 from tests.upgrade.releases import probe
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

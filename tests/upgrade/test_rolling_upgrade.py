@@ -8,7 +8,7 @@ from tests.e2e.survival.jobs import NOTE, Diary
 from tests.program import until
 from tests.upgrade.releases import SECOND, Machine, probe
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 PARTS, PART = 4, 10
 LONG_JOB = f"""{NOTE}

@@ -24,6 +24,9 @@ from tests.upgrade import snapshot
 from tests.upgrade.probes import everyday
 from tests.upgrade.releases import SECOND, Machine
 
+pytestmark = pytest.mark.slow
+
+
 ROWS = 300
 QUERIES = {
     # Only the last share shows that `price` has fractions and that `code` is text.
@@ -92,7 +95,6 @@ def write_tables(folder):
     write_deltalake(folder / "lake", cities, partition_by=["city"])
 
 
-@pytest.mark.real
 @pytest.mark.full
 @pytest.mark.clocks("failures")
 def test_queries_of_either_release_in_a_mixed_grid(tmp_path, release):

@@ -20,7 +20,7 @@ from grid.worker.processes.pool import ChildGone, JobProcesses, WorkerPool, Work
 from tests import PATIENCE_S
 from tests.worker.conftest import Tasks, poll
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
 

@@ -19,7 +19,7 @@ from grid.ipc import wire
 from grid.worker.processes.pool import Child, JobProcesses
 from tests import PATIENCE_S
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 class Outcome(msgspec.Struct):
@@ -129,7 +129,6 @@ ENDINGS = [
 """Scripts, each with its exit status."""
 
 
-@pytest.mark.long
 async def test_ends_as_under_python(run: Run, setup: wire.Setup) -> None:
     """Status, stdout and stderr are those of `python job.py`. All scripts share a fork server."""
     for source, status in ENDINGS:

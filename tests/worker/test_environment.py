@@ -24,7 +24,7 @@ from tests import PATIENCE_S
 from tests.worker.conftest import Tasks, poll
 from tests.worker.test_death import alive
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 def make_wheel(folder: Path, name: str, source: str, *others: str) -> str:
@@ -162,7 +162,6 @@ async def test_two_at_once_build_one_after_the_other(lock: str, cache: Path) -> 
     assert found[0] == found[1]
 
 
-@pytest.mark.long
 async def test_another_minor_version_has_what_workers_need(
     pool: WorkerPool, setup: wire.Setup, lock: str, cache: Path
 ) -> None:

@@ -20,6 +20,9 @@ from grid.platform import nvidia
 from grid.worker.gpu_devices import card_of, checks, parse_gpus, variables
 from grid.worker.sharing.gpus import Gpus
 
+pytestmark = pytest.mark.slow
+
+
 Machine = Callable[..., None]
 TWO = ["Slow", "Fast"]
 

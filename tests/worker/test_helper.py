@@ -36,6 +36,9 @@ from tests.doubles.fakes import JOB, FakeQueue, Place, result_bytes, settle
 from tests.doubles.material import LEADER, OTHER, THIEF, announcement, signed_spec, spec
 from tests.doubles.team import Team
 
+pytestmark = pytest.mark.slow
+
+
 SPEC, SIGNED = msgspec.structs.replace(spec(), python=python_minor()), signed_spec()
 Clock = trio.testing.MockClock
 

@@ -17,7 +17,7 @@ from grid.worker.processes.pool import JobProcesses, WorkerPool
 from tests import PATIENCE_S
 from tests.worker.conftest import Tasks, poll
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 def importable(*names: str) -> Any:

@@ -21,7 +21,7 @@ from grid.worker.processes.pool import WorkerPool
 from tests import PATIENCE_S
 from tests.worker.conftest import Tasks
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 LIMIT = 200 << 20
 
 
@@ -109,7 +109,6 @@ async def test_pages_that_forks_share_count_once(
         await job.aclose()
 
 
-@pytest.mark.long
 async def test_shared_arguments_do_not_count(pool: WorkerPool, setup: wire.Setup) -> None:
     """If the shared arguments were added to the subprocess's memory, it would exceed the limit."""
 

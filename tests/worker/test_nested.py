@@ -14,7 +14,7 @@ from grid.ipc import wire
 from tests import PATIENCE_S
 from tests.worker.conftest import Tasks
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 class Leader:

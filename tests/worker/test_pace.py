@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 from grid.protocol import limits
 from grid.worker.pace import EXPECTED_S, GROWTH, LONG_S, SHARE_S_MIN, Pace
 
+pytestmark = pytest.mark.slow
+
 
 def test_unknown_pace_starts_with_one_task() -> None:
     pace = Pace()

@@ -16,6 +16,8 @@ from grid.worker.processes.process import Child
 from tests import PATIENCE_S
 from tests.worker.conftest import Tasks, poll
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def pair(nursery: trio.Nursery) -> AsyncIterator[tuple[Child, Channel]]:
@@ -70,7 +72,6 @@ async def test_cancelled_reader_loses_nothing(pair: tuple[Child, Channel]) -> No
     assert len(seen) == 20
 
 
-@pytest.mark.real
 async def test_child_nobody_listens_to_blocks(tasks: Tasks) -> None:
     """A child's unread results must not pile up in the peer's memory."""
 
@@ -95,8 +96,6 @@ async def test_child_nobody_listens_to_blocks(tasks: Tasks) -> None:
     assert len(tasks.results) == 50
 
 
-@pytest.mark.real
-@pytest.mark.long
 async def test_argument_of_80_megabytes(tasks: Tasks, tmp_path: object) -> None:
     """The argument is passed as a file, which the worker maps into memory."""
     parts, _ = serialize.dump_segment([b"x" * (80 << 20)])

@@ -134,6 +134,7 @@ async def test_tasks_wait_for_their_function(make: Make, scheduler: FakeSchedule
     assert {run.stage for child in place.children for run in child.runs} == {0, 1}
 
 
+@pytest.mark.slow
 async def test_second_bundle_ahead_only_while_tasks_are_short(make: Make) -> None:
     place = make()
     known_pace(place, 1e-5)
@@ -846,6 +847,7 @@ async def test_forget_keeps_segments_that_are_only_touched(make: Make) -> None:
 # ---- several jobs ----
 
 
+@pytest.mark.slow
 async def test_jobs_share_one_slot_in_turns(make: Make, scheduler: FakeScheduler) -> None:
     slots = Slots(None, 1)  # type: ignore[arg-type]
     places = [make(slots=slots) for _ in range(2)]
@@ -867,6 +869,7 @@ async def test_jobs_share_one_slot_in_turns(make: Make, scheduler: FakeScheduler
     assert two > 5
 
 
+@pytest.mark.slow
 async def test_slots_of_a_busy_job_come_free_for_another(make: Make) -> None:
     slots = Slots(None, 2)  # type: ignore[arg-type]
     first, second = make(slots=slots), make(slots=slots)

@@ -11,6 +11,8 @@ import pytest
 from grid.api.session.seeds import stage_seed, task_seed
 from tests import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
 
 def test_seeds_are_what_they_were() -> None:
     """The seeds must never change, because that would change the results of users' jobs."""

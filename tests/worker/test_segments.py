@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -99,5 +100,5 @@ class ListTwin(RuleBasedStateMachine):
             )
 
 
-TestListTwin = ListTwin.TestCase
+TestListTwin = pytest.mark.slow(ListTwin.TestCase)
 TestListTwin.settings = settings(max_examples=50, stateful_step_count=40, deadline=None)

@@ -310,6 +310,7 @@ def test_who_is_not_allowed_is_not_named() -> None:
     assert made.choose(C, 0.0, lambda peer: peer != A) == (B,)
 
 
+@pytest.mark.slow
 def test_thief_is_sent_to_the_same_few_who_are_sent_to_it() -> None:
     """If all peers have equally many tasks, each peer deals with only a few fixed partners."""
     surplus = dict.fromkeys(PEERS, 1 << 20)
@@ -392,5 +393,5 @@ class AnyOrder(RuleBasedStateMachine):
                 )
 
 
-TestAnyOrder = AnyOrder.TestCase
+TestAnyOrder = pytest.mark.slow(AnyOrder.TestCase)
 TestAnyOrder.settings = settings(max_examples=60, stateful_step_count=50, deadline=None)

@@ -113,7 +113,7 @@ class ListTwin(RuleBasedStateMachine):
         assert all(a.stage != b.stage or a.hi < b.lo for a, b in pairwise(claimed))
 
 
-TestListTwin = ListTwin.TestCase
+TestListTwin = pytest.mark.slow(ListTwin.TestCase)
 TestListTwin.settings = settings(deadline=None)
 
 

@@ -20,7 +20,7 @@ from grid.worker.processes.pool import JobProcesses
 from tests import PATIENCE_S
 from tests.worker.conftest import Tasks, poll
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 async def test_results_in_order(tasks: Tasks) -> None:

@@ -16,6 +16,8 @@ import pytest
 from grid.api.analysis import captures
 from grid.api.analysis.captures import Captures
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def script(monkeypatch: pytest.MonkeyPatch) -> types.ModuleType:

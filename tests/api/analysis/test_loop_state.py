@@ -23,6 +23,9 @@ from grid.api import checkpoints
 from grid.api.analysis import budget, loop_objects, loop_source
 from grid.api.analysis.loop_state import LoopState
 
+pytestmark = pytest.mark.slow
+
+
 PRELUDE = """
 import collections, copy, functools, io, itertools, logging, random, threading, time, types
 import numpy as np

@@ -18,6 +18,9 @@ from grid.api.analysis import guard, liveness, lost_updates
 from grid.api.errors import GridError
 from grid.api.folders import outside_writes
 
+pytestmark = pytest.mark.slow
+
+
 HEAD = """
 import functools, itertools, random
 import numpy as np

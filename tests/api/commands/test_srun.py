@@ -13,7 +13,7 @@ from grid.api.commands import slurm
 from grid.api.commands.slurm.srun import options, step
 from tests import PATIENCE_S
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 Run = Callable[[str], tuple[str, str]]
 AWAIT = 'await() { until [ -e "$1" ]; do sleep 0.01; done; }; export -f await\n'

@@ -15,7 +15,7 @@ import pytest
 
 from tests import PATIENCE_S
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 WORKER = """
 import json, os, sys, tempfile, types

@@ -27,6 +27,8 @@ from grid.ipc import wire
 from grid.platform.features import HAS_PROC
 from grid.worker.child.results import Reporter
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Folder:

@@ -20,6 +20,8 @@ from grid.api.folders import layers as sent
 from grid.api.folders.changes import Change
 from grid.api.folders.folder import Folder
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Folder, Folder]:

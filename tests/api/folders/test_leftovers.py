@@ -19,6 +19,9 @@ from grid.api.folders.watcher import Watch
 from grid.ipc import wire
 from tests import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
+
 LINE = b"x" * 5000 + b"\n"
 
 

@@ -23,6 +23,8 @@ from grid.api.refs import Ref
 from grid.api.session import process_state
 from grid.ipc import segment_format, wire
 
+pytestmark = pytest.mark.slow
+
 
 @dataclasses.dataclass
 class Loose:

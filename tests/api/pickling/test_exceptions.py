@@ -18,6 +18,8 @@ import pytest
 
 from grid.api.pickling import exceptions, serialize
 
+pytestmark = pytest.mark.slow
+
 
 class Coded(Exception):
     def __init__(self, code: int, message: str) -> None:

@@ -9,6 +9,9 @@ from grid.api.pickling import repeated
 from grid.api.pickling.definitions import Definitions
 from grid.api.pickling.pickler import cloud_dumps
 
+pytestmark = pytest.mark.slow
+
+
 SCRIPT = """
 import math
 from math import sqrt

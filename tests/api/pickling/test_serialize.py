@@ -67,6 +67,7 @@ def script(monkeypatch: pytest.MonkeyPatch) -> Iterator[types.ModuleType]:
     set_namespace("")
 
 
+@pytest.mark.slow
 @given(st.lists(VALUES, max_size=50), st.integers(0, 50), st.integers(0, 50))
 def test_segment_round_trip_whole_and_in_part(values: list[Any], lo: int, length: int) -> None:
     data = joined(serialize.dump_segment(values)[0])
@@ -75,6 +76,7 @@ def test_segment_round_trip_whole_and_in_part(values: list[Any], lo: int, length
     assert list(serialize.load_segment(data, lo, lo + length).items) == values[lo : lo + length]
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=300))
 def test_segment_garbage_is_an_error(data: bytes) -> None:
     with pytest.raises(Exception):  # noqa: B017, PT011 - unpickling garbage raises what it likes, but raises
@@ -295,6 +297,7 @@ def test_classes_and_secrets_are_found_beside_large_bytes(
     assert item.classes
 
 
+@pytest.mark.slow
 def test_held_results_keep_their_values_when_their_buffer_is_reused() -> None:
     buffer, writer, is_held = bytearray(serialize.GATHERED_BYTES_MAX // 7), ResultWriter(), []
     for number in (1, 2, 3):

@@ -32,6 +32,9 @@ from grid.api.reuse.reach import Reach, Sources, names_of
 from grid.ipc.reuse import book
 from tests.api.reuse import projects
 
+pytestmark = pytest.mark.slow
+
+
 Map = tuple[str, keys.Described, bytes, list[str]]
 """A map's name, its description, its segment of arguments, and the text of its results."""
 

@@ -18,6 +18,8 @@ from tests import PATIENCE_S
 from tests.api.fake_peer import FakePeer, driving
 from tests.api.test_calls import square
 
+pytestmark = pytest.mark.slow
+
 
 def recorded(folder: Path, *stages: segment_hints.StageCuts) -> str:
     path = folder / "cuts"

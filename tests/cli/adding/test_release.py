@@ -11,6 +11,8 @@ import grid
 from cli.adding import release
 from grid.ipc.control_client import ControlError
 
+pytestmark = pytest.mark.slow
+
 
 def test_release_is_identified_by_its_code_and_not_by_its_caches(tmp_path, monkeypatch):
     monkeypatch.setattr(grid, "__file__", str(tmp_path / "grid/__init__.py"))

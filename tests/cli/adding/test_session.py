@@ -16,6 +16,9 @@ from cli.adding import agent, bootstrap, session
 from cli.main import main
 from grid.ipc.control_client import ControlError
 
+pytestmark = pytest.mark.slow
+
+
 LOGIN = 'for command; do :; done; exec /bin/sh -c "$command"'
 """Runs the last argument as sshd does."""
 
@@ -125,7 +128,6 @@ def test_agents_of_one_host_take_turns(tmp_path, monkeypatch, capfd):
     assert "current" in capfd.readouterr().out
 
 
-@pytest.mark.real
 def test_host_keeps_its_python_while_that_works_and_no_other_is_named(tmp_path):
     def chosen(python=None):
         line = ["/bin/sh", "-c", session.remote_command(python)]
@@ -152,7 +154,6 @@ def test_command_has_nothing_that_tcsh_or_fish_reads_differently():
     assert not {*"\\!\n"} & {*command}
 
 
-@pytest.mark.real
 def test_host_without_room_keeps_nothing_of_the_installation(ssh, tmp_path):
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:gz") as tar:

@@ -13,6 +13,8 @@ from cli.trace.speeds import slow_machines
 from grid.protocol.reports import trace
 from tests.cli.watching.made_traces import MIB, MadeJob, id_of, us
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def job() -> MadeJob:

@@ -27,7 +27,7 @@ from tests.cli.watching.made_traces import MadeJob, id_of, us
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Command, Grid, Peer
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(CHROMIUM is None, reason=NO_CHROMIUM)]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason=NO_CHROMIUM)]
 
 HOSTILE = "</script><!--<img src=x onerror=alert(1)>\"'&amp;"
 HOSTILE_FILE = "<img src=x onerror=alert(1)>.html"

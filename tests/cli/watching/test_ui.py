@@ -18,7 +18,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid
 from tests.program import PROGRAM, until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 ODD_NAME = 'sub/.é";\r\nSet-Cookie: a=b.html'
 SCRIPT = f"""

@@ -19,7 +19,7 @@ import grid
 from grid.data.sql.query import explain
 from tests.data.sources.conftest import PASSWORD, Server, rows
 
-pytestmark = pytest.mark.usefixtures("here")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 
 VALUES = r"""(1, 'a', 0.1, '2024-01-05', 1.5), (2, 'B', 0, '2023-12-31', 3), (3, 'A', -2.5, NULL, -7.25),
     (4, 'it''s \', NULL, '2024-03-01', NULL), (5, NULL, 1e30, '1999-01-01', 0), (6, 'é', 3, '2999-01-01', 2)"""
@@ -48,9 +48,7 @@ def sqlite(statements: str) -> None:
         connection.executescript(statements)
 
 
-@pytest.fixture(
-    params=["sqlite", pytest.param("postgres", marks=[pytest.mark.real, pytest.mark.long])]
-)
+@pytest.fixture(params=["sqlite", "postgres"])
 def table(request: pytest.FixtureRequest, here: Path) -> str:
     create = 'CREATE TABLE "Items" (id int, "Name" text COLLATE {}, weight float, day date, price decimal(9,2));'
     create += f'INSERT INTO "Items" VALUES {VALUES}'
@@ -175,8 +173,6 @@ def test_sqlite_text_with_other_bytes(capsys: pytest.CaptureFixture[str]) -> Non
     check_filters("shop.db", "s = 'é'", "s LIKE '%b'", "s > 'a'")
 
 
-@pytest.mark.real
-@pytest.mark.long
 def test_postgres_numbers_are_exact_or_a_warning_says_why_not(
     postgres: Server, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -198,8 +194,6 @@ def test_postgres_numbers_are_exact_or_a_warning_says_why_not(
     check_filters(place, "id = 9007199254740993", "price IS NULL", "price > 1", "f < 0", "wide < 0")
 
 
-@pytest.mark.real
-@pytest.mark.long
 def test_postgres_arrays_and_domains(postgres: Server, capsys: pytest.CaptureFixture[str]) -> None:
     values = {
         "'{{1,2,3},{4,5,NULL}}'::int[]": [[1, 2, 3], [4, 5, None]],
@@ -234,8 +228,6 @@ def test_postgres_arrays_and_domains(postgres: Server, capsys: pytest.CaptureFix
         assert "warning: c12 is ordered alphabetically" in capsys.readouterr().err
 
 
-@pytest.mark.real
-@pytest.mark.long
 @pytest.mark.parametrize("encoding", ["latin1", "sql_ascii"])
 def test_postgres_in_another_encoding(postgres: Server, encoding: str) -> None:
     postgres.run(f"CREATE DATABASE {encoding} ENCODING {encoding} TEMPLATE template0")
@@ -250,8 +242,6 @@ def test_postgres_in_another_encoding(postgres: Server, encoding: str) -> None:
     check_filters(place, "s IN ('é', '€')", "s != '日本'", "s LIKE '_'", "s > 'e'")
 
 
-@pytest.mark.real
-@pytest.mark.long
 def test_postgres_types_and_errors(postgres: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     values = {
         "12345678901234567890.12::numeric(30,2)": Decimal("12345678901234567890.12"),

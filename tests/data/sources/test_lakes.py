@@ -19,7 +19,7 @@ import pytest
 import grid
 from tests.data.sources.conftest import rows
 
-pytestmark = [pytest.mark.usefixtures("here"), pytest.mark.long]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 
 DAY = datetime.date(2024, 2, 29)
 

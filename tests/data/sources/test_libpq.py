@@ -15,6 +15,9 @@ from tests.data.sources.conftest import PASSWORD, Server
 from tests.e2e.grids import Grid, runs
 from tests.examples.harness import INSTALL_S, share_environments
 
+pytestmark = pytest.mark.slow
+
+
 SCRIPT = """
 import grid
 print(grid.sql("SELECT * FROM t", t="postgresql:////who?secret=who").to_arrow().to_pylist())
@@ -59,8 +62,6 @@ def test_url_outranks_service_file_outranks_variables(
     assert "sesame" not in sent
 
 
-@pytest.mark.real
-@pytest.mark.long
 def test_variables_reach_commands_jobs_and_sessions(postgres: Server, tmp_path: Path) -> None:
     postgres.run("""CREATE VIEW who AS SELECT 'public' AS s; CREATE SCHEMA prod;
         CREATE VIEW prod.who AS SELECT current_setting('TimeZone') AS s""")

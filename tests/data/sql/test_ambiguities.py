@@ -15,7 +15,7 @@ import grid
 from grid.data.sql.language import rules, translate  # noqa: F401
 from grid.data.sql.language.dialect import DIALECT, write
 
-pytestmark = pytest.mark.usefixtures("here")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 
 ROWS = pa.table(
     {

@@ -16,7 +16,7 @@ import pytest
 import grid
 from tests.data.sql.test_tables import write
 
-pytestmark = pytest.mark.usefixtures("here")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 SCORES = {"k": [1, 2, 3, 4, 5], "v": [30, 50, 10, 40, 20], "s": ["a", None, "c", None, "e"]}
 
 

@@ -19,7 +19,7 @@ from grid.data.sql.sources import views
 from grid.data.sql.table import Reader
 from tests.data.sql.test_tables import rows, write
 
-pytestmark = pytest.mark.usefixtures("here")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 CLEAN = [(1, "Zoë, B", 2.5), (2, 'a "b"', 10.0)]
 TEXT = 'id,name,n\n1,"Zoë, B",2.5\n2,"a ""b""",10\n'
 

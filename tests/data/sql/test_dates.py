@@ -14,6 +14,9 @@ import pytest
 
 import grid
 
+pytestmark = pytest.mark.slow
+
+
 ROWS = """
 SELECT id, a::date AS d, a::timestamp AS a, b::timestamp AS b, a::timestamptz AS utc,
     a[:10] AS text, n::int AS n, n / 4 AS x

@@ -22,6 +22,9 @@ import grid
 from grid.data.sql.engine.session import open_session
 from grid.data.sql.language import PARSER_SETTINGS
 
+pytestmark = pytest.mark.slow
+
+
 LONG = "z" * 5000
 
 

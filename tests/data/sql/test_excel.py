@@ -13,7 +13,7 @@ import pytest
 import grid
 from tests.data.sql.test_tables import rows, write
 
-pytestmark = pytest.mark.usefixtures("here")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 DAY = datetime.date(2024, 2, 29)
 TABLE = [["id", "day", "price"], [1, DAY, 1.5], [2, None, 3]]
 ROWS = [(1, DAY, 1.5), (2, None, 3.0)]

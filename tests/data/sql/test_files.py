@@ -24,7 +24,7 @@ from grid.data.sql.files import listing, partitions
 from grid.data.sql.table import Reader
 from tests.data.sql.test_tables import rows, write
 
-pytestmark = pytest.mark.usefixtures("here")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 
 
 @pytest.mark.parametrize(

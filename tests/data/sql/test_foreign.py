@@ -12,7 +12,7 @@ from tests.data.sql.test_csv import read
 from tests.data.sql.test_excel import save
 from tests.data.sql.test_tables import rows, write
 
-pytestmark = pytest.mark.usefixtures("here")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 AMOUNTS = random.Random(1).choices(range(1, 900), k=3000)
 LONG = "".join(f"shop {at},{amount}\n" for at, amount in enumerate(AMOUNTS))
 

@@ -17,6 +17,9 @@ from benchmarks.data.tpch import same
 from grid.data.sql import query
 from grid.data.sql.text import rows as rows_needed
 
+pytestmark = pytest.mark.slow
+
+
 ROWS = r"""SELECT i id, i % 3 g, nullif(i * 7 % 11, 6) k, nullif(i * 37 % 101, 37) / 4 f,
 ['a-b-c', 'Zoë x1y22', '', NULL, 'two' || chr(10) || 'lines 7'][i % 5 + 1] s,
 CASE WHEN i % 2 = 0 THEN 0 WHEN i > 9 THEN i END mostly,

@@ -13,7 +13,7 @@ from grid.data.sql.reading import columns
 from tests.data.sql.test_csv import read
 from tests.data.sql.test_tables import rows, write
 
-pytestmark = pytest.mark.usefixtures("here")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 
 
 def column(cells: str, delimiter: str = "\t") -> str:

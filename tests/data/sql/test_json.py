@@ -16,7 +16,7 @@ from grid.data.sql import convert, readers
 from grid.data.sql.reading import csv_text
 from tests.data.sql.test_tables import rows, write
 
-pytestmark = pytest.mark.usefixtures("here")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 ROWS = [{"id": 1, "name": "Zoë", "o": {"l": [1]}}, {"id": 2, "name": "a,\n}", "o": None}]
 LINES = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS)
 SAVED = {

@@ -8,7 +8,7 @@ import grid
 from grid.data.sql import query
 from grid.data.sql.language import parsing
 
-pytestmark = pytest.mark.usefixtures("here")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 TABLE = {"id": [1, 2, 3], "city": ["Oslo", "Rome", None]}
 
 
@@ -33,7 +33,6 @@ def nested(count):
     ],
     ids=["or", "brackets", "long sum", "steps", "subqueries", "with"],
 )
-@pytest.mark.long
 def test_query_at_the_limits_is_answered(text):
     assert list(grid.sql(text, t=TABLE)) == [(3,)]
 

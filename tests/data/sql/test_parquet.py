@@ -17,7 +17,7 @@ from grid.data.sql.engine import refit
 from grid.data.sql.table import Reader, Table
 from tests.data.sql.test_tables import rows, write
 
-pytestmark = pytest.mark.usefixtures("here")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 
 FAR = datetime.datetime(9999, 12, 31)
 NEAR = datetime.datetime(2020, 1, 1)

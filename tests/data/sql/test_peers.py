@@ -21,7 +21,7 @@ from tests.e2e.grids import Grid, runs
 from tests.e2e.survival import jobs
 from tests.examples.harness import INSTALL_S, ThreePeers, reaches
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 FULL = pytest.mark.full
 
 TPCH = """

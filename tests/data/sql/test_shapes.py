@@ -17,6 +17,9 @@ import grid
 from benchmarks.data.tpch import same
 from grid.data.sql import plan, planner, query, runtime_filters, shuffle, stages, tasks
 
+pytestmark = pytest.mark.slow
+
+
 SHAPES = Path(__file__).with_name("shapes.sql").read_text().splitlines()
 ROWS = """SELECT i id, nullif(i * 7 % 11 + {shift}, 6) k, i * 5 % 9 v, 's' || nullif(i % 4, 3) s,
 DATE '2024-01-01' + i::int AS day FROM range({count}) t(i) ORDER BY i * 37 % 101, i"""
@@ -37,7 +40,6 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Any, dict[s
         yield duck, paths
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("text", SHAPES)
 @pytest.mark.parametrize(
     "joins", ["broadcast", "shuffled", pytest.param("frugal", marks=pytest.mark.full)]

@@ -17,7 +17,7 @@ from grid.data.sql.engine import local
 from grid.packing import implied
 from grid.packing.packages.resolver import name_of
 
-pytestmark = pytest.mark.usefixtures("here")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 
 
 def write(path: str, content: Any, **options: Any) -> None:

@@ -13,6 +13,9 @@ import pytest
 
 import grid
 
+pytestmark = pytest.mark.slow
+
+
 TABLE = {
     "month": ["Nov-23", "Dec-23", "Jan-24"],
     "named": ["March", "April", "May"],

@@ -16,6 +16,9 @@ import grid
 from grid.data.sql import text
 from tests.data.sql.differential import cases
 
+pytestmark = pytest.mark.slow
+
+
 ORDERS = {"id": [1, 2, 3], "Price": [10, 20, 30]}
 PAID = {"ID": [1, 3], "day": ["mon", "tue"]}
 BIGINT_MAX = (1 << 63) - 1
@@ -31,7 +34,7 @@ def rows(query: str, **tables: Any) -> list[tuple[Any, ...]]:
 
 
 @pytest.mark.parametrize(
-    "first", [40, *(pytest.param(each, marks=pytest.mark.long) for each in range(60, 340, 20))]
+    "first", [40, *(pytest.param(each, marks=pytest.mark.slow) for each in range(60, 340, 20))]
 )
 def test_random_queries_are_answered_as_by_duckdb(here: Path, first: int) -> None:
     found = list(cases.outcomes(range(first, first + cases.SEEDS_PER_DATA_SET), here))

@@ -13,7 +13,7 @@ import pytest
 import grid
 from grid.data.sql import workbook
 
-pytestmark = pytest.mark.usefixtures("here")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 
 
 def cells(path: str) -> list[list[Any]]:

@@ -10,7 +10,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, until
 from tests.e2e.survival.jobs import grow
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 SCRIPT = """
 import os, sqlite3, grid

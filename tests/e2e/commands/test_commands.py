@@ -13,8 +13,6 @@ import pytest
 
 from tests.e2e.grids import Peer, runs, until
 
-pytestmark = pytest.mark.real
-
 
 @pytest.fixture
 def peer(one: Peer, tmp_path: Path) -> Peer:
@@ -25,6 +23,7 @@ def peer(one: Peer, tmp_path: Path) -> Peer:
     return own
 
 
+@pytest.mark.slow
 @pytest.mark.journey
 def test_shell_script_gets_its_arguments_stdin_and_files(peer: Peer) -> None:
     (peer.folder / "out").mkdir()
@@ -37,6 +36,7 @@ def test_shell_script_gets_its_arguments_stdin_and_files(peer: Peer) -> None:
     assert (peer.folder / "out/copy").read_text() == "piped\ninput\n"
 
 
+@pytest.mark.slow
 def test_compiled_program_is_sent_and_its_binary_output_is_exact(peer: Peer) -> None:
     shutil.copyfile(shutil.which("cat"), peer.folder / "cat")
     data = os.urandom(3 << 20)
@@ -45,6 +45,7 @@ def test_compiled_program_is_sent_and_its_binary_output_is_exact(peer: Peer) -> 
     assert (done.status, done.out.encode(errors="surrogateescape") == data) == (0, True), done.err
 
 
+@pytest.mark.slow
 def test_program_for_another_processor_is_not_started(peer: Peer) -> None:
     number, name = (183, "aarch64") if os.uname().machine == "x86_64" else (62, "x86_64")
     (peer.folder / "sim").write_bytes(b"\x7fELF\2\1\1".ljust(18, b"\0") + bytes([number, 0]))
@@ -67,6 +68,7 @@ def test_failures_do_not_stop_the_other_items(peer: Peer) -> None:
     assert peer.show("last")["name"].startswith("""sh -c 'echo "out $1";""")
 
 
+@pytest.mark.slow
 def test_failed_command_counts_as_failed_and_its_large_file_arrives(peer: Peer) -> None:
     # The file is larger than a task that raises an error could send.
     script = "head -c 1000000 /dev/urandom > part{}; exit 3"
@@ -78,6 +80,7 @@ def test_failed_command_counts_as_failed_and_its_large_file_arrives(peer: Peer) 
     assert "2 of 2 commands failed" in peer("logs").err
 
 
+@pytest.mark.slow
 def test_first_failure_stops_a_file_of_commands_which_reuse_then_finishes(
     peer: Peer, tmp_path: Path
 ) -> None:
@@ -93,6 +96,7 @@ def test_first_failure_stops_a_file_of_commands_which_reuse_then_finishes(
     assert (tmp_path / "ran").read_text() == "1\n2\n2\n3\n"
 
 
+@pytest.mark.slow
 def test_output_folder_exists_only_if_it_exists_at_home(peer: Peer) -> None:
     (peer.folder / "in").mkdir()
     (peer.folder / "in/a.txt").write_text("b\na\n")
@@ -104,10 +108,12 @@ def test_output_folder_exists_only_if_it_exists_at_home(peer: Peer) -> None:
     assert gzip.decompress((peer.folder / "out/a.txt.gz").read_bytes()) == b"a\nb\n"
 
 
+@pytest.mark.slow
 def test_command_runs_on_a_machine_with_fewer_slots_than_it_asks_for(peer: Peer) -> None:
     runs(peer("submit", "--cpus", "8", "--", "echo", "ran"), "ran\n")
 
 
+@pytest.mark.slow
 def test_each_attempt_sees_its_inputs_as_submitted(peer: Peer, tmp_path: Path) -> None:
     for name in ("a.txt", "b.txt", "log"):
         (peer.folder / name).write_text("old\n")
@@ -118,6 +124,7 @@ def test_each_attempt_sees_its_inputs_as_submitted(peer: Peer, tmp_path: Path) -
     assert (peer.folder / "log").read_text() == "old\na.txt\nb.txt\n"
 
 
+@pytest.mark.slow
 def test_lost_change_to_a_shared_file_fails_only_its_item(peer: Peer) -> None:
     (peer.folder / "shared").write_text("x\n")
     script = 'cat "$2"; sed -i "s/x/$1/" "$2"; touch "$1.out"'
@@ -127,6 +134,7 @@ def test_lost_change_to_a_shared_file_fails_only_its_item(peer: Peer) -> None:
     assert sorted(os.listdir(peer.folder)) == ["1.out", "2.out", "shared"]
 
 
+@pytest.mark.slow
 def test_removed_input_stays_at_home_and_keeps_its_mode(peer: Peer) -> None:
     data = peer.folder.parent / "data"
     (data / "sample").mkdir(parents=True)
@@ -140,12 +148,14 @@ def test_removed_input_stays_at_home_and_keeps_its_mode(peer: Peer) -> None:
     assert (data / "sample/private.gz").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.slow
 def test_python_script_runs_for_each_item_with_its_modules(peer: Peer) -> None:
     peer.script("def double(text): return 2 * int(text)", "helper.py")
     peer.script("import sys, helper; print(helper.double(sys.argv[1]))")
     runs(peer("submit", "--array", "1-5:2", "job.py"), "2\n6\n10\n")
 
 
+@pytest.mark.slow
 def test_output_is_shown_while_the_command_runs_and_only_once(peer: Peer, tmp_path: Path) -> None:
     script = f"echo begun >&2; until [ -e {tmp_path}/go ]; do sleep 0.01; done; echo ended >&2"
     command = peer.begin("submit", "--name", "waiting", "--", "sh", "-c", script)
@@ -155,18 +165,21 @@ def test_output_is_shown_while_the_command_runs_and_only_once(peer: Peer, tmp_pa
     assert peer("logs", "waiting").err.startswith("begun\nended\n")
 
 
+@pytest.mark.slow
 def test_time_limit_ends_the_command(peer: Peer) -> None:
     done = peer("submit", "--task-timeout", "0.1s", "--", "sleep", "1000")
     assert done.status == 124
     assert "grid: stopped at its time limit of 0.1 s" in done.err
 
 
+@pytest.mark.slow
 def test_no_process_outlives_its_command(peer: Peer, tmp_path: Path) -> None:
     # Each command leaves a process that holds the lock for which the next command waits.
     script = f"exec 3>{tmp_path}/lock; flock 3; setsid sleep 1000 >/dev/null 2>&1 &"
     runs(peer("submit", "--array", "1-2", "sh", "-c", script), "")
 
 
+@pytest.mark.slow
 def test_processes_of_a_killed_task_end_while_the_job_runs_on(peer: Peer, tmp_path: Path) -> None:
     # timeout(1) leaves the worker's process group. The first attempt kills its own worker, and the
     # second gets the lock only when the first one's `sleep` has ended.
@@ -176,6 +189,7 @@ def test_processes_of_a_killed_task_end_while_the_job_runs_on(peer: Peer, tmp_pa
     runs(peer("submit", "--", "sh", "-c", script), "")
 
 
+@pytest.mark.slow
 def test_cancelled_job_ends_its_commands(peer: Peer) -> None:
     job = peer("submit", "-d", "--", "sh", "-c", "setsid sleep 2000 & wait").out.strip()
 
@@ -187,6 +201,7 @@ def test_cancelled_job_ends_its_commands(peer: Peer) -> None:
     until(lambda: not pid.lives, "the command's child ends")
 
 
+@pytest.mark.slow
 def test_program_that_no_machine_has_fails_the_job(peer: Peer) -> None:
     done = peer("submit", "--", "no-such-program")
     assert done.status == 125
@@ -194,6 +209,7 @@ def test_program_that_no_machine_has_fails_the_job(peer: Peer) -> None:
     assert "add -r environment.yml" in done.error
 
 
+@pytest.mark.slow
 def test_wrong_options_are_refused_in_one_line_before_anything_is_sent(peer: Peer) -> None:
     (peer.folder / "a b").touch()
     before = len(peer("jobs", "--json").out.split('"submitted_s"'))

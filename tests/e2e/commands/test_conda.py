@@ -11,7 +11,7 @@ from tests.doubles import channels
 from tests.e2e.grids import Grid, Peer, runs, until
 from tests.e2e.survival.jobs import ask, grow, see_each_other
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 def test_machine_without_the_packages_is_skipped(grid: Grid, tmp_path: Path) -> None:
@@ -45,7 +45,6 @@ def test_machine_without_the_packages_is_skipped(grid: Grid, tmp_path: Path) -> 
         assert "gone-1.0-0.tar.bz2 can't be downloaded" in done.error
 
 
-@pytest.mark.long
 @pytest.mark.full
 @pytest.mark.clocks("failures")
 def test_program_from_conda_forge_runs_on_three_machines_and_is_downloaded_once(
@@ -90,7 +89,6 @@ def restart(peer: Peer, variables: dict[str, str]) -> None:
     peer.start()
 
 
-@pytest.mark.long
 @pytest.mark.full
 def test_script_runs_on_condas_python_with_its_numpy(grid: Grid, tmp_path: Path) -> None:
     peer = grid.found()

@@ -11,7 +11,7 @@ import pytest
 from tests.e2e.grids import Grid, runs, until
 from tests.e2e.survival.jobs import ask, grow, see_each_other
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 ODD = (
     "plain {}", "-dash {}", "two  spaces {}", "it's \"{}\"", "line\nbreak {}", "{{}} {{#}} {}",
@@ -20,9 +20,7 @@ ODD = (
 )  # fmt: skip
 
 
-@pytest.mark.parametrize(
-    "count", [2 * len(ODD), pytest.param(1000, marks=[pytest.mark.long, pytest.mark.full])]
-)
+@pytest.mark.parametrize("count", [2 * len(ODD), pytest.param(1000, marks=pytest.mark.full)])
 @pytest.mark.clocks("failures")
 def test_gzip_with_odd_names_survives_the_leader(grid: Grid, tmp_path: Path, count: int) -> None:
     leader, *others = grow(grid, 3)

@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Peer, runs, until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 FRAMES = """
 import os, pathlib, grid

@@ -17,8 +17,6 @@ import pytest
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import PROGRAM, Command, Peer, runs
 
-pytestmark = pytest.mark.real
-
 SCRIPTS = {
     "of every kind": """
 import os, subprocess, tempfile, zipfile
@@ -245,9 +243,10 @@ def outcome(
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "scripts",
-    [JOBS[0], *(pytest.param(scripts, marks=pytest.mark.long) for scripts in JOBS[1:])],
+    [JOBS[0], *(pytest.param(scripts, marks=pytest.mark.slow) for scripts in JOBS[1:])],
     ids="; ".join,
 )
 def test_a_job_leaves_the_files_that_python_does(
@@ -351,13 +350,14 @@ for name in WAYS:
 """
 
 
+@pytest.mark.slow
 def test_appended_lines_are_kept_whoever_appends_them(three: list[Peer]) -> None:
     # Appends by C code and by other programs are detected only in a sandbox.
     is_reported = not probe().why
     runs(three[0].job(APPENDS, "--env", f"OTHERS={'yes' * is_reported}"), "")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_large_file_is_fetched_for_who_reads_it(three: list[Peer]) -> None:
     script = """
 import os
@@ -383,6 +383,7 @@ os.remove("large")
     ), done.err
 
 
+@pytest.mark.slow
 def test_a_submitted_task_returns_large_files_on_a_machine_without_a_sandbox(grid) -> None:
     script = """
 import os, grid
@@ -442,7 +443,7 @@ side_by_side(total)
 """Each function changes the file that has its name, once its tasks run on two machines."""
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_tasks_that_change_one_file_in_place_side_by_side_are_told(
     three: list[Peer], tmp_path: Path
 ) -> None:
@@ -455,6 +456,7 @@ def test_tasks_that_change_one_file_in_place_side_by_side_are_told(
     assert "total" in told.findall(done.err), done.err
 
 
+@pytest.mark.slow
 def test_a_job_that_is_ended_before_its_time_leaves_what_there_is(three: list[Peer]) -> None:
     script = """
 import time
@@ -469,6 +471,7 @@ time.sleep(600)
     assert (three[1].folder / "left/made").read_text() == "before"
 
 
+@pytest.mark.slow
 def test_workers_share_the_inputs_for_whose_copies_a_machine_has_no_room(grid, monkeypatch):
     monkeypatch.setenv("GRID_SANDBOX", "off")
     peer = grid.home().start("--scratch", "100M", slots=4)

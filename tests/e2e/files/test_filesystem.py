@@ -21,7 +21,6 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import NO_PACKAGES, Done, Grid, Peer, runs, until
 from tests.e2e.survival.jobs import ask, grow, see_each_other
 
-pytestmark = pytest.mark.real
 BIG = random.Random(0).randbytes(2_500_000)
 
 
@@ -68,6 +67,7 @@ def test_a_folder_is_listed_and_fetched_elsewhere(peers: tuple[Peer, Peer]) -> N
     assert "--role member" in worker("rm", "-r", "grid://data").error
 
 
+@pytest.mark.slow
 def test_a_large_folder_is_packed_and_then_sent_only_where_it_changed(
     peers: tuple[Peer, Peer],
 ) -> None:
@@ -101,6 +101,7 @@ print(list(grid.map(lambda file: open(file).read(), grid.files("grid://many/001[
     assert desk("rm", "-r", "--json", "grid://many").json["files"] == len(contents)
 
 
+@pytest.mark.slow
 def test_get_follows_no_link_out_of_its_destination(peers: tuple[Peer, Peer]) -> None:
     folder = peers[1].folder
     (folder / "linked").mkdir()
@@ -109,6 +110,7 @@ def test_get_follows_no_link_out_of_its_destination(peers: tuple[Peer, Peer]) ->
     assert not (folder / "deep").exists()
 
 
+@pytest.mark.slow
 def test_a_file_is_written_once_renamed_and_removed(peers: tuple[Peer, Peer]) -> None:
     desk, _ = peers
     runs(desk("put", "-n", "-", "grid://lock/x", stdin="first"), "")
@@ -123,6 +125,7 @@ def test_a_file_is_written_once_renamed_and_removed(peers: tuple[Peer, Peer]) ->
     assert "grid://done: No such file" in desk("ls", "grid://done").error
 
 
+@pytest.mark.slow
 @pytest.mark.journey
 def test_uploads_at_the_same_time_keep_their_own_contents(peers: tuple[Peer, Peer]) -> None:
     script = """
@@ -138,7 +141,7 @@ fs.rm("together", recursive=True)
     runs(python(peers[0], script), "[]\n")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_view_counts_only_once_a_submitter_has_signed_it(peers: tuple[Peer, Peer]) -> None:
     desk, worker = peers
     runs(desk("put", "-", "grid://planted", stdin='{"query": "SELECT 1"}'), "")
@@ -170,9 +173,10 @@ print(fsspec.filesystem("grid").cat(f"{grid.context().job}/big"))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "how",
-    ["submit", *(pytest.param(how, marks=pytest.mark.long) for how in ("python", "in", "connect"))],
+    ["submit", *(pytest.param(how, marks=pytest.mark.slow) for how in ("python", "in", "connect"))],
 )
 def test_tasks_read_and_write(peers: tuple[Peer, Peer], how: str) -> None:
     desk, _ = peers
@@ -206,6 +210,7 @@ print(*grid.map(lambda file: file.read(), files))
 """
 
 
+@pytest.mark.slow
 def test_caches_of_fsspec_and_pickled_files(peers: tuple[Peer, Peer]) -> None:
     rest = b"ne\n"
     wanted = f"{BIG[2_000_000:2_000_004]!r}\n" * 6 + f"4 {rest!r} {rest!r}\n{rest!r} {rest!r}\n"
@@ -252,12 +257,12 @@ except SystemExit:
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_five_libraries_read_what_each_other_wrote(peers: tuple[Peer, Peer]) -> None:
     runs(python(peers[0], LIBRARIES), "50 50 50 50 50\n10 7\n10\nFalse\nFalse\nFalse\n")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_two_of_three_are_killed_right_after_a_put(grid: Grid) -> None:
     first, second, last = grow(grid, 3)
@@ -279,7 +284,7 @@ grid.submit(work).result()
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_a_worker_writes_on_the_grant_of_a_leader_that_has_died(grid: Grid, tmp_path: Path) -> None:
     (desk, *others), gate = grow(grid, 3), Gate(tmp_path / "gate")

@@ -16,7 +16,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import PROGRAM, Grid, Peer, runs, until
 from tests.e2e.survival.jobs import grow
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 MODES = """
 import os, pathlib, grid
@@ -118,7 +118,6 @@ def check_fetched(peer: Peer, job: str, count: int, *folders: str) -> None:
     assert peer.show(job)["files"] == count
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_long_list_of_files_outlives_a_takeover_and_a_restart(grid: Grid, tmp_path: Path) -> None:
     first, second, third = grow(grid, 3)
@@ -136,7 +135,6 @@ def test_long_list_of_files_outlives_a_takeover_and_a_restart(grid: Grid, tmp_pa
     assert len(third("result", "--json", job).json["files"]) == count
 
 
-@pytest.mark.long
 def test_machine_without_a_replica_fetches_more_names_than_a_message_holds(grid: Grid) -> None:
     first, folders = grid.found(), ["x" * 250] * 3
     count = MESSAGE_BYTES_MAX // len("".join(folders)) + 1
@@ -145,7 +143,6 @@ def test_machine_without_a_replica_fetches_more_names_than_a_message_holds(grid:
     check_fetched(grid.join(first), job, count, *folders)
 
 
-@pytest.mark.long
 @pytest.mark.full
 @pytest.mark.timeout(7_200)
 def test_job_is_told_of_the_limit_while_it_runs_and_a_million_files_come_home(

@@ -12,7 +12,7 @@ from tests import PATIENCE_S
 from tests.e2e.grids import Grid, runs
 from tests.e2e.survival.jobs import see_each_other
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 sees_programs = pytest.mark.skipif(
     bool(probe().why) or not open_filter.is_supported(), reason="the kernel can't report calls"
 )

@@ -16,7 +16,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, runs, until
 from tests.e2e.survival import jobs
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 WEIGHTS = os.urandom(3 << 20)
 FILES = {"config.json": b"{}", "onnx/model.onnx": WEIGHTS, "__init__.py": b""}

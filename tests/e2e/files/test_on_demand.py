@@ -13,7 +13,7 @@ from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import Grid, runs
 
 pytestmark = [
-    pytest.mark.real,
+    pytest.mark.slow,
     pytest.mark.skipif(
         bool(probe().why) or not open_filter.is_supported(), reason="the kernel can't report opens"
     ),

@@ -7,9 +7,12 @@ from grid.platform import open_filter
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import runs
 
-pytestmark = pytest.mark.skipif(
-    bool(probe().why) or not open_filter.is_supported(), reason="the kernel can't pause calls"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        bool(probe().why) or not open_filter.is_supported(), reason="the kernel can't pause calls"
+    ),
+]
 REPEATED = "a signal interrupted a call that the grid had paused"
 TIMER = """
 import ctypes, os, signal, sys

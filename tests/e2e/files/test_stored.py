@@ -18,7 +18,7 @@ from tests.e2e.gates import GATE
 from tests.e2e.grids import Grid, Peer, Run, runs, until
 from tests.e2e.survival.jobs import NOTE, Watched, grow, submit
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 USES = """
 import os, pathlib, random, subprocess
@@ -215,7 +215,6 @@ for fresh in whole.part, lambda: grid.store(path).part(3, len(data)):
 """
 
 
-@pytest.mark.long
 def test_libraries_open_a_file_as_any_path(one: Peer) -> None:
     done = one._command([sys.executable, one.script(LIBRARIES)]).finish()
     assert (done.status, done.out) == (0, "499500 499500 499500 1000 100 True\n" * 2), done.err
@@ -295,7 +294,6 @@ def ends_well(job: Watched) -> None:
     assert (done.status, done.out) == (0, "made\ndiscarded\n3 4 5\n"), (done, job.logs())
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_next_leader_does_not_make_again_what_was_discarded(grid: Grid) -> None:
     job = shuffled(grow(grid, 3))
@@ -304,7 +302,6 @@ def test_next_leader_does_not_make_again_what_was_discarded(grid: Grid) -> None:
     assert not job.wasted()
 
 
-@pytest.mark.long
 def test_lost_file_is_made_again_in_other_bytes_from_files_that_were_discarded(
     three: list[Peer],
 ) -> None:
@@ -316,7 +313,6 @@ def test_lost_file_is_made_again_in_other_bytes_from_files_that_were_discarded(
     assert {"first0", "second1"} <= set(job.wasted())
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_all_holders_of_a_file_die(grid: Grid) -> None:
     # If three peers hold the file, their deaths also cost the job its majority.

@@ -7,7 +7,7 @@ import pytest
 from tests.e2e.files.oracle import setups, thresholds
 from tests.e2e.grids import runs
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 EDIT = "touch -r big stamp; printf X | dd of=big conv=notrunc status=none; touch -r stamp big"
 
 

@@ -57,6 +57,11 @@ def queue(peer: Peer, *words: str) -> str:
     return done.out.strip()
 
 
+def dormant(peer: Peer) -> set[str]:
+    """Return the ids of the jobs whose replicas on this peer are dormant."""
+    return {path.parent.name for path in peer.home.glob("jobs/*/dormant")}
+
+
 def write_pipeline(folder: Path) -> None:
     """Write the input and the first two steps, beside files that an earlier run has left."""
     (folder / "parts").mkdir(parents=True)

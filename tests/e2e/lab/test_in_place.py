@@ -12,6 +12,8 @@ from tests.e2e.grids import Grid, Peer, runs, until
 from tests.e2e.lab.labs import lab, queue, with_own_folder
 from tests.e2e.survival.jobs import see_each_other
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def peer(three: list[Peer], tmp_path: Path) -> Peer:
@@ -132,7 +134,6 @@ def runs_in(folder: Path) -> int:
     return sum(path.read_text().count("began") for path in folder.glob("*.runs"))
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures", "speculation")
 def test_frozen_peer_stops_its_task_before_another_machine_repeats_it(grid: Grid) -> None:
     first, frozen, _ = lab(grid, 3)
@@ -192,7 +193,6 @@ def test_takeover_keeps_the_finished_commands(grid: Grid) -> None:
     assert {(laptop.folder / f"{number}.runs").read_text() for number in finished} == {"\n"}
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures", "speculation")
 @pytest.mark.parametrize("victim", [0, 2], ids=["leader", "helper"])
 def test_machine_that_is_cut_off_from_the_grid_but_not_from_the_folder_stops(

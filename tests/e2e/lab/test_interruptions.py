@@ -8,6 +8,9 @@ from tests.e2e.grids import Grid, runs, until
 from tests.e2e.lab.labs import lab, queue
 from tests.e2e.survival.jobs import can_come_back, see_each_other
 
+pytestmark = pytest.mark.slow
+
+
 PROGRAM = """
 exec 9>>lock
 flock -n 9 || echo overlap >> journal
@@ -60,7 +63,6 @@ def test_a_paused_machine_ends_all_programs_of_its_task(either, grid: Grid) -> N
     assert "run(setsid --wait sh program.sh)" in peer("tasks", job, COLUMNS="200").out
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_a_machine_with_an_old_log_repeats_only_the_command_that_is_in_doubt(grid: Grid) -> None:
     first, second, early = peers = lab(grid, 3)
@@ -88,7 +90,6 @@ def test_a_machine_with_an_old_log_repeats_only_the_command_that_is_in_doubt(gri
         assert "the item '2' had finished before, but any files that it left in /tmp" in done.err
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_a_machine_that_was_cut_off_waits_for_the_outcome(grid: Grid, cables: Cables) -> None:
     peers = [cables.plug(grid.home(), 0)]

@@ -6,14 +6,10 @@ import pytest
 
 from grid.peer.jobs.dormancy import AWAKE_JOBS
 from tests.e2e.grids import Grid, Peer, runs, until
-from tests.e2e.lab.labs import lab, queue
+from tests.e2e.lab.labs import dormant, lab, queue
 
 HELD = 'until [ -e "$GATE" ]; do sleep 1; done'
-pytestmark = pytest.mark.clocks("failures")
-
-
-def dormant(peer: Peer) -> set[str]:
-    return {path.parent.name for path in peer.home.glob("jobs/*/dormant")}
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 
 def fill_queue(peers: list[Peer], gate: Path, behind: int) -> tuple[list[str], list[str]]:

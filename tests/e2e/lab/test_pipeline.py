@@ -7,6 +7,8 @@ import pytest
 from tests.e2e.grids import Grid, until
 from tests.e2e.lab.labs import MERGE, lab, queue, results, serial_results, write_pipeline
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.clocks("failures")
 @pytest.mark.parametrize("mode", [["--in-place"], []], ids=["in place", "sent"])

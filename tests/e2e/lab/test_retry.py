@@ -11,6 +11,9 @@ import pytest
 
 from tests.e2e.grids import Grid, Peer, runs, until
 
+pytestmark = pytest.mark.slow
+
+
 WORK = """\
 [ ! -e {faults}/$1 ] || exit 7
 echo "$(cat base.txt) $1 $MODE" > out$1.txt

@@ -12,7 +12,7 @@ import uv
 from tests.e2e.grids import Grid, Peer, until
 from tests.program import ROOT
 
-pytestmark = [pytest.mark.full, pytest.mark.real, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.full, pytest.mark.clocks("failures")]
 SNAKEFILE = """
 rule all:
     input: expand("out/{{i}}.txt", i=range({count}))

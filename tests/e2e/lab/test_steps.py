@@ -8,6 +8,9 @@ import pytest
 from tests.e2e.grids import Peer, runs, until
 from tests.e2e.lab.labs import queue
 
+pytestmark = pytest.mark.slow
+
+
 HELD = 'until [ -e "$GATE" ]; do sleep 0.05; done; '
 
 

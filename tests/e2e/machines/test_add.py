@@ -14,7 +14,7 @@ import pytest
 
 from tests.e2e.grids import Grid, runs
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 SSH = """#!/bin/sh
 for word; do host=$command; command=$word; done

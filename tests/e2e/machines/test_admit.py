@@ -21,7 +21,7 @@ from tests.e2e.grids import Grid, Peer
 from tests.e2e.machines.test_service import SYSTEMCTL
 from tests.program import PATIENCE_S, PROGRAM, until
 
-pytestmark = [pytest.mark.real]
+pytestmark = pytest.mark.slow
 
 JOIN = ("join", "--listen", "127.0.0.1:0", "--slots", "1", "--name", "laptop")
 
@@ -40,7 +40,6 @@ def stopped_afterwards(peer: Peer) -> Iterator[None]:
         peer("leave")
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_failed_join_offers_both_ways_out(grid: Grid) -> None:
     inviter, new = grid.found(), grid.home()
@@ -70,7 +69,6 @@ def test_detached_join_returns_when_admitted_and_connected(grid: Grid) -> None:
         until(lambda: len(new.status()["peers"]) == 2, "the inviter is listed")
 
 
-@pytest.mark.long
 def test_service_is_installed_once_admitted(grid: Grid, tmp_path: Path) -> None:
     for name, text in (("systemctl", SYSTEMCTL), ("loginctl", "#!/bin/sh\n")):
         (tmp_path / name).write_text(text)

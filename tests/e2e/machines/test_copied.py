@@ -12,7 +12,7 @@ from tests import PATIENCE_S
 from tests.e2e.grids import Grid, Peer, until
 from tests.e2e.survival.jobs import PART, ask, grow, printed, steady, submit
 
-pytestmark = [pytest.mark.real]
+pytestmark = pytest.mark.slow
 
 COUNT = 2 * PART
 
@@ -22,7 +22,6 @@ def copied(peer: Peer) -> set[str]:
     return {row["id"] for row in peer.status()["peers"] if row.get("copy")}
 
 
-@pytest.mark.long
 def test_copy_of_a_machine_leaves_its_jobs_alone_and_becomes_another(
     grid: Grid, tmp_path: Path
 ) -> None:

@@ -11,7 +11,7 @@ from tests.e2e.cables import Cables
 from tests.e2e.grids import Grid, until
 from tests.e2e.survival.jobs import can_come_back, see_each_other
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 ANYWHERE = "0.0.0.0:4743"
 

@@ -23,8 +23,6 @@ from tests.e2e.grids import Grid, Peer, runs, until
 from tests.e2e.survival.jobs import can_come_back, grow
 from tests.program import PROGRAM
 
-pytestmark = pytest.mark.real
-
 
 def alive(peer: Peer) -> set[str]:
     """Return the ids of the peers that `peer` lists as alive.
@@ -43,6 +41,7 @@ def fails(peer: Peer, *words: str, status: int) -> str:
     return done.error
 
 
+@pytest.mark.slow
 def test_three_peers_all_listed_alive_on_each(three: list[Peer]) -> None:
     first, second, third = three
     assert set(first.ready) >= {"schema", "event", "grid", "peer", "address", "invite"}
@@ -62,7 +61,7 @@ def test_three_peers_all_listed_alive_on_each(three: list[Peer]) -> None:
         assert all(row["slots"] == {"total": 1, "busy": 0} for row in status["peers"])
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_founder_leaves_and_a_newcomer_still_finds_everybody(grid: Grid) -> None:
     first, second, third = grow(grid, 3)
@@ -85,7 +84,7 @@ def test_founder_leaves_and_a_newcomer_still_finds_everybody(grid: Grid) -> None
     until(lambda: alive(fifth) >= survivors, "the invite outlives who made it")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_peer_comes_back_to_its_grid_by_itself(grid: Grid) -> None:
     first = grid.found()
@@ -100,7 +99,7 @@ def test_peer_comes_back_to_its_grid_by_itself(grid: Grid) -> None:
     until(lambda: len(alive(first)) == 2, "back after SIGKILL")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_grid_that_was_down_finds_itself_again(grid: Grid) -> None:
     peers = [first := grid.found(), grid.join(first)]
@@ -120,6 +119,7 @@ def test_grid_that_was_down_finds_itself_again(grid: Grid) -> None:
     assert "damaged" not in peers[1].log.read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spoil", "words"),
     [
@@ -153,6 +153,7 @@ def test_malformed_invite(three: list[Peer], grid: Grid, spoil: object, words: s
     assert words in line
 
 
+@pytest.mark.slow
 def test_expired_invite(three: list[Peer], grid: Grid) -> None:
     invite = three[0]("invite", "--expires", "1s", "--json").json["invite"]
     expires_s = Invite.decode(invite).expires_s
@@ -169,7 +170,7 @@ def test_invite_is_for_one_use(grid: Grid) -> None:
     assert "used" in line
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_invite_of_another_grid(three: list[Peer], grid: Grid) -> None:
     member = grid.found()
     member.stop()
@@ -179,7 +180,7 @@ def test_invite_of_another_grid(three: list[Peer], grid: Grid) -> None:
     member.start()  # and nothing was lost
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_roles_bound_what_a_member_may_do(grid: Grid) -> None:
     founder = grid.found()
     worker = grid.home().start(founder("invite", "--role", "worker", "--json").json["invite"])
@@ -192,6 +193,7 @@ def test_roles_bound_what_a_member_may_do(grid: Grid) -> None:
         assert peer("leave").status == 0
 
 
+@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_nobody_answers_an_invite(grid: Grid) -> None:
     founder = grid.found()
@@ -201,6 +203,7 @@ def test_nobody_answers_an_invite(grid: Grid) -> None:
     assert "reach" in line or "answer" in line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM], ids=["tcp", "udp"])
 def test_port_taken(grid: Grid, kind: int) -> None:
     with socket.socket(socket.AF_INET, kind) as taken:
@@ -213,12 +216,14 @@ def test_port_taken(grid: Grid, kind: int) -> None:
     assert "--listen" in line
 
 
+@pytest.mark.slow
 def test_peer_already_runs_in_this_home(three: list[Peer]) -> None:
     line = fails(three[0], "join", "--listen", "127.0.0.1:0", status=1)
     assert "already" in line
     until(lambda: len(alive(three[0])) == 3, "the running peer still sees all")
 
 
+@pytest.mark.slow
 def test_commands_without_a_peer(grid: Grid) -> None:
     nobody = grid.home()
     for line in ("status", "jobs", "show abc", "leave", "invite"):
@@ -231,7 +236,7 @@ def test_commands_without_a_peer(grid: Grid) -> None:
     assert not nobody.home.exists() or not (nobody.home / "membership").exists()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_garbage_and_half_open_connections_at_both_ports(three: list[Peer]) -> None:
     """Non-members get no data, tie up no resources for long, and don't disturb the members."""
     address = three[1].address
@@ -262,7 +267,7 @@ def test_garbage_and_half_open_connections_at_both_ports(three: list[Peer]) -> N
             stream.close()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_home_of_another_user_or_damaged(grid: Grid, tmp_path: Path) -> None:
     peer = grid.found()
     peer.stop()
@@ -272,7 +277,7 @@ def test_home_of_another_user_or_damaged(grid: Grid, tmp_path: Path) -> None:
     assert "damaged" in line
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_detached_peer_serves_until_told_to_leave(grid: Grid) -> None:
     home = grid.home()
     done = home("join", "-d", "--listen", "127.0.0.1:0", "--slots", "1")
@@ -290,6 +295,7 @@ def test_detached_peer_serves_until_told_to_leave(grid: Grid) -> None:
     assert home("status").status == 3
 
 
+@pytest.mark.slow
 def test_printed_invite_is_for_the_founders_own_machines(grid: Grid) -> None:
     desk, laptop = grid.home(), grid.home()
     listen = "--listen", "127.0.0.1:0", "--slots", "1"
@@ -318,6 +324,7 @@ def test_printed_invite_is_for_the_founders_own_machines(grid: Grid) -> None:
         assert command.finish().status in (0, 130)
 
 
+@pytest.mark.slow
 def test_version_and_help_need_no_peer(grid: Grid) -> None:
     home = grid.home()
     assert home("--help").status == 0
@@ -327,6 +334,7 @@ def test_version_and_help_need_no_peer(grid: Grid) -> None:
     assert "Traceback" not in home().err
 
 
+@pytest.mark.slow
 def test_doctor_says_that_no_other_member_was_found(one: Peer) -> None:
     checks = {check["name"]: check for check in json.loads(one("doctor", "--json").out)["checks"]}
     assert checks["reach"]["ok"] is None

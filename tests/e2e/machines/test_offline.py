@@ -18,7 +18,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, runs, until
 from tests.program import PROGRAM
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from tests.e2e.grids import NO_PACKAGES, Grid, Peer, runs, until
 from tests.e2e.survival import jobs
 from tests.homes import files_with
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 WHERE = "print(*set(grid.map(lambda _: grid.context().peer, range(20))))\n"
 WAITS = GATE + "import grid\nprint(len(list(grid.map(lambda _: gate(), range(20)))))"

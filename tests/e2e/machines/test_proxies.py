@@ -36,7 +36,7 @@ print(json.dumps([look(), grid.options(tags=["far"]).submit(look).result()]))
 """
 
 
-@pytest.mark.real
+@pytest.mark.slow
 def test_job_has_the_proxies_and_certificates_of_each_machine(grid: Grid, tmp_path: Path) -> None:
     if probe().why:
         pytest.skip(f"no sandbox here: {probe().why}")

@@ -14,7 +14,7 @@ import pytest
 from tests.e2e.grids import Grid, Peer, until
 from tests.program import PROGRAM
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 
 def pretend(peer: Peer, version: str, features: tuple[str, ...] = (), protocol: int = 2) -> Peer:

@@ -10,6 +10,9 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, runs
 from tests.program import until
 
+pytestmark = pytest.mark.slow
+
+
 JOB = (
     GATE
     + """

@@ -15,7 +15,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import PROGRAM, Grid, runs, tree, until
 from tests.e2e.survival.jobs import ask
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 JOB = (
     GATE
     + "import grid\nprint(sum(grid.map(abs, range(50))), flush=True)\ngate()\nprint(sum(grid.map(abs, range(10))))"
@@ -141,7 +141,6 @@ def test_secrets_are_in_no_arguments_log_or_readable_file(grid: Grid) -> None:
     assert leaks == ["identity"] * 2
 
 
-@pytest.mark.long
 def test_member_that_pastes_another_invite_is_told_how_to_take_its_role(grid: Grid) -> None:
     first = grid.found()
     old, new = first("invite", "--role", "worker", "--json").json["invite"], first.invite

@@ -14,7 +14,7 @@ from cli.peer_process import service
 from grid.peer.home import Home
 from tests.e2e.grids import Grid, until
 
-pytestmark = [pytest.mark.real]
+pytestmark = pytest.mark.slow
 
 SYSTEMCTL = f"""#!{sys.executable}
 import os, shlex, subprocess, sys
@@ -28,7 +28,6 @@ with open(os.environ["JOURNAL"], "ab") as journal:
 """
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_service_is_installed_and_removed(grid: Grid, tmp_path: Path) -> None:
     programs, journal = tmp_path / "programs", tmp_path / "journal"

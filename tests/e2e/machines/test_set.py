@@ -8,8 +8,13 @@ import signal
 import socket
 import sys
 
+import pytest
+
 from tests.e2e.gates import GATE, Gate
 from tests.program import PROGRAM, until
+
+pytestmark = pytest.mark.slow
+
 
 HUNGRY = (
     GATE

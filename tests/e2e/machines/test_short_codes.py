@@ -16,7 +16,7 @@ from grid.transport.codes.redeem import redeem
 from tests.e2e.grids import Command, Done, Grid, Peer, until
 from tests.transport.test_codes import with_other_words
 
-pytestmark = [pytest.mark.real, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 
 @pytest.fixture(scope="module")

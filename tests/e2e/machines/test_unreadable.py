@@ -8,8 +8,9 @@ import pytest
 
 from tests.e2e.grids import Grid
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.long
+
 def test_damaged_files_are_kept_and_reported(grid: Grid) -> None:
     peer = grid.found()
     assert peer("jobs", "--json").json["unreadable"] == []

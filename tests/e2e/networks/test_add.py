@@ -27,7 +27,7 @@ from tests.e2e.networks.lab import Lab
 from tests.program import ROOT, until
 from tests.upgrade.releases import FIFTH, in_history
 
-pytestmark = [pytest.mark.real, pytest.mark.full, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.full, pytest.mark.clocks("failures")]
 
 PYTHON, SSHD = "/usr/bin/python3", "/usr/sbin/sshd"
 USERS = {"ada": (61001, "bash"), "bob": (61002, "tcsh"), "eve": (61003, "zsh")}

@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.networks.lab import Lab
 from tests.e2e.survival.jobs import see_each_other
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 OCCUPY = """
 import socket, sys

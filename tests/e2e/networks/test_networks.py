@@ -12,7 +12,7 @@ from tests.e2e.networks.checks import all_read_from, all_working_for, join, link
 from tests.e2e.networks.lab import NO_UDP, NOTHING_IN, Lab
 from tests.e2e.survival.jobs import PART, printed, steady, submit
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 DIGEST = """
 import hashlib

@@ -7,7 +7,7 @@ import pytest
 from tests.e2e.machines.test_short_codes import offer
 from tests.e2e.networks.lab import ANSWERS, Lab
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 MULTICAST_DNS = (
     "ip daddr 224.0.0.251 udp dport 5353 accept; ip6 daddr ff02::fb udp dport 5353 accept"

@@ -12,7 +12,7 @@ from tests.e2e.grids import Grid, Peer, runs, until
 from tests.e2e.survival.jobs import NOTE, grow, see_each_other, submit
 from tests.program import PROGRAM, STOP_CLOCKS
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 CHAINS = (
     NOTE

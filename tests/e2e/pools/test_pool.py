@@ -9,7 +9,7 @@ import pytest
 from tests.e2e.cases import case
 from tests.e2e.grids import runs
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 GLOBALS = """
 from dataclasses import dataclass

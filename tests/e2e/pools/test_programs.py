@@ -16,7 +16,7 @@ import pytest
 from tests import PATIENCE_S
 from tests.e2e.cases import Case, run_job
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 PROGRAMS = sorted(Path(__file__).with_name("programs").glob("*.py"))
 IMPORT = "from multiprocessing import Pool"

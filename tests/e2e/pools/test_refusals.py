@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e.grids import PROGRAM
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 HEAD = """
 import concurrent.futures, queue

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.e2e.cases import case
 from tests.e2e.grids import Done
+
+pytestmark = pytest.mark.slow
 
 
 def succeeds(done: Done) -> None:

@@ -9,7 +9,7 @@ import pytest
 from tests.e2e.cases import Case, run_job
 from tests.e2e.grids import Done
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 def outcomes(folder: Path, *scripts: str) -> list[Done]:

@@ -18,7 +18,7 @@ from tests.compiler import compile_library
 from tests.e2e.grids import Grid, Peer, runs, until
 from tests.e2e.survival.jobs import ask
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 EXTENSION = """
 #include <Python.h>

@@ -15,7 +15,7 @@ import pytest
 from tests import PATIENCE_S
 from tests.e2e.grids import Done, Peer, Run
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 HELPER = """
 import inspect, warnings

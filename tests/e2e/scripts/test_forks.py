@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e.grids import Peer, runs
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 FORKED = """
 import logging, os, subprocess, sys, threading

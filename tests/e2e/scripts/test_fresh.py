@@ -7,7 +7,7 @@ import pytest
 from tests.e2e.cases import case
 from tests.e2e.grids import Done
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 CHANGES = """
 import dataclasses, functools

@@ -15,7 +15,7 @@ from jupyter_client.manager import start_new_kernel
 from tests import PATIENCE_S
 from tests.e2e.grids import Peer
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 TEXT = """
 import functools, os

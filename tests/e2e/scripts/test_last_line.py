@@ -9,7 +9,7 @@ import pytest
 
 from tests.e2e.grids import Peer, Run
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 AFTER_THE_LAST_LINE = """

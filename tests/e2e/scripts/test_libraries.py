@@ -10,7 +10,7 @@ import pytest
 
 from tests.api.test_embedded import run
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 
 def script(folder: Path, start: str, text: str, **libraries: str) -> tuple[str, str]:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.grids import Peer, Run
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 # The libraries are those of the tests' own environment, which a submitted job doesn't have.
 with_local_packages = pytest.mark.parametrize("run_on_one", ["python"], indirect=True)
@@ -300,14 +300,12 @@ with multiprocessing.Manager() as manager:
 
 
 @with_local_packages
-@pytest.mark.long
 def test_a_study_that_tasks_optimise_gets_a_warning_unless_nothing_is_lost(run_on_one: Run) -> None:
     done = run_on_one(HEAD + STUDIES)
     assert done.out == TOLD_OF_STUDIES, done.err
 
 
 @with_local_packages
-@pytest.mark.long
 def test_changes_of_library_objects_are_told_from_their_caches(run_on_one: Run, one: Peer) -> None:
     installed = one.folder / "site-packages"
     installed.mkdir(exist_ok=True)

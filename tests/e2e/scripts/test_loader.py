@@ -18,7 +18,7 @@ from tests.compiler import compile_c
 from tests.e2e.grids import NO_PACKAGES, Grid, runs
 from tests.program import PROGRAM
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 def test_tasks_start_with_the_variables_that_the_script_started_with(grid: Grid) -> None:
@@ -118,7 +118,6 @@ print(grid.submit(lambda: answer.VALUE).result())
 CONNECTED = NO_PACKAGES + "import grid; grid.connect()" + PLAIN
 
 
-@pytest.mark.long
 def test_python_that_needs_a_library_path_runs_scripts(grid: Grid, module_python) -> None:
     (python, variables), home = module_python, grid.home()
     forgetful = "import os; del os.environ['LD_LIBRARY_PATH']; import grid; print(grid.submit(abs, -42).result())"
@@ -131,7 +130,6 @@ def test_python_that_needs_a_library_path_runs_scripts(grid: Grid, module_python
     )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("sandbox", ["", "off"])
 def test_python_that_needs_a_library_path_runs_a_peer(
     grid: Grid, module_python, monkeypatch, sandbox: str
@@ -149,7 +147,6 @@ def test_python_that_needs_a_library_path_runs_a_peer(
         runs(peer("submit", peer.script(script), **variables), "42\n")
 
 
-@pytest.mark.long
 def test_connected_python_needs_a_library_path_that_the_peer_lacks(
     grid: Grid, module_python
 ) -> None:

@@ -13,7 +13,7 @@ import pytest
 from tests.e2e.cases import case
 from tests.e2e.grids import Done, Peer, Run
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 LOST = """
 import collections, io
@@ -314,13 +314,11 @@ def test_changes_that_nobody_looks_at_are_none(done: Done) -> None:
     assert "changes" not in done.err
 
 
-@pytest.mark.long
 @case(ELSEWHERE, ways=["python"])
 def test_changes_by_less_direct_ways_are_reported_too(done: Done) -> None:
     assert (done.status, told(done)) == (0, TOLD_ELSEWHERE), done.err
 
 
-@pytest.mark.long
 def test_a_script_whose_own_module_makes_the_calls_is_told_as_well(
     run: Run, three: list[Peer]
 ) -> None:

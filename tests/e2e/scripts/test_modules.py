@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e.grids import Peer, Run
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 SETTINGS = """
 rate = 1

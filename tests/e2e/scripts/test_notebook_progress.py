@@ -12,7 +12,7 @@ from tests import PATIENCE_S
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import NO_PACKAGES, Peer, runs
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 KERNEL = """
 import contextvars, os, sys, time, types

@@ -15,7 +15,7 @@ import pytest
 from tests import PATIENCE_S
 from tests.e2e.grids import PROGRAM, Peer, until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 ODD = b"caf\xe9"
 SCRIPT = """

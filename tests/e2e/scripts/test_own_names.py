@@ -11,6 +11,9 @@ import pytest
 from tests.e2e.grids import Done, Peer, runs
 from tests.packing.test_pack import write
 
+pytestmark = pytest.mark.slow
+
+
 GRID = str(Path(sysconfig.get_path("scripts")) / "grid")
 SCRIPT = """\
 import grid

@@ -13,7 +13,7 @@ from tests.e2e.cases import case
 from tests.e2e.grids import Done, Grid, Peer, runs
 from tests.e2e.survival.jobs import grow
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 SUBMITS = """
 import sys
@@ -102,7 +102,6 @@ def test_stdout_is_that_of_plain_calls(done: Done, tmp_path: Path) -> None:
     assert os.fsencode(done.out) == plain
 
 
-@pytest.mark.long
 def test_detached_job_has_the_prints_of_its_tasks(three: list[Peer]) -> None:
     # A second copy of a late task would add its prints to the task's log.
     job = three[0].detached(SUBMITS.replace("grid.submit", "grid.options(pure=False).submit"))
@@ -127,7 +126,6 @@ print(list(grid.options(pure=False).map(work, range(4), return_exceptions=True))
 """
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_what_is_told_of_tasks_that_failed_or_printed_nothing(grid: Grid) -> None:
     first, second = grow(grid, 2)

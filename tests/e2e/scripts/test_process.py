@@ -11,7 +11,7 @@ import pytest
 from tests.e2e.cases import case
 from tests.e2e.grids import NO_PACKAGES, Done, Peer, Run, runs
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 LOOK = """
 import colorsys, csv, decimal, gc, locale, logging, os, signal, socket, sys, threading, time, warnings

@@ -15,6 +15,9 @@ from tests.e2e.grids import Done, Peer, runs
 from tests.packing.projects import environment, install_editable
 from tests.packing.test_pack import write
 
+pytestmark = pytest.mark.slow
+
+
 LIBRARY = """\
 from importlib import metadata, resources
 from pathlib import Path

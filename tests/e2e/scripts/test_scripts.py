@@ -9,7 +9,7 @@ import pytest
 from tests import PATIENCE_S
 from tests.e2e.grids import PROGRAM, Command, Done, Peer, runs
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, Run, runs, until
 from tests.e2e.survival.jobs import grow
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 REGISTRY = """
 import threading
@@ -399,7 +399,6 @@ print(seen)
 """
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_setup_runs_once_in_each_worker_across_a_takeover(grid: Grid, tmp_path: Path) -> None:
     leader, *others = grow(grid, 3)

@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e.grids import Peer
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 SHOW = """
 import os, re, sys, time

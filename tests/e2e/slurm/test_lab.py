@@ -20,7 +20,7 @@ import pytest
 from tests import PATIENCE_S
 from tests.e2e.grids import Peer
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
 EXPECTED = HERE / "expected.json"

@@ -19,7 +19,7 @@ from tests.e2e.gates import GATE
 from tests.e2e.grids import Grid, Peer, until
 from tests.e2e.survival.jobs import NOTE, Watched, become_idle, can_come_back, grow, revive, submit
 
-pytestmark = [pytest.mark.real, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 EVERYTHING = """
 import dataclasses, os, pathlib, random, sys
@@ -165,7 +165,6 @@ def reaches(job: Watched, line: str) -> None:
     assert not job.over, job.output()
 
 
-@pytest.mark.long
 def test_script_resumes_after_deaths_and_a_power_cut(mortal: list[Peer]) -> None:
     calm = submit(mortal[0], mortal, NOTE + EVERYTHING, "--seed", "7")
     calm.gate.open()
@@ -189,7 +188,6 @@ def test_script_resumes_after_deaths_and_a_power_cut(mortal: list[Peer]) -> None
         assert not done & {note.task for note in job.diary.notes() if note.at_s > loss.at_s}
 
 
-@pytest.mark.long
 def test_earlier_checkpoint_of_a_replay_drops_no_result_that_was_shown(mortal: list[Peer]) -> None:
     job = submit(mortal[0], mortal, NOTE + BY_THE_CLOCK)
     reaches(job, "step 2")
@@ -200,7 +198,6 @@ def test_earlier_checkpoint_of_a_replay_drops_no_result_that_was_shown(mortal: l
     assert (len(steps), job.output()[1]) == (4, "")
 
 
-@pytest.mark.long
 def test_replay_loses_no_forgotten_variable_and_changes_no_file_twice(mortal: list[Peer]) -> None:
     revive(mortal)
     job = submit(mortal[0], mortal, GATE + CARELESS)
@@ -226,7 +223,6 @@ def record_bytes(peer: Peer) -> int:
     return total
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("calls", "batch"), [(600, 20), pytest.param(1_000_000, 5_000, marks=pytest.mark.full)]
 )

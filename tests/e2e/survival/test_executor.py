@@ -8,7 +8,7 @@ from tests.e2e.gates import GATE
 from tests.e2e.grids import Grid, until
 from tests.e2e.survival.jobs import grow, submit
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 SCRIPT = (
     GATE

@@ -13,7 +13,7 @@ import pytest
 from tests.e2e.grids import Grid, until
 from tests.e2e.survival.jobs import NOTE, ask, grow, submit
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 SCRIPT = (
     NOTE
@@ -78,7 +78,6 @@ list(grid.map(work, sorted(Path("scans").iterdir())))
 )
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_spread_inputs_outlive_the_submitter_and_any_other_machine(grid: Grid) -> None:
     laptop, *others = peers = grow(grid, 4)

@@ -18,7 +18,7 @@ from tests.e2e.grids import Grid, Peer, until
 from tests.e2e.survival.jobs import grow
 
 # A leader whose script is killed resigns, and the next election waits for its timeout.
-pytestmark = [pytest.mark.real, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 SCRIPT = (
     GATE
@@ -77,7 +77,6 @@ def test_script_starts_again_elsewhere(grid: Grid, tmp_path: Path, victim: int) 
     assert three[0].show(job)["leader"] != three[0].id
 
 
-@pytest.mark.long
 def test_script_that_is_killed_each_time_fails_with_the_reason(grid: Grid, tmp_path: Path) -> None:
     one = grid.found()
     gate, pids = Gate(tmp_path / "gate"), tmp_path / "pids"

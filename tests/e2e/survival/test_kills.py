@@ -14,7 +14,7 @@ import pytest
 from tests.e2e.grids import Grid, Peer
 from tests.e2e.survival.jobs import PART, can_come_back, grow, printed, revive, steady, submit
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 COUNT = 3 * PART
 """One part runs before a single loss, one during it, and one after it."""

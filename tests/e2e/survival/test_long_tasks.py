@@ -18,8 +18,6 @@ from tests import PATIENCE_S
 from tests.e2e.grids import Grid, Peer, until
 from tests.e2e.survival.jobs import NOTE, can_come_back, grow, revive, submit
 
-pytestmark = pytest.mark.real
-
 EVERYTHING = """
 import dataclasses, os, pathlib, random, sys, time
 import grid
@@ -158,6 +156,7 @@ def run(peer: Peer, folder: Path, text: str, mode: str = "embedded") -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_retry_has_the_result_files_and_output_of_one_run(one: Peer) -> None:
     names = ["raises", "dies", "nests"]
     calm = one.job(script(CALM, names), "--seed", "7")
@@ -169,13 +168,14 @@ def test_retry_has_the_result_files_and_output_of_one_run(one: Peer) -> None:
     assert "saves nothing" not in done.err
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_retry_resumes_under_plain_python(one: Peer, tmp_path: Path) -> None:
     names = ["raises", "dies"]
     calm = run(one, tmp_path / "calm", script(CALM, names, shares=False))
     assert run(one, tmp_path / "rough", script(STUMBLES, names, shares=False, retries=2)) == calm
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["in process", "connected"])
 def test_tasks_with_equal_arguments_have_their_own_checkpoints(
     one: Peer, tmp_path: Path, mode: str
@@ -185,7 +185,7 @@ def test_tasks_with_equal_arguments_have_their_own_checkpoints(
     assert run(one, tmp_path, text, mode) == "(2, True) (2, True)\n"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_retry_after_a_timeout_resumes(one: Peer, tmp_path: Path) -> None:
     # The healthy steps must beat the timeout, even on a machine that stalls for ten seconds.
     text = f"OPTIONS = dict(task_timeout=12)\n{SAME_ARGUMENTS.replace('HOW', 'time.sleep(1e6)')}"
@@ -222,7 +222,7 @@ print(grid.submit(parent, os.path.abspath("flag")).result())
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_calls_of_a_task_that_runs_again_resume_if_they_are_the_same(
     one: Peer, tmp_path: Path
 ) -> None:
@@ -247,11 +247,13 @@ print(grid.options(retries=1).submit(task).result())
 """
 
 
+@pytest.mark.slow
 def test_checkpoint_holds_the_global_generator_of_pytorch(one: Peer) -> None:
     done = one.job(TORCH)
     assert done.out == "[0, 1]\n", done.err
 
 
+@pytest.mark.slow
 def test_checkpoint_that_could_change_the_result_is_not_made(one: Peer) -> None:
     done = one.job(MISUSE)
     assert done.status == 0, done.err
@@ -267,7 +269,7 @@ def has_logged(peer: Peer, job: str, count: int) -> bool:
     return any(re.search(note, path.read_bytes(), re.DOTALL) for path in paths if path.is_file())
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_task_resumes_after_a_kill_a_pause_and_a_power_cut(tmp_path: Path) -> None:
     with Grid(tmp_path) as grid:

@@ -25,7 +25,7 @@ from tests.e2e.survival.jobs import (
     submit,
 )
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 COUNT = 3 * PART
 

@@ -11,7 +11,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import NO_PACKAGES, Grid, Peer, until
 from tests.e2e.survival.jobs import NOTE, Watched, become_idle, grow, submit
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 COUNT = 6
 SCRIPT = (

@@ -26,7 +26,7 @@ from tests.e2e.grids import Done, Grid, Peer, until
 from tests.e2e.survival.jobs import Watched, ask, become_idle, see_each_other, start, submit
 from tests.e2e.survival.ordinary import DIVERGENT, HALF, ORDINARY
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 TOLD = "grid: "
 """The prefix of the lines that the grid itself writes to the script's stderr."""

@@ -14,7 +14,7 @@ from tests.e2e.gates import GATE
 from tests.e2e.grids import Grid, until
 from tests.e2e.survival.jobs import Watched, can_come_back, grow, revive, submit
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 DEATHS = 3
 SCRIPT = """

@@ -8,7 +8,7 @@ from tests.e2e.grids import runs, until
 from tests.e2e.survival import jobs
 from tests.worker.test_environment import make_wheel
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 SCRIPT = GATE + "import grid\ngate()\nprint(sum(grid.map(abs, range(10))))\n"
 HEADER = '# /// script\n# dependencies = ["tinypackage"]\n# ///\nimport tinypackage\n'

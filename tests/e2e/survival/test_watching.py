@@ -14,7 +14,7 @@ from tests.e2e.gates import Gate
 from tests.e2e.grids import Done, Grid
 from tests.e2e.survival.jobs import PART, Diary, Watched, grow, printed, steady, submit
 
-pytestmark = [pytest.mark.real, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 COUNT = 4 * PART
 OUT = printed(COUNT)
@@ -39,7 +39,6 @@ def quiet(done: Done, out: str) -> None:
     assert len(heard(done)) <= LINES_MAX, done.err
 
 
-@pytest.mark.long
 def test_members_follow_a_job_whose_leader_dies(grid: Grid) -> None:
     """Even a peer that joined after the first leader died shows the output from its first byte."""
     peers = grow(grid, 3)
@@ -66,7 +65,6 @@ def test_members_follow_a_job_whose_leader_dies(grid: Grid) -> None:
         assert done.out.startswith(before)
 
 
-@pytest.mark.long
 def test_submit_goes_on_after_its_own_peer_slept_and_the_next_leader_died(grid: Grid) -> None:
     peers = grow(grid, 4)
     diary, gate = Diary(grid.root / "diary"), Gate(grid.root / "gate")

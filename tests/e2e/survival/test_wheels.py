@@ -10,7 +10,7 @@ from tests.e2e.grids import runs, until
 from tests.e2e.survival import jobs
 from tests.e2e.survival.test_takeover import explained, start
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 SCRIPT = GATE + "import acme, grid\nprint(*set(grid.map(lambda _: gate() or acme.WHO, range(9))))"
 

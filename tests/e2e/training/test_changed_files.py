@@ -13,7 +13,7 @@ import pytest
 
 from tests.e2e.grids import Done, Grid
 
-pytestmark = pytest.mark.clocks("failures")
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 HEAD = """
 import functools, glob, importlib, logging, os, pathlib, signal, sqlite3, subprocess, sys, time

@@ -2,8 +2,13 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Peer, until
+
+pytestmark = pytest.mark.slow
+
 
 TRAINING = (
     GATE

@@ -8,6 +8,9 @@ import pytest
 
 from tests.e2e.grids import Peer, runs
 
+pytestmark = pytest.mark.slow
+
+
 HELPER = """
 import functools
 MODEL, FACTOR = None, 1

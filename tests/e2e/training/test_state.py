@@ -5,7 +5,7 @@ import pytest
 from tests.api.test_embedded import run as run_script
 from tests.e2e.grids import Peer, runs
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 VIEWS = """
 import random, numpy as np, grid

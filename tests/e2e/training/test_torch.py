@@ -19,8 +19,7 @@ from tests.e2e.survival import jobs
 from tests.program import ROOT
 
 pytestmark = [
-    pytest.mark.real,
-    pytest.mark.long,
+    pytest.mark.slow,
     pytest.mark.clocks("failures"),
     pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="PyTorch is not installed"),
 ]

@@ -23,7 +23,7 @@ from tests.e2e.grids import NO_PACKAGES, Grid, Peer, until
 from tests.e2e.networks.conftest import lab as lab
 from tests.e2e.networks.lab import Lab
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 JOB = """
 import os, time, grid
@@ -71,7 +71,6 @@ def peers(grid: Grid) -> list[Peer]:
     return [first, grid.join(first), grid.join(first)]
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_one_slow_task(peers: list[Peer]) -> None:
     found = advice_after_a_kill(
@@ -81,7 +80,6 @@ def test_one_slow_task(peers: list[Peer]) -> None:
     assert "task 0:19, work(19), on peer" in found["text"]
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_serial_script(peers: list[Peer]) -> None:
     advice_after_a_kill(peers, "serial_script", "pass", "list(grid.map(work, range(20))); gate()")
@@ -91,7 +89,6 @@ def test_serial_script(peers: list[Peer]) -> None:
     until(lambda: text in peers[2]("explain").out, "explain gives the advice")
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_slow_machine(peers: list[Peer]) -> None:
     task = f"time.sleep(0.4 if grid.context().peer == {peers[2].id!r} else 0.05)"
@@ -99,7 +96,6 @@ def test_slow_machine(peers: list[Peer]) -> None:
     assert found["peer"] == peers[2].id
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_task_that_grows(peers: list[Peer]) -> None:
     task = "if i == 19: [(b'x' * (3 << 20), time.sleep(0.1)) for _ in range(300)]; gate()"
@@ -107,7 +103,6 @@ def test_task_that_grows(peers: list[Peer]) -> None:
     assert found["task"] == [0, 19]
 
 
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_slow_link(lab: Lab) -> None:
     subnet = lab.public()

@@ -4,6 +4,9 @@ import pytest
 
 from tests.packing.test_pack import told
 
+pytestmark = pytest.mark.slow
+
+
 LIBRARY = "def rare():\n    import nosuch\ndef usual():\n    import acme\n"
 
 

@@ -8,6 +8,9 @@ import pytest
 from grid.packing.packages.resolver import Resolver
 from tests.doubles.packages import USER, pin, project, sdist, serve, wheel
 
+pytestmark = pytest.mark.slow
+
+
 ACME = 'dependencies = ["acme"]\n'
 READABLE = "acme travels with the job, so all members of the grid can read it"
 

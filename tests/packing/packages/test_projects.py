@@ -11,6 +11,9 @@ from tests.doubles.packages import project, serve, wheel
 from tests.packing.packages.test_indexes import ACME, index_table, pinned_to, write_project
 from tests.packing.test_pack import told
 
+pytestmark = pytest.mark.slow
+
+
 OLD = {"acme": "public 1.0", "tool": "public 1.0"}
 
 

@@ -24,7 +24,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, runs
 from tests.program import until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 JOB = """
 import os, time, grid

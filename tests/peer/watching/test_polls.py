@@ -12,6 +12,7 @@ from grid.transport.meter import Traffic
 from tests.simulations.test_takeover import JOB, play
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [0, 1, CHUNK_BYTES_MAX, 3 * CHUNK_BYTES_MAX + 1, 10**9])
 @pytest.mark.parametrize("guess", [0, 1, CHUNK_BYTES_MAX, 10**9 - 5, 10**9, 10**10])
 async def test_the_end_of_any_output_is_found_in_a_few_reads(length, guess):
@@ -35,6 +36,7 @@ async def test_a_load_is_the_average_since_the_last_measurement(autojump_clock):
     assert meter.read() == Load(0.0, 3, 8, 0, 200)
 
 
+@pytest.mark.slow
 def test_another_machines_job_is_followed_until_the_client_has_seen_its_end():
     async def plot(story, laptop, desk):
         await story.detach(strict=True)  # A strict job stays on its submitter.

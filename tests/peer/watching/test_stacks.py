@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from grid.peer.watching.stacks import ANSWER_S, DESCRIBE_S
 from tests.simulations.test_takeover import play
 from tests.simulations.test_traces import pretend_older
+
+pytestmark = pytest.mark.slow
 
 
 async def ask(story, host):

@@ -153,6 +153,7 @@ def downloads(index: packages.Index) -> list[str]:
     return [path.removeprefix("/files/") for path in index.requests if path.endswith(".whl")]
 
 
+@pytest.mark.slow
 async def test_wheel_for_another_platform_is_downloaded_once_for_all_who_ask(
     group: Group, index: packages.Index
 ) -> None:
@@ -169,6 +170,7 @@ async def test_wheel_for_another_platform_is_downloaded_once_for_all_who_ask(
     assert (names, downloads(index)) == ([mac.name] * 3, [mac.name])
 
 
+@pytest.mark.slow
 async def test_member_downloads_only_locked_files_of_a_live_job_that_both_may_run(
     group: Group, index: packages.Index, tmp_path: Path
 ) -> None:
@@ -193,6 +195,7 @@ async def test_member_downloads_only_locked_files_of_a_live_job_that_both_may_ru
     assert downloads(index) == []
 
 
+@pytest.mark.slow
 async def test_forged_and_mislabelled_wheels_are_refused_and_the_next_member_is_asked(
     group: Group, index: packages.Index, tmp_path: Path
 ) -> None:
@@ -214,6 +217,7 @@ async def test_forged_and_mislabelled_wheels_are_refused_and_the_next_member_is_
     assert not node.store.has(BlobId(forged.blob.id))
 
 
+@pytest.mark.slow
 async def test_later_jobs_skip_a_dead_index_and_reuse_wheels_after_a_restart(
     group: Group, index: packages.Index
 ) -> None:
@@ -228,6 +232,7 @@ async def test_later_jobs_skip_a_dead_index_and_reuse_wheels_after_a_restart(
     assert (group.submitter.asked, downloads(index)) == (asked, [wheel.name])
 
 
+@pytest.mark.slow
 async def test_failure_names_the_package_and_each_members_reason(
     group: Group, tmp_path: Path
 ) -> None:
@@ -247,6 +252,7 @@ async def test_failure_names_the_package_and_each_members_reason(
     assert node.attempts[1:] == [{}], "the index gets uv's usual retries once"
 
 
+@pytest.mark.slow
 async def test_own_package_comes_only_from_those_who_could_run_code_in_the_job(
     group: Group, tmp_path: Path
 ) -> None:

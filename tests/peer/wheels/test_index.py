@@ -23,6 +23,9 @@ from tests.doubles import packages
 from tests.doubles.certificates import self_signed
 from tests.doubles.packages import USER
 
+pytestmark = pytest.mark.slow
+
+
 PASSWORD = "s3cret"
 Request = http.server.BaseHTTPRequestHandler
 

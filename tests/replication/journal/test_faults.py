@@ -55,6 +55,7 @@ async def live(world: World) -> None:
     await world.start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", LOST)
 @pytest.mark.parametrize("point", POINTS)
 async def test_a_crash_at_every_point_loses_nothing_acknowledged(
@@ -92,6 +93,7 @@ async def test_a_life_meets_every_point_and_no_other(world: World, autojump_cloc
     assert {point for point in world.points if point.startswith("journal")} == set(POINTS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(30, 150))
 async def test_random_lives(folder: Path, autojump_clock: object, seed: int) -> None:
     world = await torture(seed, folder, POINTS)
@@ -156,6 +158,7 @@ async def test_every_flip_in_the_mark_is_survived(folder: Path, disk: MemoryDisk
         disk.put(folder / "mark", content)
 
 
+@pytest.mark.slow
 async def test_a_truncated_log_is_damage_a_torn_write_is_cut(
     folder: Path, disk: MemoryDisk
 ) -> None:

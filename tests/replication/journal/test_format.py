@@ -60,6 +60,7 @@ def test_a_cut_of_synced_bytes_is_damage() -> None:
             assert bool(read(data[:length], synced)[2]) == (length < max(synced, ends[0]))
 
 
+@pytest.mark.slow
 def test_every_flip_is_damage_even_in_the_last_frame() -> None:
     for count in range(1, len(PAYLOADS) + 1):
         data = b"".join(written(PAYLOADS[:count]))

@@ -19,6 +19,9 @@ from tests.replication.journal.disks import JOURNAL_POINTS as POINTS
 from tests.replication.journal.disks import Inode, MemoryDisk
 from tests.replication.journal.world import torture
 
+pytestmark = pytest.mark.slow
+
+
 SEEDS_MAX = 400
 
 Plant = Callable[[pytest.MonkeyPatch], None]
@@ -130,7 +133,6 @@ async def find(folder: Path) -> int | None:
     return None
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", PLANTS)
 async def test_random_lives_find_a_planted_bug(
     name: str, tmp_path: Path, autojump_clock: object, monkeypatch: pytest.MonkeyPatch

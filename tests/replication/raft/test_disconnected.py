@@ -89,7 +89,7 @@ class Nervous(World):
             self.handle(self.rng.choice(alive), fx.Disconnected(node(self.rng.randrange(1, 6))))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_safety_holds_when_connections_break_at_random() -> None:
     terms = 0
     for seed in range(20):

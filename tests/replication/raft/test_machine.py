@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -15,6 +16,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from grid.replication.raft import effects as fx
 from simulations.raft_check import matching
 from tests.replication.raft.world import CALM, HOWS, Member, SmallRaft, World
+
+pytestmark = pytest.mark.slow
+
 
 PLACES = st.integers(0, 30)
 MEMBERS = st.integers(0, 7)

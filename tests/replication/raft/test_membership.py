@@ -167,6 +167,7 @@ def test_newcomer_gets_the_log_before_it_counts() -> None:
     assert refused(cluster.change(1, ids(1, 2, 3, 4))) is None
 
 
+@pytest.mark.slow
 def test_learner_that_lags_or_is_gone_is_not_made_a_voter() -> None:
     """ "The leader should also abort the change if the new server is unavailable or is so slow that
     it will never catch up".

@@ -102,6 +102,7 @@ def test_bad_message_is_refused(message: RaftMessage) -> None:
         decode(encode(message))
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=64))
 def test_noise_raises_codec_errors_only(data: bytes) -> None:
@@ -109,6 +110,7 @@ def test_noise_raises_codec_errors_only(data: bytes) -> None:
         decode(data)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(
     st.sampled_from(GOOD),

@@ -103,6 +103,7 @@ class Twins:
         self.compared += 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", range(4))
 def test_twin_agrees_on_random_schedules(block: int) -> None:
     compared = 0

@@ -19,6 +19,7 @@ BUGS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.__name__)
 def test_planted_bug_is_caught(bug: type[Raft]) -> None:
     small = type(bug.__name__, (bug, SmallRaft), {})

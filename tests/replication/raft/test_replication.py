@@ -258,6 +258,7 @@ def test_next_index_begins_after_the_last_entry() -> None:
     assert "after 3/2" in first
 
 
+@pytest.mark.slow
 def test_follower_is_brought_into_line_in_few_steps() -> None:
     """Repairing 2,000 conflicting entries takes two refusals, thanks to the hints of section
     3.5.

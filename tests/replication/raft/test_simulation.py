@@ -48,11 +48,12 @@ def world_of(seed: int, profile: str, kind: type[Raft] | None = None, rules: boo
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("profile", "count"),
     [
         ("storm", 30),
-        *(pytest.param(profile, 120, marks=pytest.mark.long) for profile in sorted(PROFILES)),
+        *(pytest.param(profile, 120, marks=pytest.mark.slow) for profile in sorted(PROFILES)),
     ],
 )
 def test_random_groups_keep_every_property(profile: str, count: int) -> None:
@@ -82,7 +83,7 @@ def test_random_groups_keep_every_property(profile: str, count: int) -> None:
     assert len(killed) > 15
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("point", list(Point))
 @pytest.mark.parametrize("count", [15])
 def test_kill_at_each_point(point: Point, count: int) -> None:
@@ -109,6 +110,7 @@ def test_kill_at_each_point(point: Point, count: int) -> None:
     assert hit >= count // 3 or point is Point.PERSIST_FOUNDING
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", HOWS)
 def test_kill_at_the_founding(how: str) -> None:
     """A member that dies while writing its founding record promises no more than it has written.
@@ -137,7 +139,7 @@ def trace_hash(seed: int) -> str:
     return trace.hexdigest()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_same_seed_same_run_under_any_hash_seed() -> None:
     program = "from tests.replication.raft.test_simulation import trace_hash; print(*map(trace_hash, range(6)))"
     runs = {

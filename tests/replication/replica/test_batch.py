@@ -122,6 +122,7 @@ def test_a_fact_too_large_for_an_entry_takes_none_of_its_batch() -> None:
     assert batch.issued == batch.pending_bytes == 0
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.integers(0, 100_000), min_size=1, max_size=40), max_size=8))
 def test_entries_hold_all_facts_in_their_order(sizes: list[list[int]]) -> None:
     batch = Batch()
@@ -141,8 +142,8 @@ def test_entries_hold_all_facts_in_their_order(sizes: list[list[int]]) -> None:
     assert (ends[-1] if ends else 0) == len(said)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 15, 16, 65, 2_000_000])
-@pytest.mark.long
 def test_a_batch_of_any_size_has_the_bytes_of_the_codec(count: int) -> None:
     batch = Batch()
     batch.add([Told("")] * count, 0.0)

@@ -18,6 +18,9 @@ from grid.replication.raft.effects import Point
 from tests import seeds
 from tests.replication.replica.world import Host, World, output, world_of
 
+pytestmark = pytest.mark.slow
+
+
 POINTS = [f"before {point}" for point in Point] + [
     f"after {point}" for point in Point if point.startswith("persist")
 ]
@@ -147,7 +150,6 @@ def _length(host: Host, job: JobId) -> int:
     return replica.job_state.output_length[1] if replica is not None else -1
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("power", [False, True], ids=["process", "power"])
 @pytest.mark.parametrize("point", POINTS)
 async def test_a_death_at_each_point_loses_nothing(

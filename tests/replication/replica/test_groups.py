@@ -46,6 +46,7 @@ async def test_candidates_that_are_dead_are_left_out_of_the_founding(
         assert set(replica.voters) == {world[1].id, world[2].id}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 async def test_a_group_that_another_member_came_to_lead_is_not_founded_again(
     peers: Peers, autojump_clock: object, seed: int

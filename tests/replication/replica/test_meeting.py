@@ -24,6 +24,9 @@ from grid.replication.state.snapshot import encode_state
 from tests.replication.replica.conftest import Peers
 from tests.replication.replica.world import Host, World, output, world_of
 
+pytestmark = pytest.mark.slow
+
+
 FORGET_S = 20.0
 """After this long without an announcement from a leader, a host accepts any other leader's."""
 
@@ -117,7 +120,6 @@ def _one(world: World, job: JobId) -> bool:
     return len(states) == 1 and all(len(replica.voters) == 5 for replica in held)
 
 
-@pytest.mark.long
 async def test_after_any_upheaval_one_branch_is_left(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:

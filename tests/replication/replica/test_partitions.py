@@ -67,6 +67,7 @@ async def test_a_leader_that_slept_does_nothing_before_it_steps_down(
         await world.led(job)
 
 
+@pytest.mark.slow
 async def test_a_leader_whose_disk_hangs_is_replaced_and_follows_when_it_goes_on(
     peers: Peers, autojump_clock: object
 ) -> None:

@@ -182,6 +182,7 @@ async def test_both_halves_of_a_partition_branch_and_the_lower_name_wins(
         assert {host.replica(job).branch.name for host in world.hosts} == {winner.branch.name}  # type: ignore[union-attr]
 
 
+@pytest.mark.slow
 async def test_a_parent_with_a_majority_beats_the_branch_of_its_minority(
     peers: Peers, autojump_clock: object
 ) -> None:
@@ -274,6 +275,7 @@ async def test_stale_news_of_a_dead_parent_does_not_end_the_last_copy(
         assert branch.leads()
 
 
+@pytest.mark.slow
 async def test_what_a_later_leader_has_shown_outlives_the_branch_of_one_that_was_cut_off(
     peers: Peers, autojump_clock: object
 ) -> None:

@@ -74,7 +74,7 @@ async def test_the_last_of_three_goes_on_when_the_others_have_left(
         await world.until(lambda: world[order[0]].shown.get(job) == {1: b"a", 2: b"a"})
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(("after_s", "victim"), [(1, 1), (1, 2), (5, 1), (5, 2)])
 async def test_three_outlive_a_death_after_one_has_run_ahead_in_term(
     peers: Peers, autojump_clock: object, after_s: int, victim: int
@@ -201,6 +201,7 @@ async def test_a_disk_that_failed_is_read_anew_and_the_replica_goes_on(
         await world.until(lambda: follower.shown.get(job) == {0: b"a", 1: b"b"}, 10)
 
 
+@pytest.mark.slow
 async def test_a_member_that_missed_the_end_gets_the_leaders_description(
     peers: Peers, autojump_clock: object
 ) -> None:
@@ -221,6 +222,7 @@ async def test_a_member_that_missed_the_end_gets_the_leaders_description(
         assert ("applied", b"", end) in away.said
 
 
+@pytest.mark.slow
 async def test_a_member_far_behind_gets_a_snapshot(peers: Peers, autojump_clock: object) -> None:
     async with peers(3) as world:
         job = await world.found()

@@ -68,6 +68,7 @@ async def test_election_succeeds_on_disks_that_are_slower_than_its_timeout(
         assert not new.branch.name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", [1, 2])
 async def test_short_stalls_prepare_the_group_for_longer_ones(
     peers: Peers, autojump_clock: object, who: int
@@ -102,6 +103,7 @@ async def test_leader_that_dies_after_delays_is_replaced_at_once(
         await world.led(job, DOUBT_S + 0.1, but=host)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("calm_again", [False, True])
 async def test_unplugged_leader_of_a_calm_group_is_replaced_within_three_seconds(
     peers: Peers, autojump_clock: object, calm_again: bool
@@ -148,6 +150,7 @@ async def test_lease_ends_before_followers_that_promise_no_grace_may_vote(
         await world.led(job, 2 * ELECTION_S)
 
 
+@pytest.mark.slow
 async def test_job_outlasts_a_takeover_that_silences_every_leader(
     peers: Peers, autojump_clock: object
 ) -> None:

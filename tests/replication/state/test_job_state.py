@@ -332,14 +332,14 @@ class JobStateTwin(RuleBasedStateMachine):
         assert real.inline_bytes == inline
 
 
-TestJobStateTwin = JobStateTwin.TestCase
+TestJobStateTwin = pytest.mark.slow(JobStateTwin.TestCase)
 TestJobStateTwin.settings = settings(deadline=None, max_examples=60, stateful_step_count=40)
 
 
 # ---- scenarios ----
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_longer_streams_of_facts_than_hypothesis_comes_to() -> None:
     for seed in range(12):
         dice = random.Random(seed)
@@ -567,7 +567,7 @@ wild = st.one_of(
 )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @given(st.lists(wild, max_size=20))
 @settings(deadline=None)
 def test_no_fact_raises_whatever_its_numbers(stream: list[JobEvent]) -> None:
@@ -600,7 +600,7 @@ def test_what_is_no_snapshot(data: bytes) -> None:
         decode_state(data)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_million_tasks_take_a_few_megabytes() -> None:
     dice = random.Random(1)
     result_bytes = 0

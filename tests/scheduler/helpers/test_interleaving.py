@@ -27,6 +27,9 @@ from tests.doubles.fakes import FakeChild, FakeProcesses, FakeQueue
 from tests.doubles.material import LEADER
 from tests.doubles.team import IDENTITIES, Helper, Team
 
+pytestmark = pytest.mark.slow
+
+
 TASKS = 600
 FAILING = 41
 """One task in this many raises an exception, every time that it runs."""

@@ -50,6 +50,9 @@ from tests.doubles.fakes import (
 from tests.doubles.material import LEADER, OTHER, THIEF
 from tests.scheduler.test_scheduler import Driver
 
+pytestmark = pytest.mark.slow
+
+
 TASKS = 800
 COMMIT_S = 0.03
 """The time from a leader's proposal of an event until a majority has stored the event."""
@@ -397,7 +400,6 @@ def check(lead: Leadership) -> None:
     assert all(value == index * 10 for index, value in values.items())
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("ordered", [True, False])
 @pytest.mark.parametrize("seed", seeds(2, 6))
 async def test_no_result_is_lost_when_leaders_die(

@@ -62,6 +62,7 @@ values = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(values, min_size=1, max_size=6))
 def test_key_is_the_digest_of_a_segment_with_the_item_alone(arguments: list[Any]) -> None:
     assert split(calls(*arguments)) == [(digest(calls(argument)),) for argument in arguments]
@@ -132,6 +133,7 @@ def test_kind_is_in_the_header() -> None:
     assert [kind_of(b""), kind_of(b"g1\x02"), kind_of(b"x" * 64)] == [-1, -1, -1]
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_damaged_segment_raises_nothing_else(data: st.DataObject) -> None:
     raw = bytearray(calls(1, bytearray(70_000), "x"))

@@ -79,6 +79,7 @@ def test_shorter_output_differs_and_changes_nothing() -> None:
     assert replay(b"one\ntwo\n", [b"one\n"]) == (b"one\ntwo\n", True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("beat", [BEAT, b"still working after %d s\n"])
 def test_each_result_is_shown_once_through_four_takeovers(seed: int, beat: bytes) -> None:
@@ -188,6 +189,7 @@ def test_bytes_that_are_missing_here_hide_nothing() -> None:
 LINES = st.lists(st.sampled_from([b"a", b"b\n", b"\n", b"cc", b"1", b"2\n", b"\r"]), max_size=20)
 
 
+@pytest.mark.slow
 @given(st.lists(LINES, max_size=4))
 def test_no_line_of_any_run_is_lost(runs: list[list[bytes]]) -> None:
     shown = b""
@@ -197,11 +199,13 @@ def test_no_line_of_any_run_is_lost(runs: list[list[bytes]]) -> None:
         assert Counter(whole) <= Counter(shown.split(b"\n"))
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=60), st.lists(st.binary(max_size=12), max_size=12))
 def test_any_difference_is_noticed(shown: bytes, parts: list[bytes]) -> None:
     assert replay(shown, parts)[1] == (not b"".join(parts).startswith(shown))
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=60), st.lists(st.integers(0, 60), max_size=4), st.integers(1, 7))
 def test_repeatable_output_is_exact(output: bytes, deaths: list[int], step: int) -> None:
     shown = b""
@@ -210,6 +214,7 @@ def test_repeatable_output_is_exact(output: bytes, deaths: list[int], step: int)
     assert shown == output
 
 
+@pytest.mark.slow
 @given(LINES, LINES, st.integers(1, 7))
 def test_how_the_bytes_arrive_loses_nothing(old: list[bytes], new: list[bytes], step: int) -> None:
     written = b"".join(new) + b"\n"
@@ -252,6 +257,7 @@ def test_replay_is_found_again_beyond_the_window() -> None:
     assert again == b"".join(results(0, shown_lines.SEARCH_AFTER_LINES))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_window")
 def test_memory_and_each_step_are_bounded_in_a_gigabyte() -> None:
     sizes = []

@@ -335,7 +335,7 @@ class Leaders(RuleBasedStateMachine):
         self.job_state = decode_state(encode_state(self.job_state))
 
 
-TestLeaders = Leaders.TestCase
+TestLeaders = pytest.mark.slow(Leaders.TestCase)
 TestLeaders.settings = settings(deadline=None, max_examples=400, stateful_step_count=8)
 
 
@@ -354,7 +354,7 @@ def test_call_without_a_result_takes_the_turn_of_an_equal_one_that_was_lost() ->
     assert len(leaders.history) == 5
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_many_leaders_in_a_row(seed: int) -> None:
     """These jobs are longer than those that Hypothesis generates."""
@@ -377,6 +377,7 @@ def test_many_leaders_in_a_row(seed: int) -> None:
     assert len(leaders.history) == len(leaders.calls)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_leaders_die_while_they_replay(seed: int) -> None:
     """One thread sends its calls in batches, which are split differently in each replay.

@@ -96,6 +96,7 @@ def test_results_that_the_script_skips_are_counted_after_their_stages_are_forgot
     assert replay.unused() == 2
 
 
+@pytest.mark.slow
 def test_open_stage_is_sealed_piece_by_piece_around_its_unsettled_tasks():
     state, volumes = fold(opened(0)), {}
     for task in range(2000):

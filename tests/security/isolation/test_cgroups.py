@@ -4,7 +4,7 @@ Few test machines delegate a cgroup, so some tests use a plain folder in its pla
 against the real kernel:
 
     systemd-run --user --scope -p Delegate=yes \
-        .venv/bin/pytest -m long tests/security/isolation/test_cgroups.py
+        .venv/bin/pytest tests/security/isolation/test_cgroups.py
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ import pytest
 from grid.worker.sandbox import kernel, usage
 from tests.e2e.grids import runs, until
 from tests.security.isolation.test_escapes import ENDS, NOBODY, Victim, started
+
+pytestmark = pytest.mark.slow
 
 
 def test_delegated_cgroup_gets_one_below_it_for_each_job(
@@ -69,8 +71,6 @@ def served(delegated: Path, request: pytest.FixtureRequest) -> Iterator[tuple[Vi
         yield peer, folder
 
 
-@pytest.mark.real
-@pytest.mark.long
 @pytest.mark.parametrize("what", ["shortened mappings", "socket buffers", "forks"])
 def test_flood_in_a_cgroup_ends_in_an_error_and_the_cgroup_goes(
     served: tuple[Victim, Path], what: str
@@ -83,8 +83,6 @@ def test_flood_in_a_cgroup_ends_in_an_error_and_the_cgroup_goes(
     until(lambda: not list(folder.glob("job-*")), "the job's cgroup is gone")
 
 
-@pytest.mark.real
-@pytest.mark.long
 def test_kernel_holds_a_job_down_while_the_peer_does_not_look(served: tuple[Victim, Path]) -> None:
     peer, folder = served
     text = """
@@ -115,8 +113,6 @@ signal.pause()
     peer.check_unharmed()
 
 
-@pytest.mark.real
-@pytest.mark.long
 def test_files_that_the_kernel_caches_are_not_the_jobs_memory(served: tuple[Victim, Path]) -> None:
     text = """
 import tempfile, time

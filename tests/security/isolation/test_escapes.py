@@ -26,7 +26,7 @@ from tests.e2e.grids import Command, Done, Grid, Peer, runs, until
 from tests.program import PROGRAM, start_template
 from tests.security.isolation import hostile_job
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 NOBODY = 65534
 ROLES = "as driver", "as task"

@@ -21,6 +21,8 @@ from grid.storage import payload, trees
 from grid.storage.blobs.store import BlobStore
 from grid.worker import tarball, workspace_builder
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def secret(tmp_path: Path) -> Path:

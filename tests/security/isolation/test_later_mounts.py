@@ -21,7 +21,7 @@ from tests.e2e.grids import Grid
 from tests.e2e.lab.labs import queue
 from tests.program import ROOT, until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 PYTHON = os.path.realpath(sys.executable)
 SERVE = """

@@ -31,6 +31,9 @@ from tests import PATIENCE_S
 from tests.program import until
 from tests.security.isolation.test_sandbox import PYTHON
 
+pytestmark = pytest.mark.slow
+
+
 FEW = watch.Limits("desk", processes=16)
 
 

@@ -22,6 +22,9 @@ from grid.worker.processes.wheels import requirements
 from grid.worker.sandbox.probe import probe
 from grid.worker.sandbox.sandbox import Sandbox
 
+pytestmark = pytest.mark.slow
+
+
 HASH = " --hash=sha256:00"
 
 
@@ -106,7 +109,6 @@ def index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Index:
     return Index(tmp_path)
 
 
-@pytest.mark.long
 async def test_code_of_packages_runs_only_in_the_sandbox(index: Index) -> None:
     wheel = index.wheel("hook", {"hook.pth": index.escape, "hook.py": ""})
     lock = wheel + index.source(index.escape + "assert 'decoy' not in str(os.environ)")
@@ -123,7 +125,6 @@ async def test_code_of_packages_runs_only_in_the_sandbox(index: Index) -> None:
     assert index.mark.exists()
 
 
-@pytest.mark.long
 async def test_wheel_writes_nowhere_else(index: Index) -> None:
     for name, target in {"a": index.mark, "c": index.root / "cache/poison"}.items():
         scripts = f"[console_scripts]\n{'../' * 20}{target} = a:b\n"
@@ -136,7 +137,6 @@ async def test_wheel_writes_nowhere_else(index: Index) -> None:
         await index.install(index.wheel("b", {"b-1.data/data/pyvenv.cfg": "home = /root"}))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("name", "table"), [("uv.toml", ""), ("pyproject.toml", "[tool.uv]")])
 async def test_uv_obeys_no_settings_that_others_have_left(
     index: Index, name: str, table: str, monkeypatch: pytest.MonkeyPatch
@@ -148,7 +148,6 @@ async def test_uv_obeys_no_settings_that_others_have_left(
     assert (await index.install(lock) / "a.py").exists()
 
 
-@pytest.mark.long
 async def test_build_leaves_no_link_that_a_sandbox_would_follow(index: Index) -> None:
     lock = index.source(f"os.system('cd {index.root}/envs/*/venv && ln -sfn {index.root} share')")
     with pytest.raises(EnvironmentFailed, match="left links"):

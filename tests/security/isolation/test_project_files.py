@@ -11,6 +11,9 @@ import pytest
 from cli import download
 from tests.security.isolation.test_hostile_files import offered
 
+pytestmark = pytest.mark.slow
+
+
 NAMES = [
     "pyproject.toml",
     "PyProject.TOML",

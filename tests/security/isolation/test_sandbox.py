@@ -21,6 +21,9 @@ from grid.worker.sandbox.shares import resolved
 from tests.e2e.grids import tree
 from tests.program import until
 
+pytestmark = pytest.mark.slow
+
+
 PYTHON = os.path.realpath(sys.executable)
 TRY = """
 import errno, os

@@ -28,6 +28,9 @@ from tests.security.network.homes import BYSTANDER, Machine, homes, ticket
 from tests.security.network.test_relays import outcomes
 from tests.transport.support import hang_up
 
+pytestmark = pytest.mark.slow
+
+
 ODD_HOSTS = ["::1\0junk", "a b", "\x1b[2J", "ü" * 64, "[bystander]"]
 
 

@@ -18,6 +18,8 @@ from dht.discovery import ADDRESSES_MAX, FOUND_MAX, SERVICE, Discovery
 from tests.security.fuzz.inputs import mutated
 from tests.worker.conftest import PATIENCE_S, poll
 
+pytestmark = pytest.mark.slow
+
 
 def announcement(label: str, hosts: Iterable[str] = ()) -> bytes:
     """Return a datagram that announces a peer. If `hosts` is empty, it has only the peer's name."""
@@ -52,7 +54,6 @@ def hostile(tag: str) -> Iterator[bytes]:
     )
 
 
-@pytest.mark.long
 async def test_member_is_found_after_a_strangers_announcements() -> None:
     discovery = Discovery(b"g" * 32, ("0.0.0.0", 4743), cast(Any, None), cast(Any, None))
     discovery._own = [IPv4Interface("130.1.2.3/24")]

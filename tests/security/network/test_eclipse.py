@@ -19,6 +19,9 @@ from dht.kademlia.tuning import Tuning
 from dht.node import Node
 from tests.dht.world import identity, memory_grid, wall_clock
 
+pytestmark = pytest.mark.slow
+
+
 QUIET = Tuning(pings_per_s=0.1, pings_per_s_large=0.1)
 ATTACKS = ("withhold", "forge", "replay", "mislead", "stall")
 PATIENCE_S = 3.0
@@ -67,7 +70,6 @@ def corrupt(node: Node, attack: str, named: list[Contact], old: Record, rng: ran
     )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("peers", "lookups"), [(45, 8), pytest.param(60, 100, marks=pytest.mark.full)]
 )

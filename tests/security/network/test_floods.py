@@ -30,6 +30,8 @@ from tests.security.network.test_eclipse import forgeries
 from tests.transport.support import Grid, World
 from tests.transport.test_mesh import hang, peers
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("key", [66, 1], ids=["a stranger's key", "a member's key"])
 async def test_a_flood_of_datagrams_is_dropped_unchecked_and_members_at_its_address_are_heard(
@@ -158,7 +160,6 @@ async def test_a_member_can_not_stop_a_peer_by_saying_that_it_is_a_copy(
         assert not victim.mesh.twins.displaced.is_set()
 
 
-@pytest.mark.long
 def test_bombs_unpack_no_further_than_their_bounds() -> None:
     packer = zlib.compressobj(1)
     zeros = b"".join(packer.compress(bytes(1 << 20)) for _ in range(80)) + packer.flush()

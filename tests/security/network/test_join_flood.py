@@ -19,8 +19,9 @@ from grid.transport.errors import JoinError
 from grid.transport.join.applicant import Applicant
 from tests.security.lab import Lab, simulated
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.long
+
 @simulated
 async def test_joiners_get_in_beside_a_strangers_loops(lab: Lab) -> None:
     door, other = await lab.row("member")

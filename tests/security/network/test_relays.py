@@ -32,6 +32,9 @@ from simulations.doubles.streams import STREAM_BUFFER_BYTES
 from tests.security.network.homes import Machine, homes, ticket
 from tests.transport.support import Grid
 
+pytestmark = pytest.mark.slow
+
+
 MALFORMED = [
     b"",
     b"\xc1",

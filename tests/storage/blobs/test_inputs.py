@@ -291,6 +291,7 @@ BAD_ROWS: list[Any] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", BAD_ROWS, ids=repr)
 def test_manifest_is_refused(tmp_path: Path, rows: Any) -> None:
     path = tmp_path / "manifest"
@@ -332,6 +333,7 @@ def test_manifest_may_grow_columns_and_odd_names(tmp_path: Path) -> None:
     assert manifest.packs[blob_id(b"")].size == 3
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.sampled_from(["a", "b", "..", ".", "", "c d", "\0", "~", "é"]), min_size=1, max_size=5

@@ -36,6 +36,7 @@ def test_broken_list_is_refused(tmp_path: Path, text: str) -> None:
         Manifest.read(tmp_path / "manifest")
 
 
+@pytest.mark.slow
 def test_file_takes_little_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(manifest, "READ_CHARS", 1024)
     rows = [[f"images/{at:08}.jpg", 900, HEX, 900 * at, [0o644, 1.5]] for at in range(2000)]

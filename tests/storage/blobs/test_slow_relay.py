@@ -20,6 +20,9 @@ from grid.transport.hello import HelloInfo
 from tests.filesystem.world import QuickDisk
 from tests.transport.support import Grid, Peer, World
 
+pytestmark = pytest.mark.slow
+
+
 RELAY_BYTES_PER_S = 200e3
 DIRECT_BYTES_PER_S = 10e6
 

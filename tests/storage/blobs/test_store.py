@@ -26,6 +26,7 @@ from tests.storage.blobs.faulty import FaultyDisk
 from tests.storage.blobs.helpers import BIG, GIB, bytes_of, content, leftovers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "size", [0, 1, SMALL_BYTES_MAX, BIG, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES]
 )
@@ -180,6 +181,7 @@ def test_blob_names() -> None:
 # ---- adopt ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 10, BIG, 3 * CHUNK_BYTES + 7])
 @pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.parametrize("guard", [False, True])

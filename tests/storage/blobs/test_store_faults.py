@@ -238,12 +238,12 @@ async def test_adopted_file_takes_the_place_of_a_damaged_one(
 # ---- anything goes ----
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=30)
 @given(
     st.lists(st.tuples(st.integers(0, 6), st.integers(0, 5), st.booleans()), max_size=40),
     st.integers(0, 400_000),
 )
-@pytest.mark.long
 def test_any_history_keeps_the_books(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[int, int, bool]], quota: int
 ) -> None:
@@ -282,6 +282,7 @@ def test_any_history_keeps_the_books(
     trio.run(run)
 
 
+@pytest.mark.slow
 async def test_many_tasks_at_once_on_a_real_disk(tmp_path: Path) -> None:
     """With concurrent threads, evictions and duplicate blobs, the contents and the accounting stay
     correct, and no stray file remains.

@@ -19,6 +19,9 @@ from grid.storage.blobs.store import BlobStore
 from tests.storage.blobs.faulty import FaultyDisk
 from tests.storage.blobs.helpers import GIB, bytes_of
 
+pytestmark = pytest.mark.slow
+
+
 DATA = bytes_of(40 * CHUNK_BYTES - 5)
 BLOB = blob_id(DATA)
 UP_BYTES_PER_S = 5e6

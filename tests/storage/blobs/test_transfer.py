@@ -178,6 +178,7 @@ async def test_chunks_in_flight_are_bounded(store: BlobStore, autojump_clock: Mo
     assert world.peak == 2
 
 
+@pytest.mark.slow
 async def test_faster_holders_do_more(store: BlobStore, autojump_clock: MockClock) -> None:
     async def slow(world: World, name: bytes, offset: int, length: int) -> bytes:
         await trio.sleep(0.5)
@@ -189,6 +190,7 @@ async def test_faster_holders_do_more(store: BlobStore, autojump_clock: MockCloc
     assert world.asked_of(A) > 3 * world.asked_of(B) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bad", [lying_chunks, lying_list, lying_throughout, short, missing, gone])
 @pytest.mark.parametrize("bad_is_first", [True, False])
 async def test_one_bad_holder_changes_nothing(
@@ -200,6 +202,7 @@ async def test_one_bad_holder_changes_nothing(
     assert leftovers(store) == []
 
 
+@pytest.mark.slow
 async def test_holder_whose_chunk_lies_is_asked_no_more(
     store: BlobStore, autojump_clock: MockClock
 ) -> None:
@@ -305,9 +308,9 @@ BEHAVIOURS = [
 ]
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=40)
 @given(st.lists(st.sampled_from(BEHAVIOURS), min_size=1, max_size=4))
-@pytest.mark.long
 def test_any_mix_of_holders(
     tmp_path_factory: pytest.TempPathFactory, behaviours: list[Behaviour]
 ) -> None:

@@ -33,6 +33,7 @@ async def answers(one: Daemon, other: Daemon, within_s: float) -> None:
                 await trio.sleep(0.25)
 
 
+@pytest.mark.slow
 async def test_dht_works_without_any_udp(autojump_clock: MockClock) -> None:
     async with internet() as net:
         for name in ("vm", "a", "b", "c"):
@@ -54,6 +55,7 @@ async def test_dht_works_without_any_udp(autojump_clock: MockClock) -> None:
         assert all_see_each_other(vm, b)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_ports", [True, False])
 async def test_two_homes_find_each_other_and_need_no_circuit_for_the_dht(
     keeps_ports: bool, autojump_clock: MockClock
@@ -73,6 +75,7 @@ async def test_two_homes_find_each_other_and_need_no_circuit_for_the_dht(
         assert a.way_to(b) is (Way.PUNCHED if keeps_ports else Way.RELAYED)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_udp", [True, False])
 @pytest.mark.parametrize("silent", [True, False])
 @pytest.mark.parametrize("restarted", ["home", "vm"])
@@ -95,6 +98,7 @@ async def test_either_side_restarts_although_only_one_can_dial(
         await answers(vm, home, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_ports", [True, False])
 async def test_laptop_that_changes_its_network_works_again_within_10_s(
     keeps_ports: bool, autojump_clock: MockClock
@@ -133,6 +137,7 @@ async def test_request_of_the_dht_uses_a_route_that_appears_during_its_last_wait
         assert await a.node.add(b.at, b.membership.identity.public) is not None
 
 
+@pytest.mark.slow
 async def test_lost_relay_is_replaced(autojump_clock: MockClock) -> None:
     async with internet() as net:
         first = await net.daemon("vm0")
@@ -150,6 +155,7 @@ async def test_lost_relay_is_replaced(autojump_clock: MockClock) -> None:
             await answers(a, b, 2)
 
 
+@pytest.mark.slow
 async def test_idle_relayed_links_close_and_free_the_relay_despite_the_pings_of_the_dht(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -170,6 +176,7 @@ async def test_idle_relayed_links_close_and_free_the_relay_despite_the_pings_of_
         await answers(b, a, 2)
 
 
+@pytest.mark.slow
 async def test_peer_finds_the_relay_of_a_stranger_in_the_dht(autojump_clock: MockClock) -> None:
     async with internet() as net:
         hub = await net.daemon("hub", relays=False)
@@ -186,7 +193,8 @@ async def test_peer_finds_the_relay_of_a_stranger_in_the_dht(autojump_clock: Moc
         assert caller.relay_to(home) == relay.id
 
 
-@pytest.mark.parametrize("size", [4, pytest.param(20, marks=[pytest.mark.long, pytest.mark.full])])
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [4, pytest.param(20, marks=pytest.mark.full)])
 async def test_everybody_reaches_everybody_in_a_grid_of_a_lab_and_homes(
     size: int, autojump_clock: MockClock
 ) -> None:

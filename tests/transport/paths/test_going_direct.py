@@ -12,6 +12,9 @@ from trio.testing import MockClock
 from grid.transport.channel import Way
 from tests.transport.paths.internet import Machine, internet, until
 
+pytestmark = pytest.mark.slow
+
+
 BLOB = bytes(32)
 CONTENT = random.Random(0).randbytes(1 << 20)
 PIECE = 20_000

@@ -14,6 +14,7 @@ DIAL_S = 8 * LATENCY_S
 """The time of a dial to a live address: TCP's round trip, and those of the handshake."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["silent", "refusing", "mute", "foreign"])
 async def test_useless_addresses_delay_a_live_one_by_a_stagger_each(
     kind: str, autojump_clock: MockClock
@@ -52,6 +53,7 @@ async def test_peer_with_several_live_addresses_sees_one_connection(
         assert len(a.host.streams) == len(b.host.streams) == 1
 
 
+@pytest.mark.slow
 async def test_same_private_address_in_two_homes_does_no_harm(autojump_clock: MockClock) -> None:
     async with internet() as net:
         net.network.add_site("here", ["a"], keeps_ports=False)

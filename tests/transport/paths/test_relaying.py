@@ -63,6 +63,7 @@ async def test_two_homes_exchange_everything_and_the_relay_sees_only_ciphertext(
         assert vm.handler.messages() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dialled_by_relay", ["a", "b", "ab"])
 async def test_leg_is_dialled_in_the_direction_that_is_known_to_work(
     dialled_by_relay: str, autojump_clock: MockClock
@@ -82,6 +83,7 @@ async def test_leg_is_dialled_in_the_direction_that_is_known_to_work(
         assert a.relay_to(b) == b.relay_to(a) == relay.id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silent", [False, True])
 async def test_traffic_moves_to_the_other_relay_when_one_is_lost(
     silent: bool, autojump_clock: MockClock
@@ -110,6 +112,7 @@ async def test_relay_that_has_lost_the_target_is_passed_over(autojump_clock: Moc
         assert a.relay_to(b) == second
 
 
+@pytest.mark.slow
 async def test_blobs_under_a_rate_limit_do_not_hold_up_heartbeats(
     autojump_clock: MockClock,
 ) -> None:
@@ -131,6 +134,7 @@ async def test_blobs_under_a_rate_limit_do_not_hold_up_heartbeats(
         assert a.handler.count("down") == b.handler.count("down") == 0
 
 
+@pytest.mark.slow
 async def test_member_with_many_circuits_gets_no_more_of_a_rate_limit(
     autojump_clock: MockClock,
 ) -> None:
@@ -166,6 +170,7 @@ async def test_machine_that_does_not_relay_is_not_asked_and_refuses(
         await exchange(a, vm)
 
 
+@pytest.mark.slow
 async def test_peer_without_the_feature_gets_no_new_frame(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,9 +9,9 @@ from tests.e2e.survival.jobs import NOTE, Diary, can_come_back, see_each_other
 from tests.e2e.survival.test_long_tasks import has_logged
 from tests.program import until
 from tests.upgrade.jobs.machines import start, trace_is_stored, upgrade
-from tests.upgrade.releases import FIFTH, FOURTH, THIRD, probe
+from tests.upgrade.releases import FIFTH, FOURTH, SIXTH, THIRD, probe
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 ROUNDS = 4
 ACTOR_JOB = f"""{NOTE}
@@ -68,7 +68,7 @@ grid.submit(cube, "typo").result()
 """
 
 
-@pytest.fixture(params=[THIRD, FOURTH, pytest.param(FIFTH, marks=pytest.mark.essential)])
+@pytest.fixture(params=[THIRD, FOURTH, FIFTH, SIXTH])
 def python(request, release):
     """The Python of an earlier release."""
     return release(request.param)

@@ -11,7 +11,7 @@ from tests.e2e.survival.jobs import ask, see_each_other
 from tests.program import until
 from tests.upgrade.releases import FIFTH, Machine
 
-pytestmark = [pytest.mark.real, pytest.mark.full, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.full, pytest.mark.clocks("failures")]
 
 SCRIPT = (
     GATE

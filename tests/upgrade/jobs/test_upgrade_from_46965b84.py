@@ -12,7 +12,7 @@ from tests.program import until
 from tests.upgrade.jobs.machines import WAIT, has_printed, peers_of, start, upgrade
 from tests.upgrade.releases import FIFTH
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def old(release):
     return release(FIFTH)
 
 
-@pytest.fixture(params=[1, pytest.param(3, marks=pytest.mark.essential)], ids=["alone", "rolling"])
+@pytest.fixture(params=[1, 3], ids=["alone", "rolling"])
 def machines(request, grid, old):
     """A grid of one or three machines, all of which run 46965b84."""
     started = start(grid, *[old] * request.param)

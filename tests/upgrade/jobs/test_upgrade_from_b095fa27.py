@@ -10,7 +10,7 @@ from tests.upgrade.jobs.long_job import LONG_SCRIPT, LONG_TYPO, check_typo_is_re
 from tests.upgrade.jobs.machines import peers_of, replicas, sealed_tasks, start, upgrade
 from tests.upgrade.releases import THIRD, Machine
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 
 def test_long_job_survives_a_rolling_upgrade_and_leaves_the_old_peer_out(tmp_path, release):

@@ -33,7 +33,7 @@ from tests.upgrade.jobs.machines import (
 )
 from tests.upgrade.releases import FOURTH
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 with_large_files = pytest.mark.skipif(
     bool(probe().why) or not open_filter.is_supported(), reason="the kernel can't report opens"
 )

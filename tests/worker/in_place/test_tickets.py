@@ -17,6 +17,8 @@ from grid.scheduler.tasks.granted import Granted
 from grid.worker.in_place.marker import REVOKED, TICKET, Holder
 from grid.worker.in_place.ticket import Ticket, TicketLost
 
+pytestmark = pytest.mark.slow
+
 
 class Mount:
     """One machine's view of a marker, whose `files` map names to times."""

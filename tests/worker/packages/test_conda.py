@@ -39,6 +39,9 @@ from tests.doubles import channels
 from tests.doubles.channels import PLACEHOLDER, Server
 from tests.doubles.packages import USER, Index, wheel
 
+pytestmark = pytest.mark.slow
+
+
 sandboxed = pytest.mark.skipif(not probe().bwrap, reason=probe().why)
 
 

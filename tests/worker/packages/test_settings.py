@@ -14,7 +14,7 @@ from grid.worker.processes.tools import EnvironmentFailed
 from tests.doubles.packages import USER, Index, pin, sdist, serve, wheel
 from tests.worker.packages.conftest import Machine
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 UV_TOML = ".config/uv/uv.toml"
 PASSWORD = "s3cret"
 in_sandbox = pytest.mark.parametrize("machine", ["sandbox"], indirect=True)

@@ -12,7 +12,7 @@ from grid.worker.processes.wheels import InstallPlan, Target, Wheel, requirement
 from tests.doubles.packages import Index, pin, sdist, wheel
 from tests.worker.packages.conftest import Machine
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 FOREIGN = "py3-none-win_amd64"
 
 

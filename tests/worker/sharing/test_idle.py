@@ -16,6 +16,9 @@ from grid.worker.sharing import idle
 from grid.worker.sharing.gpus import Gpus
 from tests.worker.sharing.test_shares import Machine
 
+pytestmark = pytest.mark.slow
+
+
 GIB = 1 << 30
 HOUR_S = 3600.0
 

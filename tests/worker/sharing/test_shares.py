@@ -88,6 +88,7 @@ async def machine(nursery, tmp_path, autojump_clock):
     return made
 
 
+@pytest.mark.slow
 async def test_owner_with_three_jobs_gets_as_much_as_one_with_a_single_job(machine, autojump_clock):
     for owner in ("ann", "ann", "ann", "bob"):
         machine.job(owner)
@@ -95,6 +96,7 @@ async def test_owner_with_three_jobs_gets_as_much_as_one_with_a_single_job(machi
     assert await machine.use(60) == pytest.approx([2 / 3, 2 / 3, 2 / 3, 2], abs=0.1)
 
 
+@pytest.mark.slow
 async def test_one_slot_is_divided_by_time_and_not_by_tasks(machine, autojump_clock):
     machine.slots.total = 1
     machine.job("ann", 10.0)
@@ -102,6 +104,7 @@ async def test_one_slot_is_divided_by_time_and_not_by_tasks(machine, autojump_cl
     assert await machine.use(200) == pytest.approx([0.5, 0.5], abs=0.05)
 
 
+@pytest.mark.slow
 async def test_newcomer_neither_waits_nor_catches_up_with_the_past(machine, autojump_clock):
     machine.slots.total = 1
     machine.job("ann")
@@ -112,6 +115,7 @@ async def test_newcomer_neither_waits_nor_catches_up_with_the_past(machine, auto
     assert cyd.began[0][0] < 103
 
 
+@pytest.mark.slow
 async def test_slot_waits_for_the_worker_of_the_job_whose_turn_it_is(machine, autojump_clock):
     machine.slots.total = 1
     ann = machine.job("ann", 3600.0)
@@ -136,6 +140,7 @@ async def test_slot_waits_for_the_arguments_of_the_job_whose_turn_it_is(machine,
     assert bob.done == 1
 
 
+@pytest.mark.slow
 async def test_priority_orders_only_the_owners_own_jobs(machine, autojump_clock):
     machine.job("ann")
     machine.job("ann", priority=5)
@@ -144,6 +149,7 @@ async def test_priority_orders_only_the_owners_own_jobs(machine, autojump_clock)
     assert await machine.use(20) == pytest.approx([0, 2, 2], abs=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("owner", ["ann", "bob"])
 async def test_task_that_needs_the_whole_machine_gets_its_half(machine, owner, autojump_clock):
     machine.job("ann", 0.7)
@@ -161,6 +167,7 @@ async def test_wide_stage_is_not_starved_by_a_later_stage_of_its_job(machine, au
     assert [stage for _, stage in job.began][:3] == [0, 1, 2]
 
 
+@pytest.mark.slow
 async def test_memory_is_held_back_without_keeping_slots_empty(machine, autojump_clock):
     machine.slots.memory_bytes = 8
     machine.job("ann", 0.7, memory_bytes=4)
@@ -190,6 +197,7 @@ async def test_parts_fill_one_gpu_before_the_next(machine, autojump_clock):
     assert {*parts.workers[0].devices, *whole.workers[0].devices} == {"2", "3"}
 
 
+@pytest.mark.slow
 async def test_two_jobs_on_one_gpu_do_more_than_load_their_models(machine, autojump_clock):
     machine.slots.gpus.devices = ("0",)
     jobs = [machine.job(owner, load_s=10.0, gpus=1) for owner in ("ann", "bob")]
@@ -199,6 +207,7 @@ async def test_two_jobs_on_one_gpu_do_more_than_load_their_models(machine, autoj
     assert all(job.done > 120 for job in jobs)
 
 
+@pytest.mark.slow
 async def test_owner_with_many_slots_still_gets_turns_on_the_gpu(machine, autojump_clock):
     machine.slots.gpus.devices = ("0",)
     machine.job("ann")

@@ -25,6 +25,9 @@ from grid.ipc.segment_format import CALL, MANY, ONE
 from grid.worker.child import argument_text
 from grid.worker.child.argument_text import CHARS_MAX, SCANNED_CHARS, ArgumentText
 
+pytestmark = pytest.mark.slow
+
+
 SECRET = "QZ'\"\\\n//é" + "XYZW" * 8
 
 

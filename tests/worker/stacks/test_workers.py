@@ -18,7 +18,7 @@ from grid.worker.processes.fork_server import ForkServer
 from tests import PATIENCE_S
 from tests.worker.conftest import Tasks, poll
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 
 def waiting_task():

@@ -9,6 +9,9 @@ from grid.api.folders.changes import APPENDED, EDIT, WHOLE, Basis, FileChange
 from grid.api.folders.merging import siblings
 from grid.api.folders.merging.arrivals import Arrivals
 
+pytestmark = pytest.mark.slow
+
+
 ORDERS = list(itertools.permutations(range(3)))
 FILE = 0o100644
 

@@ -29,7 +29,7 @@ from tests.e2e.grids import Grid, Peer, runs
 from tests.examples.harness import INSTALL_S, sharing_peers
 from tests.homes import files_with
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 
 def test_objects_folders_patterns_and_partitions(minio: Minio, gateway: Server) -> None:
@@ -206,7 +206,6 @@ def two_peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
         yield sharing_peers(machines, 2)
 
 
-@pytest.mark.real
 def test_keys_stay_on_their_machine(minio: Minio, two_peers: list[Peer]) -> None:
     data, total = wide_parquet()
     # Each kind of task that reads objects must run: these files are rewritten and converted.

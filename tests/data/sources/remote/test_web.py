@@ -22,6 +22,9 @@ from tests.data.sources.remote.conftest import Answer, Server, parquet, wide_par
 from tests.data.sources.test_lakes import append, write_delta
 from tests.data.sources.test_lakes import iceberg as iceberg
 
+pytestmark = pytest.mark.slow
+
+
 CSV = b"id,city\n1,Oslo\n2,Rome\n"
 CITIES = [(1, "Oslo"), (2, "Rome")]
 
@@ -216,7 +219,6 @@ def test_script_gets_the_packages_for_its_urls_and_may_not_contain_a_signed_one(
         needs("FROM 'https://127.0.0.1/export?sig=1'")
 
 
-@pytest.mark.long
 def test_delta_table_without_a_listing(server: Server) -> None:
     from deltalake import DeltaTable
 
@@ -232,7 +234,6 @@ def test_delta_table_without_a_listing(server: Server) -> None:
         everything(url)
 
 
-@pytest.mark.long
 def test_iceberg_table_without_a_listing(server: Server, iceberg: Any) -> None:
     metadata = Path("db/t/metadata")
     for number, row in enumerate(CITIES, 1):

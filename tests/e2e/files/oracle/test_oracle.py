@@ -13,7 +13,7 @@ from tests.e2e.files.oracle.generator import BLOCK_SEEDS, STYLES
 from tests.e2e.files.oracle.search import Search
 from tests.e2e.files.oracle.setups import SETUPS
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 BLOCKS = {
     "sandbox": (8, 7, 4, 0, 1),

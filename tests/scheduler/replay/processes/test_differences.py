@@ -10,7 +10,7 @@ import pytest
 from tests.scheduler.replay.processes.conftest import Play
 from tests.scheduler.replay.processes.leader import Run, Stage
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 BY_ADDRESS = """
 import grid, time

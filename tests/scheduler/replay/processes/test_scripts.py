@@ -13,7 +13,7 @@ import pytest
 from tests.scheduler.replay.processes.conftest import Play
 from tests.scheduler.replay.processes.leader import Run
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 PRELUDE = """
 import grid

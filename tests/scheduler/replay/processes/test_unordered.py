@@ -9,7 +9,7 @@ import pytest
 
 from tests.scheduler.replay.processes.conftest import Play
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.slow
 
 JITTER = """
 import grid, random, time
@@ -113,7 +113,6 @@ with ThreadPoolExecutor(5) as pool:
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", ONE_THREAD)
 async def test_recorded_order_repeats_the_run(play: Play, name: str) -> None:
     first = await play(JITTER + ONE_THREAD[name], workers=3)

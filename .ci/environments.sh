@@ -1,0 +1,53 @@
+# The functions with which .ci/run tests other Pythons and other versions of the packages.
+
+# These tests meet other packages and other Pythons.
+telling=(-m "not full" tests/api/test_embedded.py tests/worker/test_process.py tests/e2e/test_tasks.py tests/platform/test_fallbacks.py)
+supported=$(python3 -c 'import tomllib; print(tomllib.load(open("pyproject.toml", "rb"))["project"]["requires-python"])')
+
+# Run the telling tests on the Python $1, with the newest packages that pyproject.toml allows.
+# A user gets those, and not the ones in uv.lock.
+test_newest() {
+    "$1" -V
+    "$uv" venv --quiet --clear --python "$1" .uv/newest
+    "$uv" pip install --quiet --python .uv/newest --upgrade --group test .
+    .uv/newest/bin/python -m pytest "${options[@]}" -p no:cacheprovider -n 3 "${telling[@]}"
+}
+
+# Run the journeys on the Python $1, with the users' clocks and the oldest packages that pyproject.toml allows.
+# The packages that those need are the newest, as for a user who has one old package installed already.
+test_oldest() {
+    "$uv" venv --quiet --clear --python "$1" .uv/oldest
+    "$uv" pip install --quiet --python .uv/oldest --resolution lowest-direct --group journeys --editable .
+    PATH=$PWD/.uv/oldest/bin:$PATH pytest "${options[@]}" -m journey --users-clocks
+    # No journey mistypes a command, and that is where the versions of typer differ.
+    .uv/oldest/bin/pytest "${options[@]}" tests/cli/test_commands.py -k wrong_use
+}
+
+# Run the tests that need PyTorch, which takes gigabytes and so is in no group of the lock file.
+test_training() {
+    "$uv" venv --quiet --clear .uv/training
+    "$uv" pip install --quiet --python .uv/training --group test --editable . \
+        torch hydra-core tqdm optuna scikit-learn xarray "dask[array]" netCDF4 "h5netcdf[h5py]"
+    PATH=$PWD/.uv/training/bin:$PATH pytest "${options[@]}" -m "not full" -n 3 \
+        tests/e2e/training/test_torch.py tests/e2e/pools/test_libraries.py tests/api/analysis/test_loop_state.py
+}
+
+# Run the telling tests on conda-forge's Python, which is built without some of Linux's calls.
+test_conda() {
+    command -v micromamba >/dev/null || { echo "the part conda: micromamba is not installed" >>"$omissions"; return; }
+    rm -rf .uv/conda
+    micromamba create --quiet --yes --root-prefix "$PWD/.uv/mamba" --prefix "$PWD/.uv/conda" \
+        --override-channels --channel conda-forge "python$supported"
+    test_newest .uv/conda/bin/python
+}
+
+# Print the path of each supported CPython that is installed, from the lowest version to the highest.
+# pyenv's shims run only the selected version, so the folders of all its versions take their place on PATH.
+installed() {
+    local pyenv=${PYENV_ROOT:-$HOME/.pyenv} folders
+    folders=$(printf '%s:' "$pyenv"/versions/*/bin)
+    PATH=${PATH//"$pyenv/shims:"/}:${folders%:} "$uv" python list --quiet --only-installed --output-format json "cpython$supported" | python3 -c '
+import json, sys
+for found in sorted(json.load(sys.stdin), key=lambda found: [*found["version_parts"].values()]):
+    print(found["path"])'
+}
