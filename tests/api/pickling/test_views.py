@@ -109,6 +109,7 @@ def test_some_fields_travel_without_the_others(kind: Any, rows: Any) -> None:
     assert sent(fields[3], 1000) == fields[3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [slice(0, 2), slice(1, 3), slice(0, 0)])
 def test_a_slice_of_arrow_travels_without_its_parent(rows: slice) -> None:
     texts = ["a" * 20, None, "b", *[HIDDEN.decode() * 5] * 1000]
@@ -122,6 +123,7 @@ def test_a_slice_of_arrow_travels_without_its_parent(rows: slice) -> None:
         assert sent(view, 2000).equals(view)
 
 
+@pytest.mark.slow
 def test_tensors_travel_without_their_storage() -> None:
     torch = pytest.importorskip("torch")
     table = torch.from_numpy(hidden((100, 50), "c8"))

@@ -25,6 +25,9 @@ from tests.examples.conftest import three_peers as three_peers
 from tests.examples.harness import INSTALL_S, ThreePeers
 from tests.homes import files_with
 
+pytestmark = pytest.mark.slow
+
+
 TWICE = """
 import grid
 rows = grid.sql("SELECT n FROM total").to_arrow().to_pylist()
@@ -62,8 +65,6 @@ def test_sum_in_a_view_goes_beyond_64_bits(here: Path) -> None:
     assert rows("SELECT s FROM total") == [(3 << 62,)]
 
 
-@pytest.mark.real
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_password_stays_on_its_machine_and_rows_outlive_it(
     postgres: Server, three_peers: ThreePeers
@@ -101,8 +102,6 @@ def test_password_stays_on_its_machine_and_rows_outlive_it(
     runs(second("view", "drop", "total"), "")
 
 
-@pytest.mark.real
-@pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_view_outlives_the_machine_that_had_its_files(three_peers: ThreePeers) -> None:
     first, second, _ = three_peers.whole()

@@ -11,6 +11,8 @@ import pytest
 from tests.e2e.grids import Done, Grid, Peer, runs
 from tests.e2e.test_gpus import with_devices
 
+pytestmark = pytest.mark.slow
+
 CALLS = Path(__file__).with_name("calls_script.py").read_text()
 COUNTER = """
 import os, random, time, grid
@@ -47,12 +49,10 @@ def python(peer: Peer, text: str, **environment: str) -> Done:
     return Done(done.returncode, done.stdout, done.stderr)
 
 
-@pytest.mark.slow
 def test_ordinary_uses(run) -> None:
     runs(run(CALLS), "ok\n")
 
 
-@pytest.mark.slow
 def test_errors_that_nobody_reads_are_reported(one: Peer) -> None:
     script = """
 import grid
@@ -74,17 +74,14 @@ for _ in range(10):
     assert done.err.count("KeyError: 'dropped by the script'") == 3
 
 
-@pytest.mark.slow
 def test_ordinary_uses_in_process(one: Peer) -> None:
     runs(python(one, CALLS, GRID_IN_PROCESS="1"), "ok\n")
 
 
-@pytest.mark.slow
 def test_ordinary_uses_from_a_connected_process(one: Peer) -> None:
     runs(python(one, CALLS.replace("\nlog = ", "\ngrid.connect()\nlog = ")), "ok\n")
 
 
-@pytest.mark.slow
 def test_tasks_that_poll_an_actor_leave_room_for_another_and_for_its_tasks(one: Peer) -> None:
     script = """
 class Mapper:
@@ -125,7 +122,6 @@ print(type(model.crash().exception()).__name__, type(model.add().exception()).__
     runs(python(one, COUNTER + script), "151\n151\n1\nWorkerDied WorkerDied\n")
 
 
-@pytest.mark.slow
 def test_rebuilt_actor_that_answers_differently_fails_the_job(one: Peer, tmp_path: Path) -> None:
     script = f"""
 counter = grid.actor(Counter, False)
@@ -138,7 +134,6 @@ counter.crash_once("{tmp_path}/crashed").result()
     assert "must be deterministic" in done.err
 
 
-@pytest.mark.slow
 def test_rerun_that_makes_another_call_fails_the_job(one: Peer) -> None:
     script = """
 def work(counter):
@@ -151,7 +146,6 @@ grid.options(retries=1).submit(work, grid.actor(Counter)).exception()
     assert "task 0 of work ran again, and its call number 1 to an actor (Counter)" in done.said
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("calls", "failure"), [(0, "raise OSError"), (1, "os._exit(1)")])
 def test_rerun_that_stops_short_of_its_earlier_calls_fails_the_job(
     one: Peer, calls: int, failure: str
@@ -169,7 +163,6 @@ print(grid.options(retries=1).submit(work, grid.actor(Counter)).result())
     assert f"task 0 of work ran again, and ended after {calls} of the 2 calls" in done.said
 
 
-@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_replayed_script_must_repeat_all_its_calls(grid: Grid, tmp_path: Path) -> None:
     one = grid.found()
@@ -213,7 +206,6 @@ def read(pages, count):
 """An actor that can't be pickled, and whose answers fill a volume every few hundred calls."""
 
 
-@pytest.mark.slow
 def test_retries_and_rebuilds_read_old_calls_from_the_disk(one: Peer, tmp_path: Path) -> None:
     script = f"""
 def parent(pages):
@@ -231,7 +223,6 @@ print(read(above, 1), read(below, 1))
     runs(python(one, BULKY + script), "True\n[1101] [1102]\n")
 
 
-@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_replayed_script_reads_its_answers_from_the_disk(grid: Grid, tmp_path: Path) -> None:
     one = grid.found()
@@ -256,7 +247,6 @@ print(numbers + read(pages, 100) == list(range(1, 3901)))
     assert "the script ran again, and its call number 2852 to an actor (Pages)" in done.said
 
 
-@pytest.mark.slow
 def test_nested_tasks_keep_their_seeds_when_their_parent_runs_again(one: Peer) -> None:
     script = """
 def draw(counter):
@@ -272,7 +262,6 @@ print(grid.options(retries=1).submit(work, counter).result(), counter.add().resu
     runs(one.job(COUNTER + script), "4 5\n")
 
 
-@pytest.mark.slow
 def test_resumed_task_continues_with_its_next_call(one: Peer) -> None:
     script = """
 def add(counter):
@@ -293,7 +282,6 @@ print(counter.add().result())
     runs(one.job(COUNTER + script), "9\n")
 
 
-@pytest.mark.slow
 def test_text_of_methods_is_shown_with_their_answers(one: Peer) -> None:
     script = """
 import grid
@@ -309,7 +297,6 @@ talker.say("unread")
     runs(one.job(script), f"first\nsecond\n{'x' * 5000}\nunread\n")
 
 
-@pytest.mark.slow
 def test_text_of_a_pool_that_an_actor_keeps_is_shown_with_each_answer(one: Peer) -> None:
     script = """
 import multiprocessing, grid
@@ -326,7 +313,6 @@ for number in range(3):
     runs(one.job(script), "0\nanswered\n1\nanswered\n2\nanswered\n")
 
 
-@pytest.mark.slow
 def test_answers_are_never_dropped_and_a_full_disk_is_named(grid: Grid) -> None:
     peer = grid.home().start("--scratch", "60M")
     script = """
@@ -358,7 +344,6 @@ for step in range(40):
     assert "grid.checkpoint" in done.err
 
 
-@pytest.mark.slow
 def test_actor_holds_the_slots_and_the_gpu_that_it_asks_for(grid: Grid) -> None:
     with_devices(grid, "2,3")
     script = """
@@ -378,7 +363,6 @@ print(len(concurrent.futures.wait([starved], 1).done), starved.cancel())
     runs(grid.home().start("--gpus", "2,3").job(script), "['2', '3'] True\n0 True\n")
 
 
-@pytest.mark.slow
 def test_verified_job_counts_each_call_once(grid: Grid) -> None:
     first = grid.found()
     grid.join(first), grid.join(first)

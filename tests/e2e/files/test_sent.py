@@ -17,6 +17,8 @@ from tests import PATIENCE_S
 from tests.e2e.grids import Done, Grid, Peer, runs, until
 from tests.e2e.survival.jobs import see_each_other
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = """
 import csv, json, os, subprocess, sys
 from pathlib import Path
@@ -82,7 +84,6 @@ def at_home(peer: Peer, script: str, *arguments: str) -> str:
     return done.stdout
 
 
-@pytest.mark.slow
 def test_script_with_files_beside_it(peer: Peer) -> None:
     script, arguments = peer.script(SCRIPT), ("a", "word.txt")
     expected = at_home(peer, script, *arguments)
@@ -106,7 +107,6 @@ open(name)
 """
 
 
-@pytest.mark.slow
 def test_file_that_is_found_out_too_late_is_named(peer: Peer) -> None:
     done = peer.job(MISSING)
     note = (
@@ -162,7 +162,6 @@ whole False False []
 """
 
 
-@pytest.mark.slow
 def test_question_about_what_was_not_sent_is_an_error(peer: Peer) -> None:
     for name in ("whole/a.csv", "whole/b.csv", "part/a.csv", "part/b.csv"):
         (peer.folder / name).parent.mkdir(exist_ok=True)
@@ -197,7 +196,6 @@ print(grid.submit(names, folder).result())
 """
 
 
-@pytest.mark.slow
 def test_what_is_too_large_to_go_along_is_asked_for(peer: Peer) -> None:
     (peer.folder / "large").mkdir()
     for number in (1, 2):
@@ -223,7 +221,6 @@ def test_what_is_too_large_to_go_along_is_asked_for(peer: Peer) -> None:
         runs(peer("submit", "--file", "large", script, *arguments), expected)
 
 
-@pytest.mark.slow
 def test_script_in_another_folder(peer: Peer) -> None:
     folder = Path(peer.folder, "jobs")
     folder.mkdir()
@@ -248,7 +245,6 @@ print(*grid.options(tags=["away"]).map(write, range(3)), *map(write, range(3)))
 """
 
 
-@pytest.mark.slow
 def test_file_that_stays_on_another_machine_is_told_of(peer: Peer, tmp_path: Path) -> None:
     (tmp_path / "temporary").mkdir()
     done = peer(
@@ -264,7 +260,6 @@ def test_file_that_stays_on_another_machine_is_told_of(peer: Peer, tmp_path: Pat
     assert told[0].startswith(f"grid: what tasks wrote to {tmp_path}/outside stays on ")
 
 
-@pytest.mark.slow
 def test_folder_whose_name_is_that_of_a_module_stops_no_worker(one: Peer) -> None:
     (one.folder / "notes.py").mkdir()
     (one.folder / "notes.py" / "a.txt").write_text("noted")
@@ -274,7 +269,6 @@ def test_folder_whose_name_is_that_of_a_module_stops_no_worker(one: Peer) -> Non
     assert (done.status, done.out) == (0, "noted\n"), done.err
 
 
-@pytest.mark.slow
 def test_folder_behind_a_link_never_passes_for_an_empty_one(one: Peer, tmp_path: Path) -> None:
     (tmp_path / "a.csv").touch()
     (one.folder / "linked").symlink_to(tmp_path)
@@ -285,7 +279,6 @@ def test_folder_behind_a_link_never_passes_for_an_empty_one(one: Peer, tmp_path:
     runs(one.job(script, "--file", "linked/*.csv"), "['linked/a.csv'] []\n")
 
 
-@pytest.mark.slow
 def test_option_after_the_script_is_told_of_unless_the_script_knows_it(one: Peer) -> None:
     done = one.job(
         "import sys; print('--seed' in sys.argv)",
@@ -295,12 +288,10 @@ def test_option_after_the_script_is_told_of_unless_the_script_knows_it(one: Peer
     assert "warning: --verify, -d went to the script" in done.err
 
 
-@pytest.mark.slow
 def test_status_shows_roles(peer: Peer) -> None:
     until(lambda: {"admin", "member"} <= {*peer("status").out.split()}, "both roles are listed")
 
 
-@pytest.mark.slow
 def test_dotfile_reaches_another_machine_and_its_paths_get_a_warning(peer: Peer) -> None:
     (peer.folder / ".settings").write_text("strict\n")
     line = "cat .settings; realpath .settings > where.txt"

@@ -14,16 +14,16 @@ from tests.e2e.conftest import Run
 from tests.e2e.grids import NO_PACKAGES, Grid, Peer, runs
 from tests.examples.harness import INSTALL_S, share_environments
 
+pytestmark = pytest.mark.slow
+
 VALUES = Path(__file__).with_name("values_script.py")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("run", ["python"], indirect=True)
 def test_futures_stand_for_their_values(run: Run) -> None:
     runs(run(VALUES.read_text()), "done\n")
 
 
-@pytest.mark.slow
 def test_futures_stand_for_their_values_in_a_submitted_script(grid: Grid) -> None:
     first = grid.found()
     for peer in first, grid.join(first):
@@ -32,7 +32,6 @@ def test_futures_stand_for_their_values_in_a_submitted_script(grid: Grid) -> Non
     runs(first("submit", "--with", "numpy", script, within_s=INSTALL_S), "done\n")
 
 
-@pytest.mark.slow
 def test_futures_stand_for_their_values_in_process() -> None:
     done = subprocess.run(
         [sys.executable, VALUES],
@@ -64,7 +63,6 @@ def chain(last):
 """
 
 
-@pytest.mark.slow
 def test_failure_and_cancellation_pass_down_thousands_of_links(run: Run, tmp_path: Path) -> None:
     script = f"""{WAITING}
 early = grid.submit(int, "early")
@@ -81,7 +79,6 @@ print(repr(failing.exception()), repr(both.exception()))
     runs(run(script), "True False False\nKeyError('late') KeyError('late')\n")
 
 
-@pytest.mark.slow
 def test_calls_that_fail_with_a_dependency_have_one_order_whenever_they_are_submitted(
     one: Peer,
 ) -> None:
@@ -110,7 +107,6 @@ for is_late in (False, True):
     runs(one.job(script, "--env", f"FOLDER={one.folder}"), "[0, 1, 2, 3, 4]\n" * 2)
 
 
-@pytest.mark.slow
 def test_prints_come_in_order_and_the_script_waits_for_its_last_calls(run: Run) -> None:
     script = """
 import grid
@@ -124,7 +120,6 @@ grid.submit(say, "e", grid.submit(say, "d"))
     runs(run(script), "a\nb\nc\nread\nd\ne\n")
 
 
-@pytest.mark.slow
 def test_calls_see_the_files_of_the_calls_before_them(run: Run) -> None:
     script = """
 import os
@@ -148,7 +143,6 @@ print(grid.submit(read, "a", first).result())
     runs(run(script), "first 123 123 123\nchanged\n")
 
 
-@pytest.mark.slow
 def test_checkpoint_waits_for_dependent_calls_and_keeps_their_values(run: Run) -> None:
     script = """
 import grid
@@ -163,7 +157,6 @@ print(total)
     runs(run(script), "0\n1\n2\n900000\n")
 
 
-@pytest.mark.slow
 def test_large_values_are_not_loaded_by_the_script(run: Run) -> None:
     script = """
 import resource
@@ -178,7 +171,6 @@ print(peak() - before < 10_000_000)
     runs(run(script), "40000000\nTrue\n")
 
 
-@pytest.mark.slow
 def test_a_connected_process_passes_files_on_and_frees_large_values(one: Peer) -> None:
     script = """
 import pathlib, sys, time

@@ -14,6 +14,8 @@ from tests.e2e.grids import Grid, Peer, runs
 from tests.e2e.reuse.conftest import job_of, summary
 from tests.program import until
 
+pytestmark = pytest.mark.slow
+
 AGAIN = "--reuse", "last"
 
 TYPO = """
@@ -57,7 +59,6 @@ def test_after_a_typo_the_offered_command_runs_no_task_again(peer: Peer) -> None
     assert summary(done) == "5,040 of 5,040"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "folder", ["tempfile.gettempdir()", "'/dev/shm'", "os.path.expanduser('~/.cache')", "'/tmp'"]
 )
@@ -72,7 +73,6 @@ def test_calls_that_could_have_read_a_temporary_file_run_again(peer: Peer, folde
     assert summary(peer.job(script.replace("WRITE", ""), *AGAIN)) == "1 of 1"
 
 
-@pytest.mark.slow
 def test_a_typo_before_the_first_call_loses_no_results(peer: Peer) -> None:
     script = "import grid, uuid\nprint(grid.submit(uuid.uuid4).result())"
     first = peer.job(script)
@@ -92,7 +92,6 @@ futures[5].result()
 """
 
 
-@pytest.mark.slow
 def test_the_finished_results_of_a_fixed_function_are_kept_on_request(peer: Peer) -> None:
     secret = "--env", "TOKEN=a-long-secret"
     failed = peer.job(RAISES, *secret)
@@ -107,7 +106,6 @@ def test_the_finished_results_of_a_fixed_function_are_kept_on_request(peer: Peer
     assert "made no calls of wrok" in peer.job(fixed, *earlier, "--keep-results-of", "wrok").error
 
 
-@pytest.mark.slow
 def test_only_the_commands_that_failed_or_are_new_run_again(peer: Peer) -> None:
     command = "--", "sh", "-c", "echo {} old; test {} != 3"
     failed = peer("submit", "--array", "1-4", *command)
@@ -121,7 +119,6 @@ def test_only_the_commands_that_failed_or_are_new_run_again(peer: Peer) -> None:
     assert "To keep the finished ones, add: --keep-results-of sh" in done.err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "examples", [pytest.param(3, marks=pytest.mark.slow), pytest.param(100, marks=pytest.mark.full)]
 )
@@ -165,7 +162,6 @@ show("set-up", lambda x: os.environ["PREPARED"])
 """
 
 
-@pytest.mark.slow
 def test_a_change_that_the_pickle_does_not_show_is_noticed(peer: Peer) -> None:
     first = peer.job(DEPENDENCIES, "--seed", "7")
     earlier = "--reuse", job_of(first)
@@ -178,7 +174,6 @@ def test_a_change_that_the_pickle_does_not_show_is_noticed(peer: Peer) -> None:
     assert "8 changed seed" in summary(peer.job(DEPENDENCIES, *earlier, "--seed", "8"))
 
 
-@pytest.mark.slow
 def test_other_variables_and_stricter_verification_prevent_reuse(peer: Peer) -> None:
     script = "import os, grid\nprint(grid.submit(lambda: os.environ['TOKEN'][-1]).result())"
     earlier = "--reuse", job_of(peer.job(script, "--env", "TOKEN=secret-1"))
@@ -191,7 +186,6 @@ def test_other_variables_and_stricter_verification_prevent_reuse(peer: Peer) -> 
     assert "was removed" in peer.job(script, *earlier).error
 
 
-@pytest.mark.slow
 def test_calls_that_could_have_seen_the_outside_run_again(peer: Peer, one: Peer) -> None:
     script = (
         "import grid, sys\n"
@@ -223,7 +217,6 @@ print(grid.submit(abs, -1).result(), grid.submit(os.path.getsize, "/dev/null").r
 """
 
 
-@pytest.mark.slow
 def test_only_calls_that_compute_are_reused_with_the_network_or_without_a_sandbox(
     peer: Peer, grid: Grid, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -237,7 +230,6 @@ def test_only_calls_that_compute_are_reused_with_the_network_or_without_a_sandbo
     assert summary(bare.job(READS, *AGAIN)) == "1 of 2; not reused: 1 ran without a sandbox"
 
 
-@pytest.mark.slow
 def test_a_cancelled_job_can_be_reused(peer: Peer, tmp_path: Path) -> None:
     script = f"{GATE}print(grid.submit(abs, -1).result(), flush=True)\ngate()\n"
     gate = Gate(tmp_path / "gate")
@@ -266,7 +258,6 @@ print(sorted(grid.map(add, range(4))), counter.add().result())
 """
 
 
-@pytest.mark.slow
 def test_callers_of_actors_run_again_and_dependent_calls_do_not(peer: Peer) -> None:
     first = peer.job(ACTOR)
     done = peer.job(ACTOR, *AGAIN, "--keep-results-of", "add")
@@ -282,7 +273,6 @@ print(list(grid.map(outer, range(COUNT))), grid.submit(random.random).result())
 """
 
 
-@pytest.mark.slow
 def test_reused_nested_calls_leave_later_calls_their_seeds(peer: Peer) -> None:
     two, three = (NESTED.replace("COUNT", count) for count in "23")
     fresh = peer.job(three, "--seed", "7")
@@ -314,7 +304,6 @@ earlier job makes it last, and the new job takes it before the second machine is
 """
 
 
-@pytest.mark.slow
 @pytest.mark.clocks("failures")
 def test_reuse_survives_the_loss_of_the_earlier_leader_and_of_its_own(
     grid: Grid, tmp_path: Path
