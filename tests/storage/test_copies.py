@@ -551,3 +551,11 @@ async def test_a_finished_job_waits_for_its_inputs_only_if_most_are_copied(
     await spread(range(4, 4 + late))
     await world.copies.finish_inputs()
     assert all(world.copies.counted(blob) == 2 for blob in world.copies.inputs) == waits
+
+
+async def test_blob_on_half_of_the_replicas_is_not_durable(
+    world: World, autojump_clock: MockClock
+) -> None:
+    stored = await put(world.leader, 200_000, 0, owner="submit:1")
+    world.stalled.add(world.ids[1])
+    assert not await world.copies.durable({stored.blob: stored.size}, world.ids[:2], 5.0)

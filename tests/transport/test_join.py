@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from dht.core.invite import Invite, make_invite
 from dht.core.membership import Chain, Membership, MembershipError
@@ -75,6 +76,17 @@ async def test_a_members_no_is_final(clock: Any, world: World, grid: Grid, code:
             f"this invite is {code}: ask for a new one",
         )
         assert one.mesh.counters["joins_refused"] == 1
+
+
+async def test_certificate_with_a_wrong_signature_is_not_taken(
+    autojump_clock: Any, memory_world: World, grid: Grid
+) -> None:
+    async with peers(memory_world, grid, 1) as (one,):
+        *above, leaf = one.mesh._membership.admit(JOINER.public, MEMBER, b"", NOW_S)
+        one.handler.admitter = lambda invite, key: (*above, replace(leaf, signature=bytes(64)))
+        invite = invite_to(grid, one.address)
+        with pytest.raises(JoinError, match="invalid certificate"):
+            await Applicant(memory_world.network("new"), invite, JOINER, NOW_S).dial()
 
 
 async def test_unknown_here_is_tried_elsewhere(clock: Any, world: World, grid: Grid) -> None:

@@ -87,3 +87,9 @@ async def test_abandoned_fetches_make_room_and_expire(make: Callable[..., BlobSt
     now_s = time.time()
     assert len(leftovers(make(clock=lambda: now_s + PARTIAL_AGE_S_MAX - 60))) == 1
     assert leftovers(make(clock=lambda: now_s + PARTIAL_AGE_S_MAX + 60)) == []
+
+
+async def test_writer_refuses_more_hashes_than_chunks(make: Callable[..., BlobStore]) -> None:
+    writer = make().open_writer(blob_id(b"data"), 4)
+    with pytest.raises(ValueError, match="chunk hashes"):
+        await writer.recheck(blob_id(b"data") * 2)
