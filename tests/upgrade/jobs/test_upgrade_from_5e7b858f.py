@@ -52,7 +52,7 @@ def test_dormant_queue_and_failed_job_finish_after_the_upgrade(grid, old, gate, 
     gate.open()
     check_results(machine, jobs)
     fault.unlink()
-    runs(machine("result", machine("retry", "-d", failed).out.strip()), "1\n2\n3\n")
+    runs(machine("result", machine("retry", "-d", *diary.options, failed).out.strip()), "1\n2\n3\n")
     assert sorted(diary.path.read_text().split()) == ["1", "2", "2", "3"]
 
 
