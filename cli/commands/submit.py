@@ -323,7 +323,7 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
             raise
         id_ = short(submitted)
         console.say(
-            f"Interrupted: {job.called} ({id_}) is running, but leave this machine on: "
+            f"Interrupted: {job.called} ({id_}) was accepted, but leave this machine on: "
             "no other machine is ready to take over the job"
         )
         console.say(f"Follow: grid logs -f {id_}. To cancel it: grid cancel {id_}")
@@ -355,13 +355,19 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
         )
     if failure := accepted.failure:
         console.say(f"{job.called} has failed ({short(id_)}): {failure}", "red")
+    elif accepted.state == "failed" and accepted.status:
+        what, _, why = accepted.status.partition(": ")
+        console.say(f"{job.called} {what} ({short(id_)}): {why}", "red")
     elif for_people or close:
-        # For a running job, the peer reports either the machines that have copies or a warning. If
-        # it reports neither, the job has already ended.
-        state = job.state if close else "is done"
+        # A peer before 0.12.0 gives no status. If it reports neither copies nor a warning, the job
+        # has already ended.
+        state = accepted.status or (job.state if close else "has ended")
         console.say_line(
             [
-                (f"{job.called} {state} ({short(id_)}).", "green"),
+                (
+                    f"{job.called} {state} ({short(id_)}).",
+                    "cyan" if accepted.state == "pending" else "green",
+                ),
                 (close, "yellow" if warning else ""),
             ]
         )

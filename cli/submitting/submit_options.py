@@ -151,6 +151,11 @@ class SubmitFlags(Flags, frozen=True):
         max=99,
         help="Number of machines that keep a copy of the job (default 5).",
     )
+    script_on: str | None = _rare(
+        metavar="here|any",
+        help="With -d, start the script on this machine, or on any that has room. "
+        "By default it starts on one that has this machine's shared folders.",
+    )
     strict: bool = _rare(
         help="Pause the job while most machines with a copy of it are unreachable."
     )
@@ -185,6 +190,16 @@ class SubmitFlags(Flags, frozen=True):
         self._check_in_place()
         if self.seed is not None and not 0 <= self.seed <= SEED_MAX:
             raise UsageError(f"--seed {self.seed} is not between 0 and {SEED_MAX}")
+        if self.script_on not in (None, "here", "any"):
+            raise UsageError(f"--script-on {self.script_on} is unknown", "write here or any")
+        if self.script_on == "any" and not self.detach:
+            raise UsageError(
+                "a script that you watch always starts here", "add -d to --script-on any"
+            )
+        if self.script_on == "any" and self.replicas == 1:
+            raise UsageError(
+                "with --replicas 1 the script can't move", "leave out that or --script-on any"
+            )
         if self.json and not self.detach:
             raise UsageError(
                 "--json needs --detach, because otherwise stdout carries the script's output",
@@ -251,6 +266,7 @@ class SubmitFlags(Flags, frozen=True):
             "priority": self.priority,
             "tags": self.tag,
             "replicas": self.replicas,
+            "script-on": self.script_on,
             "strict": self.strict or None,
             "alone-after": parse_duration(self.alone_after) if self.alone_after else None,
             "seed": self.seed,

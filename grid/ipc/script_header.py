@@ -12,7 +12,7 @@ import re
 import sys
 import warnings
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -42,6 +42,7 @@ OPTIONS: dict[str, Any] = {
     "name": str,
     "replicas": Annotated[int, msgspec.Meta(ge=1, le=99)],
     "strict": bool,
+    "script-on": Literal["here", "any"],
     "verify": str,
     "alone-after": _SECONDS,
     "timeout": _SECONDS,

@@ -23,7 +23,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -40,9 +40,20 @@ from grid.peer.archive import folders
 from grid.peer.archive.archive import KEEP_S, Archive, damaged
 from grid.peer.archive.folders import ALONE, END, FETCHED, HISTORY, JOURNALS, LINEAGE, ArchivedJob
 from grid.peer.owners import Owners
-from grid.protocol import answers, codec, limits
+from grid.protocol import answers, codec, limits, queueing
 from grid.protocol.gossip.job_board import JobBoard
-from grid.protocol.job import FAILED, FINAL, PENDING, RUNNING, JobId, JobSpec, Outcome, SignedSpec
+from grid.protocol.job import (
+    FAILED,
+    FINAL,
+    PENDING,
+    RUNNING,
+    JobId,
+    JobSpec,
+    Outcome,
+    SignedSpec,
+    Step,
+)
+from grid.protocol.lifecycle import WAITING, Event, Life, Phase, Role
 from grid.protocol.lineage import Lineage
 from grid.scheduler.job_run import JobRun
 from grid.scheduler.summary import describe, logged_progress, summary
@@ -62,22 +73,29 @@ ERRORS_KEPT_MAX: Final = 100
 """The tracebacks of at most this many failed tasks are kept after a job has ended."""
 ERROR_CHARS_MAX: Final = 4_096
 """A stored traceback is cut to this many characters. Its end is kept, since it names the error."""
+STEPS_SHOWN_MAX: Final = 8
+"""A description names at most this many of the jobs for which a job still waits."""
 log = logging.getLogger(__name__)
 
 
 class HostedJob:
     """A job whose log has a replica on this peer, or is about to have one."""
 
-    def __init__(self, job: JobId, spec: JobSpec, folder: Path, me: PeerId) -> None:
+    def __init__(
+        self, job: JobId, signed: SignedSpec, spec: JobSpec, registry: JobRegistry
+    ) -> None:
+        folder = registry.folder / job.hex()
         self.job = job
+        self.signed = signed
         self.spec = spec
         self.folder = folder
         self.output = JobOutput(folder)
         self.replica: Replica | None = None
         self.dormant: Dormant | None = None
         """The record of the replica while that is closed."""
-        self.dormant_row: JobRow | None = None
-        """The job's row while it is dormant. A long queue would otherwise slow `grid jobs` down."""
+        self.waits_for = list(reversed(spec.after))
+        """The dependencies that no leader on this peer has seen end, the latest first."""
+        self._row: JobRow | None = None
         self.history = folders.read(folder / HISTORY, optional=True)
         """The name of the branch that wrote the contents of this job's stdout and stderr files.
 
@@ -86,16 +104,60 @@ class HostedJob:
         """
         self.shown: Description | None = None
         """The leader's final description of the job, or None if the job has not ended."""
-        self._me = me
+        self._registry = registry
 
     def attach(self, replica: Replica | None, dormant: Dormant | None) -> None:
         """Record that the job's replica is open, or that it is dormant."""
         self.replica, self.dormant = replica, dormant
-        self.dormant_row = None
+        self._row = None
+        self.output.advance(Event.OPENED if dormant is None else Event.CLOSED)
         if dormant is not None:
-            self.output.state = PENDING
-            if answers.valid_row(row := summary(self.describe())):
-                self.dormant_row = row
+            self.follow()
+            # Release 0.11.0 notes nothing, and closes only the replicas of queued jobs.
+            if self.life.phase not in WAITING:
+                self.output.advance(Event.NO_ROOM)
+
+    @property
+    def life(self) -> Life:
+        """The job's phase, and this peer's role."""
+        return self.output.life
+
+    @property
+    def notes(self) -> queueing.Notes:
+        """The notes in the job's log. On its leader, these are only the committed ones."""
+        if self.replica is None:
+            return self.dormant.notes if self.dormant is not None else {}
+        return self.replica.job_state.notes if self.replica.leads() else self.replica.latest_notes()
+
+    def follow(self) -> None:
+        """Take the job's phase from its log and its announcement, unless this peer leads it."""
+        if self.life.role is Role.LEADER:
+            return
+        is_running = False
+        if self.replica is not None:
+            log, entry = self.replica.job_state, self._registry.board.get(self.job)
+            is_announced = entry is not None and entry.announcement.state == RUNNING
+            # A job that queues may have output from an earlier start.
+            has_output = any(log.output_length.values()) and not queueing.queues(self.spec)
+            is_running = is_announced or has_output or log.next_stage > 0
+        event = Event.SCRIPT_STARTED if is_running else queueing.noted_event(self.spec, self.notes)
+        self.output.advance(event)
+
+    def pending_dependencies(self) -> list[Step]:
+        """Return the first few jobs of `--after` for which this one still waits."""
+        steps = self.waits_for if self.life.phase is Phase.AWAITING_DEPENDENCIES else []
+        pending = (step for step in steps if not self._registry.has_ended(JobId(step.job)))
+        return list(islice(pending, STEPS_SHOWN_MAX))
+
+    @property
+    def dormant_row(self) -> JobRow | None:
+        """The job's row while it is dormant. A long queue would slow `grid jobs` down without."""
+        if self.dormant is None:
+            return None
+        if self._row is None or self._row.phase != self.life.phase or self._row.waits_for:
+            row = summary(self.describe())
+            self._row = row if answers.valid_row(row) else None
+        return self._row
 
     def enter(self, branch: bytes, same: tuple[int, int]) -> None:
         """Switch the output files to another branch of the job.
@@ -113,14 +175,12 @@ class HostedJob:
 
     @property
     def state(self) -> str:
-        """The job's state according to its log. A job with tasks or output counts as running."""
-        log = self.replica.job_state if self.replica is not None else None
-        begun = log is not None and bool(log.stages or any(log.output_length.values()))
-        return RUNNING if self.output.state == PENDING and begun else self.output.state
+        """The job's state, as announcements and JSON have it."""
+        return self.output.state
 
     def describe(self) -> Description:
         """Return the job's description, built from its log."""
-        known = Description(epoch=0, replicas=[self._me.hex()])
+        known = Description(epoch=0, replicas=[self._registry.me.hex()])
         if (replica := self.replica) is not None:
             known = logged_progress(replica.job_state)
             known.epoch, known.leader = replica.term, (replica.leader or b"").hex()
@@ -129,6 +189,8 @@ class HostedJob:
         elif (record := self.dormant) is not None:
             known.epoch, known.leader = record.term, (record.leader or b"").hex()
             known.replicas = [peer.hex() for peer in record.members]
+        known.phase = self.life.phase.value
+        known.waits_for = [step.label for step in self.pending_dependencies()]
         if (final := self.shown) is not None:
             known = replace(
                 final, needs=final.needs or known.needs, branch=final.branch or known.branch
@@ -252,7 +314,7 @@ class JobRegistry:
             # spec and the lineage.
             except OSError as error:
                 log.warning("the folder of %s can't be written: %s", spec.name, error)
-            hosted = self.hosted[job] = HostedJob(job, spec, folder, self.me)
+            hosted = self.hosted[job] = HostedJob(job, signed, spec, self)
         return hosted
 
     def release(self, job: JobId, keep: bool = False) -> None:
@@ -383,6 +445,19 @@ class JobRegistry:
         """Return whether a run or a replica here may still write to the job's folder."""
         return job in self.led or job in self.hosted
 
+    def has_ended(self, job: JobId) -> bool:
+        """Return True if this peer knows that a job has ended, or has been removed."""
+        held, entry = self.hosted.get(job), self.board.get(job)
+        if (held and held.life.phase is Phase.ENDED) or (entry and not entry.live):
+            return True
+        return job in self.archived or self.archived.was_removed(job)
+
+    def count_ahead(self, held: HostedJob) -> int:
+        """Return the number of its owner's queued jobs that come before a job."""
+        rank, owner = queueing.rank_of(held.spec), held.spec.owner
+        queued = (each.spec for each in self.hosted.values() if each.life.phase is Phase.QUEUED)
+        return sum(spec.owner == owner and queueing.rank_of(spec) < rank for spec in queued)
+
     def awaited(self) -> dict[bytes, dict[JobId, JobSpec]]:
         """Map each step of a job that has yet to start to the jobs that wait for it."""
         pending = {job: held.spec for job, held in self.hosted.items() if held.state == PENDING}
@@ -501,7 +576,7 @@ class JobRegistry:
         stages = known.describe().stages if known is not None else ()
         return sum(stage.done for stage in stages), sum(stage.total for stage in stages)
 
-    def stranded(self) -> tuple[list[KnownJob], list[JobRun]]:
+    def stranded(self, connected: Collection[PeerId] = ()) -> tuple[list[KnownJob], list[JobRun]]:
         """Return the running jobs that no other machine could continue.
 
         The result is two lists. The jobs in the first list have their only replica on this peer.
@@ -516,11 +591,11 @@ class JobRegistry:
             for run in runs
             if run.replica is not None and all(peer == self.me for peer in run.replica.voters)
         ]
-        # The other members of a stale dormant group may all have left the grid.
+        # The other members of a dormant group may all have left the grid since it closed.
         alone += [
             held
             for held in self.hosted.values()
-            if held.dormant and (held.dormant.is_stale or len(held.dormant.members) == 1)
+            if held.dormant and not any(peer in connected for peer in held.dormant.members)
         ]
         return alone, [run for run in runs if run.replica is None]
 

@@ -14,6 +14,7 @@ three files:
 - `reports/` defines what machines report about their work.
 - `gossip/` checks and stores the announcements by which peers learn of jobs.
 - `policy.py` decides whether a peer may run a job.
+- `lifecycle.py` has a job's phases and their transitions, and `queueing.py` its wait in the queue.
 - `resources.py` describes what tasks need, and `occupancy.py` who holds it on a machine.
 - `evidence.py` proves that a peer has returned a wrong result.
 - `sealing.py` encrypts a job's environment variables.

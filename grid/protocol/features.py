@@ -78,6 +78,9 @@ SILENT_SHARES: Final = "silent-shares"
 DORMANT: Final = "dormant"
 """The peer closes a queued job's replica when its leader asks. See `grid.replication.dormant`."""
 
+QUEUE: Final = "queue"
+"""The peer answers `Reserve`, and obeys a job's `Placement`. See `grid.peer.queue`."""
+
 FLOOR: Final = KEEPING
 """Every job needs this feature, which stands for release 0.10.0. That release was the first to have
 it, and attaches no meaning to it among a job's needs. It would not announce a name of today's.
@@ -132,7 +135,7 @@ LATE_INPUTS: Final = "late-inputs"
 
 SUPPORTED: Final = (
     *(PREPARE, NEEDS, FORGET, FORMAT_1, PATHS, DESCRIBE, REST, USAGE, SUPPLY, TRACE, PACKS, HUBS),
-    *(TASK_CHECKPOINTS, LONE_FAILURES, KEEPING, SILENT_SHARES, DORMANT, SEALS),
+    *(TASK_CHECKPOINTS, LONE_FAILURES, KEEPING, SILENT_SHARES, DORMANT, SEALS, QUEUE),
     *(COMMANDS, TABLES, MODELS, GPUS, ACTORS, FUTURES, OUTPUTS, HISTORY, RECORDS, LATE_INPUTS),
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),

@@ -110,6 +110,15 @@ class Step(msgspec.Struct, array_like=True, frozen=True):
 Steps: TypeAlias = Annotated[tuple[Step, ...], msgspec.Meta(max_length=STEPS_MAX)]
 
 
+class Placement(msgspec.Struct, array_like=True, frozen=True):
+    """The machines to which a detached job may move before it starts."""
+
+    on: bytes = b""
+    """The id of the only such machine, or b"" for any that has the following."""
+    shares: tuple[str, ...] = ()
+    tags: tuple[str, ...] = ()
+
+
 class JobOptions(msgspec.Struct, array_like=True, frozen=True):
     """The options of a whole job. Options passed to a single call, such as `grid.map`, override
     them.
@@ -220,6 +229,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """The id of the job that `reuse` describes."""
     stdin_path: str = ""
     """The file of `--stdin` in a job with steps, which may write it. It is relative to `cwd`."""
+    placement: Placement | None = None
+    """See `grid.peer.queue.placement`. A leader that ignores this starts the script itself."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

@@ -158,6 +158,50 @@ class SilentShares(Message, tag=168, frozen=True):
     paths: tuple[str, ...]
 
 
+# ---- the admission queue ----
+
+RESERVATIONS_MAX = 4_096
+"""The most reservations on one machine, which is several for each slot of the largest."""
+ReservedJobs: TypeAlias = Annotated[tuple[bytes, ...], msgspec.Meta(max_length=RESERVATIONS_MAX)]
+
+
+class Reserve(Message, tag=169, frozen=True):
+    """Lists all jobs for which the sender wants a reservation on the receiver's machine.
+
+    It also subscribes to that machine's `Offer`. Only peers with the feature `QUEUE` understand it.
+    """
+
+    jobs: ReservedJobs = ()
+    specs: tuple[SignedSpec, ...] = ()
+    """The specs of those jobs that the receiver may not know."""
+
+
+class Offer(Message, tag=170, frozen=True):
+    """The sender's resources, their free part, and its reservations, whoever has asked for them."""
+
+    slots: Amount = 0
+    memory_bytes: Amount = 0
+    gpus: Amount = 0
+    tags: tuple[str, ...] = ()
+    free_slots: Amount = 0
+    free_memory_bytes: Amount = 0
+    free_gpus: Gpus = 0.0
+    shares: tuple[str, ...] = ()
+    pending: ReservedJobs = ()
+    granted: ReservedJobs = ()
+    used: ReservedJobs = ()
+
+    @property
+    def total(self) -> Resources:
+        """The machine's resources, including those in use."""
+        return Resources(self.slots, self.memory_bytes, self.gpus, frozenset(self.tags))
+
+    @property
+    def room(self) -> Resources:
+        """The resources that neither a task nor a reservation holds."""
+        return Resources(self.free_slots, self.free_memory_bytes, self.free_gpus)
+
+
 # ---- stealing ----
 
 
@@ -1133,6 +1177,8 @@ AnyMessage: TypeAlias = (
     | Notices
     | InheritedWanted
     | Inherited
+    | Reserve
+    | Offer
 )
 
 _decoder: msgpack.Decoder[AnyMessage] = msgpack.Decoder(AnyMessage)

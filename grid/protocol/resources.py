@@ -6,7 +6,7 @@ converts to `Resources`, and all decisions are made on that type.
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, NamedTuple, TypeAlias
+from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -15,6 +15,11 @@ from grid.ipc.units import GPUS_MAX as GPUS_MAX
 Gpus: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=GPUS_MAX)]
 """A number of GPUs, as it is sent and stored. An amount below 1 is a part of one device."""
 Lack: TypeAlias = Literal["tags", "gpus", "memory"]
+
+UNLIMITED_BYTES: Final = 1 << 62
+"""The free memory of a machine that sets no limit."""
+ROUNDING: Final = 1e-9
+"""The margin by which parts of a GPU may add up to more than 1, so that ten times 0.1 fits."""
 
 
 class Resources(NamedTuple):
@@ -44,3 +49,20 @@ class Resources(NamedTuple):
     def covers(self, needs: Resources) -> bool:
         """Return True if a machine with this offer can run a task with these needs."""
         return self.lacks(needs) is None
+
+    def within(self, slots: int) -> Resources:
+        """Return what a task with these needs takes on a machine with this many slots."""
+        return self._replace(cpus=max(1, slots)) if self.cpus > slots else self
+
+    def shortage(self, needs: Resources) -> Literal["gpus", "memory", "cpus"] | None:
+        """Return what these free resources have too little of for a task, or None if it fits."""
+        if needs.gpus > self.gpus + ROUNDING:
+            return "gpus"
+        if needs.memory_bytes > self.memory_bytes:
+            return "memory"
+        return "cpus" if needs.cpus > self.cpus else None
+
+    def minus(self, needs: Resources) -> Resources:
+        """Return what remains of these free resources beside a task."""
+        memory_bytes = self.memory_bytes - needs.memory_bytes
+        return Resources(self.cpus - needs.cpus, memory_bytes, self.gpus - needs.gpus)

@@ -60,7 +60,7 @@ def awaited_voters(
                 raft_log.last_term,
                 raft_log.last_index,
             )
-        return node.peer == replica.job_state.notes.get(DETACHED)
+        return node.peer == replica.latest_notes().get(DETACHED)
 
     excused = missing if all(map(is_excused, missing)) else ()
     return tuple(node.peer for node in raft_log.config.voters if node not in excused)

@@ -29,10 +29,6 @@ FOLDER: Final = "aside"
 NOTES: Final = "notes"
 FAILED: Final = "failed"
 """The name of a marker in a job's folder, which says that loading or running it has failed once."""
-BROKEN: Final = "broken"
-"""The value of `Replica.fate` if a job's log holds an entry that cannot be applied. `fate` says why
-this peer's copy of the log was stopped.
-"""
 UNREADABLE: Final = "it can't be read"
 T = TypeVar("T")
 log = logging.getLogger(__name__)

@@ -54,6 +54,7 @@ from grid.replication.client import ReplicaClient
 from grid.replication.former import Former
 from grid.replication.recovery import SURVEY_TIMEOUT_S, Knowledge, may_lack, may_lack_log, standing
 from grid.replication.replica import Replica
+from grid.replication.stop_reason import StopReason
 from grid.replication.survey import RECOVERY_S
 
 ORPHANED_S: Final = RECOVERY_S - 1.0
@@ -175,7 +176,9 @@ class BranchChoice:
                 # `other` is a new branch of `replica`'s history. It may be about to receive its
                 # data, so it is not stopped yet.
                 continue
-            (other if other.empty or _is_preferred(replica, other) else replica).stop("superseded")
+            (other if other.empty or _is_preferred(replica, other) else replica).stop(
+                StopReason.SUPERSEDED
+            )
 
     def beats(self, announced: Standing, replica: Replica) -> bool:
         """Return whether the `announced` history wins over the replica's history."""
@@ -228,7 +231,7 @@ class BranchChoice:
             if announced[3] and not alive:
                 alive = bool(await self._client.keepers(replica, SURVEY_TIMEOUT_S))
             if alive and self.beats(announced, replica):
-                replica.stop("superseded")
+                replica.stop(StopReason.SUPERSEDED)
         finally:
             self._in_doubt.discard(replica)
 

@@ -40,6 +40,7 @@ from grid.protocol.messages import (
 from grid.replication import placement
 from grid.replication.raft.messages import NodeId
 from grid.replication.replica import Replica
+from grid.replication.stop_reason import StopReason
 from grid.transport.errors import TransportError
 from grid.transport.mesh import Mesh
 
@@ -110,7 +111,7 @@ class ReplicaClient:
         self._dismissed_s[node] = now_s + DISMISS_AGAIN_S
         self._links.post(PeerId(node.peer), encode(Dismissed(job, branch, node.incarnation)))
 
-    def end_group(self, replica: Replica, fate: str) -> None:
+    def end_group(self, replica: Replica, fate: StopReason) -> None:
         """Dismiss the other members of the replica's group, and stop the replica."""
         for node in replica.raft.log.config.members:
             if node != replica.node:

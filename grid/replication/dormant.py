@@ -2,7 +2,7 @@
 
 An open replica has files, timers and heartbeats, which a peer can't afford for a thousand jobs. The
 leader of such a job therefore closes its replica, and tells the other members to close theirs. The
-group is then *dormant* (`grid.peer.jobs.dormancy` decides when).
+group is then *dormant* (`grid.peer.queue.job_queue` decides when).
 
 To Raft, this is a crash of all members, and waking is a restart from disk. Nothing here can
 therefore lose a committed entry or create a second leader. Whatever needs a dormant replica wakes
@@ -16,7 +16,7 @@ file is only a hint. Without it the replica is loaded as usual, as it is by earl
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -27,8 +27,6 @@ from grid.replication.journal.journal import PRIVATE_MODE, ReplicaInfo
 from grid.replication.raft.messages import AppendReply, SnapshotReply, VoteReply, decode
 from grid.replication.raft_loop import STEPPED_DOWN
 
-FATE: Final = "dormant"
-"""The value of `Replica.fate` for a replica that is closed until it is needed."""
 NOTICE: Final = b"dormant"
 """The data of the `Mail` by which a leader tells a member to close its replica."""
 FILE_NAME: Final = "dormant"
@@ -42,8 +40,8 @@ class Dormant:
     term: int
     leader: PeerId | None
     members: tuple[PeerId, ...]
-    is_stale: bool = False
-    """True if the group may need repair, or may have gone on without this peer."""
+    notes: dict[str, bytes] = field(default_factory=dict)
+    """The notes in the job's log. Release 0.11.0 wrote none here."""
 
 
 def save(place: Path, record: Dormant) -> None:
@@ -57,11 +55,9 @@ def save(place: Path, record: Dormant) -> None:
 def load(place: Path) -> Dormant | None:
     """Return the record of the replica in the folder `place`, or None if there is no valid one."""
     try:
-        record = codec.decode(place.with_name(FILE_NAME).read_bytes(), Dormant)
+        return codec.decode(place.with_name(FILE_NAME).read_bytes(), Dormant)
     except (OSError, CodecError):
         return None
-    record.is_stale = True
-    return record
 
 
 def forget(place: Path) -> None:

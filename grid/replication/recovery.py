@@ -43,6 +43,7 @@ from grid.replication.absence import awaited_voters
 from grid.replication.client import ReplicaClient
 from grid.replication.replica import Replica
 from grid.replication.state.snapshot import encode_state
+from grid.replication.stop_reason import StopReason
 from grid.replication.survey import ANNOUNCEMENT_SLACK, RECOVERY_S, Step, Verdict, judge
 
 CHECK_S: Final = 0.5
@@ -52,7 +53,7 @@ SLEPT_S: Final = 2.0
 its connections may be dead.
 """
 RESTART_S: Final = 15.0
-"""The time after a replica is loaded from disk during which it opens no branch. After a power cut,
+"""The time after a peer's start during which its old replicas open no branch. After a power cut,
 the other machines are probably restarting too, and will soon be back.
 """
 SURVEY_TIMEOUT_S: Final = 2.0
@@ -114,14 +115,18 @@ class QuorumRecovery:
         knowledge: Knowledge,
         found: bool,
         name: NameOf,
+        started_s: float,
+        must_wait: Callable[[], bool],
     ) -> None:
         """Prepare to watch `replica`. `found` is true if the replica was loaded from disk.
 
         `client` sends the surveys. `open_branch` founds a branch. It is called with the replica,
         the new branch, the encoded state of the job, the log entries after that state, and the
         surviving peers, and returns the new replica if there is one. `name` returns a machine's
-        name for a message to the user.
+        name for a message to the user. `started_s` is the time at which this peer started, and
+        `must_wait` returns True while the job may not go on here alone.
         """
+        self._must_wait = must_wait
         self._name = name
         self.waiting = ""
         """A message for users that says why the job has no leader, or "" if none is needed."""
@@ -136,7 +141,7 @@ class QuorumRecovery:
         self._knowledge = knowledge
         self._awake_s = self._checked_s = clock()
         self._gap_s = clock() if found else -math.inf
-        self._open_after_s = clock() + (RESTART_S if found else 0.0)
+        self._open_after_s = started_s + (RESTART_S if found else 0.0)
 
     @property
     def steady(self) -> bool:
@@ -172,7 +177,7 @@ class QuorumRecovery:
         silent_s = now_s - max(replica.loop.heard_s, self._awake_s)
         if replica.empty:
             if silent_s > EMPTY_S:
-                replica.stop("empty")
+                replica.stop(StopReason.EMPTY)
         elif (
             silent_s < RECOVERY_S + replica.raft.grace_s
             or replica.job_state.outcome is not None
@@ -186,7 +191,7 @@ class QuorumRecovery:
             self._knowledge.is_final(replica.job, replica.position)
             or await self._fetch_announced_outcome()
         ):
-            replica.stop("final")
+            replica.stop(StopReason.FINAL)
         else:
             self.may_be_superseded = True
             await self._survey()
@@ -206,7 +211,7 @@ class QuorumRecovery:
                 survey = Survey(replica.job, *replica.position)
                 answer = await self._client.survey(peer, survey, SURVEY_TIMEOUT_S)
                 if answer and answer.final and await self._knowledge.learn_outcome(replica, [peer]):
-                    self._client.end_group(replica, "final")
+                    self._client.end_group(replica, StopReason.FINAL)
                     return
 
     async def _fetch_announced_outcome(self) -> bool:
@@ -235,11 +240,11 @@ class QuorumRecovery:
         if replica.loop.hears_leader() or replica.closed.is_set():
             return
         if any(answer.overtaken for answer in answers.values()):
-            replica.stop("superseded")
+            replica.stop(StopReason.SUPERSEDED)
             return
         keepers = [PeerId(node.peer) for node, answer in answers.items() if answer.final]
         if keepers and await self._knowledge.learn_outcome(replica, keepers):
-            replica.stop("final")
+            replica.stop(StopReason.FINAL)
             return
         # A job that needs a leader only in order to be cancelled waits for nobody.
         strict = replica.spec.options.strict and not replica.is_ending
@@ -260,6 +265,7 @@ class QuorumRecovery:
             verdict.step is Step.OPEN
             and self._clock() >= self._open_after_s
             and not self._led_elsewhere()
+            and not self._must_wait()
         ):
             await self._branch(
                 [PeerId(node.peer) for node, answer in answers.items() if answer.incarnation],

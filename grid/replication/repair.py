@@ -65,6 +65,7 @@ from grid.replication.raft.limits import ELECTION_S
 from grid.replication.raft.messages import Config, NodeId
 from grid.replication.replica import Replica
 from grid.replication.state.events import Confirmed, Needed
+from grid.replication.stop_reason import StopReason
 
 SILENT_S: Final = ELECTION_S + 5.0
 """The silence after which a connected member counts as lost. The connection to an unplugged machine
@@ -313,7 +314,7 @@ class GroupRepair:
         self._ended_s = self._ended_s if self._ended_s is not None else now_s
         if not replica.leads():
             if now_s - self._ended_s > ORPHAN_S:
-                replica.stop("over")
+                replica.stop(StopReason.OVER)
             return
         raft = replica.raft
         if any(progress.match < replica.applied_index for progress in raft.progress.values()):
@@ -323,4 +324,4 @@ class GroupRepair:
         spread_s = COMMIT_SPREAD_S if raft.progress else 0
         all_know = self._replicated_s is not None and now_s - self._replicated_s >= spread_s
         if all_know or now_s - self._ended_s > FAREWELL_S:
-            self._client.end_group(replica, "over")
+            self._client.end_group(replica, StopReason.OVER)

@@ -33,13 +33,12 @@ from dht.core.callbacks import Clock
 from dht.core.identity import PeerId, peer_id, short_id
 from grid.ipc.phrases import format_size
 from grid.platform.host import BOOT_CLOCK
-from grid.protocol import features
+from grid.protocol import features, queueing
 from grid.protocol.branches import Branch, LeaderProof, Position
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import NotLeadingError, RefusedError
 from grid.protocol.gossip.needs import NeedTable, in_words
 from grid.protocol.job import JobId, JobSpec
-from grid.replication import aside
 from grid.replication.batch import PENDING_BYTES_MAX, Batch
 from grid.replication.dormant import Dormant
 from grid.replication.journal.journal import Journal
@@ -54,6 +53,7 @@ from grid.replication.state import events
 from grid.replication.state.events import JobEvent
 from grid.replication.state.job_state import JobState
 from grid.replication.state.snapshot import decode_state, encode_state
+from grid.replication.stop_reason import StopReason
 
 NO_DELAY_S: Final = 10.0
 """After a member was lost or a new leader took over, events are replicated without the usual
@@ -124,6 +124,9 @@ class Hooks(Protocol):
         The change should be announced to other peers.
         """
 
+    def closing(self, replica: Replica) -> None:
+        """Handle a replica that begins to fall asleep. `slept` follows once it is closed."""
+
     def slept(self, record: Dormant) -> None:
         """Handle a replica that is closed until it is needed. `enlisted` reports its waking."""
 
@@ -177,8 +180,7 @@ class Replica:
         self.proof = LeaderProof()
         """The voters' signatures, which show peers outside the group that this replica leads."""
         self.applied_index = 0
-        self.fate = ""
-        """One word that says why the replica was stopped, or "" if it was not."""
+        self.fate = StopReason.NONE
         self.progress = trio.lowlevel.ParkingLot()
         """Trio tasks park here to wait for progress. Applied events wake them, as does a change of
         leader or members, or the replica's end.
@@ -265,8 +267,24 @@ class Replica:
             return True
         if not self.leads() and provisional.met(self.voters, self.revoked()):
             return True
-        unapplied = self._events_after(max(self.applied_index, self.raft.log.snapshot.index))
-        return any(isinstance(event, events.Confirmed) for batch in unapplied for event in batch)
+        return any(isinstance(event, events.Confirmed) for event in self._unapplied_events())
+
+    def _unapplied_events(self) -> Iterator[JobEvent]:
+        for batch in self._events_after(max(self.applied_index, self.raft.log.snapshot.index)):
+            yield from batch
+
+    def latest_notes(self) -> dict[str, bytes]:
+        """Return the log's notes, including those that are not known here to be committed.
+
+        A replica that is opened applies no entry until it has a leader, which may be never.
+        """
+        noted = (event for event in self._unapplied_events() if isinstance(event, events.Noted))
+        return self.job_state.notes | {event.key: event.data for event in noted}
+
+    def has_calls(self) -> bool:
+        """Return True if the log has any call of the job, committed or not."""
+        opened = (isinstance(event, events.StageOpened) for event in self._unapplied_events())
+        return bool(self.job_state.next_stage) or any(opened)
 
     @property
     def node(self) -> NodeId:
@@ -453,7 +471,7 @@ class Replica:
         if leader is not None and leader.peer == peer:
             self.loop.push(fx.Disconnected(leader))
 
-    def stop(self, fate: str) -> None:
+    def stop(self, fate: StopReason) -> None:
         """Stop the replica at once. Queued events are dropped, and a write may be interrupted."""
         if not self.fate:
             self.fate = fate
@@ -473,7 +491,7 @@ class Replica:
                 short_id(self.job),
                 exc_info=broken,
             )
-            self.fate = "broken"
+            self.fate = StopReason.BROKEN
         finally:
             self.closed.set()
             self._lose(self.fate or "this peer is stopping")
@@ -508,7 +526,9 @@ class Replica:
                         await self._take_needs(event.needs)
                     self.job_state.apply(event)
                     self._hooks.applied(self, event)
-                    if isinstance(event, events.PROGRESS):
+                    # A queued job changes its leader on purpose.
+                    is_queued = type(event) is events.Noted and event.key == queueing.NOTE
+                    if is_queued or isinstance(event, events.PROGRESS):
                         self._takeovers = 0
             elif entry.kind is Kind.NOOP and entry.term > self.planned_term:
                 self._count_takeover()
@@ -551,7 +571,7 @@ class Replica:
                 short_id(self.job),
                 in_words(missing),
             )
-            self.stop(aside.FAILED)
+            self.stop(StopReason.FAILED)
             await trio.sleep_forever()  # `stop` has cancelled this task.
 
     async def _restore(self, snapshot: Snapshot) -> None:

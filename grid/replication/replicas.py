@@ -34,12 +34,12 @@ from msgspec.structs import replace
 from dht.core.callbacks import Clock, Entropy, NameOf, PeerPredicate
 from dht.core.identity import Identity, PeerId, short_id
 from dht.supervision import Overseer
-from grid.protocol import codec, features, sealing
+from grid.protocol import codec, queueing, sealing
 from grid.protocol.branches import Branch, Standing, endorse
 from grid.protocol.codec import CodecError, SizedBlob
 from grid.protocol.errors import PeerError, RefusedError
 from grid.protocol.gossip.needs import NeedTable, in_words
-from grid.protocol.job import JobId, JobSpec, SignedSpec, job_id
+from grid.protocol.job import JobId, JobSpec, SignedSpec, first_leader, job_id
 from grid.protocol.lineage import prove
 from grid.protocol.messages import (
     Dismissed,
@@ -52,7 +52,7 @@ from grid.protocol.messages import (
     Survey,
     Surveyed,
 )
-from grid.replication import aside, dormant, membership, placement
+from grid.replication import aside, dormant, membership, placement, returning
 from grid.replication.branch_choice import BranchChoice, surveyed
 from grid.replication.client import ReplicaClient, collect_endorsements
 from grid.replication.former import FormerReplicas
@@ -70,7 +70,9 @@ from grid.replication.raft.messages import NodeId, config_of
 from grid.replication.recovery import SURVEY_TIMEOUT_S, Knowledge, QuorumRecovery
 from grid.replication.repair import GroupRepair
 from grid.replication.replica import Founding, Hooks, Replica, boot_time_s
+from grid.replication.returning import Absences
 from grid.replication.state import events
+from grid.replication.stop_reason import StopReason
 from grid.replication.store import ReplicaStore
 from grid.replication.survey import RECOVERY_S
 from grid.storage.blobs.disk import Disk
@@ -89,16 +91,13 @@ DORMANT_MAX: Final = 10_000
 """The maximum number of groups that are dormant on a peer when it puts another to sleep."""
 LOAD_RETRY_S: Final = 5.0
 """The delay before another attempt to load a replica, for example after the disk was full."""
-KEPT_FATES: Final = frozenset({"", dormant.FATE, aside.FAILED})
-"""`Replica.fate` says why a replica ended. With these values, its files are kept: this peer
-is shutting down (""), the replica is dormant, or it failed and will be tried again at the peer's
-next start.
-"""
-UNREPORTED_FATES: Final = frozenset({"", "abandoned"})
-"""The values of `Replica.fate` for which `Hooks.gone` is not called: this peer is shutting down
-(""), or it abandoned a group that it was founding.
-"""
-YIELDING_FATES: Final = frozenset({"superseded", "dismissed", "replaced"})
+KEPT_FATES: Final = frozenset({StopReason.NONE, StopReason.DORMANT, StopReason.FAILED})
+"""The reasons to stop after which a replica's files are kept."""
+UNREPORTED_FATES: Final = frozenset({StopReason.NONE, StopReason.ABANDONED})
+"""The reasons to stop for which `Hooks.gone` is not called."""
+YIELDING_FATES: Final = frozenset(
+    {StopReason.SUPERSEDED, StopReason.DISMISSED, StopReason.REPLACED}
+)
 """The values of `Replica.fate` after which the job may go on without this peer."""
 GIVEN_UP_MAX: Final = 64
 """The number of abandoned groups that this peer remembers. A group is abandoned if founding it
@@ -174,8 +173,8 @@ class ReplicaManager:
         self._clock = environment.clock
         self._held: dict[JobId, dict[bytes, Replica]] = {}
         self._dormant: dict[JobId, dormant.Dormant] = {}
-        # The peers that could keep each job when its replica here began to fall asleep.
-        self._closing: dict[Replica, set[PeerId]] = {}
+        self.absences = Absences(self._clock, lambda: (*self._held, *self._dormant))
+        self._started_s = self._clock()
         self._branches = BranchChoice(self.me, self._client, knowledge, self._clock)
         self.name = name
         """A function that returns a machine's name for a message to the user."""
@@ -198,9 +197,10 @@ class ReplicaManager:
                         self._note_dormant(record)
                     else:
                         await self._load(place)
+                self._started_s = self._clock()
                 self._loaded.set()
                 task_status.started()
-                await trio.sleep_forever()
+                await self.absences.run()
         finally:
             self._nursery = None
 
@@ -321,6 +321,8 @@ class ReplicaManager:
             self._knowledge,
             loaded,
             self.name,
+            self._started_s,
+            partial(self.awaits_other_replicas, replica.job),
         )
         self._recoveries[replica] = recovery
         try:
@@ -332,7 +334,7 @@ class ReplicaManager:
                 nursery.cancel_scope.cancel()
         except Exception:
             log.exception("job %s: this machine's replica failed", short_id(replica.job))
-            replica.fate = aside.FAILED
+            replica.fate = StopReason.FAILED
         finally:
             del self._recoveries[replica]
             await self._leave(replica)
@@ -345,7 +347,7 @@ class ReplicaManager:
         recovery = self._recoveries.get(replica)
         if recovery is not None and recovery.may_be_superseded:
             if await self._branches.is_overtaken(replica):
-                self._client.end_group(replica, "superseded")
+                self._client.end_group(replica, StopReason.SUPERSEDED)
                 return
             recovery.may_be_superseded = False
         await collect_endorsements(self._identity, self._client, replica, term)
@@ -353,8 +355,7 @@ class ReplicaManager:
     async def _leave(self, replica: Replica) -> None:
         """Clean up after an ended replica. `Replica.fate` decides whether its files are kept."""
         place = self._place(replica.info)
-        candidates_before = self._closing.pop(replica, None)
-        unreadable = replica.fate == aside.BROKEN and self._store.holds_data(place)
+        unreadable = replica.fate == StopReason.BROKEN and self._store.holds_data(place)
         if replica.fate not in KEPT_FATES and not unreadable:
             log.debug(
                 "job %s: this peer's replica was removed: %s", short_id(replica.job), replica.fate
@@ -368,15 +369,15 @@ class ReplicaManager:
         self._client.release(
             {*replica.members} - {peer for other in self.all() for peer in other.members}
         )
-        if replica.fate == dormant.FATE:
-            record = dormant.Dormant(replica.info, replica.term, replica.leader, replica.members)
-            # A peer that came or went while the journal was closing found no record to mark.
-            record.is_stale = candidates_before != set(self._client.candidates(replica.spec))
+        if replica.fate == StopReason.DORMANT:
+            record = dormant.Dormant(
+                replica.info, replica.term, replica.leader, replica.members, replica.latest_notes()
+            )
             dormant.save(place, record)
             self._note_dormant(record)
         elif replica.fate not in UNREPORTED_FATES:
             self._hooks.gone(replica)
-        if replica.fate == aside.FAILED:
+        if replica.fate == StopReason.FAILED:
             aside.failed(self._store.folder / replica.job.hex())
         elif unreadable:
             self._set_aside(place, "the job's log holds records that this release can't apply")
@@ -391,20 +392,29 @@ class ReplicaManager:
 
     # ---- dormant groups (see `dormant.py`) ----
 
-    def put_to_sleep(self, replica: Replica) -> None:
-        """Close the group that `replica` leads, unless it needs repair or a member can't sleep."""
-        raft, client = replica.raft, self._client
-        present = [peer for peer in replica.members if peer in client.ages()]
-        is_short = len(present) < replica.spec.options.replicas
-        if is_short and placement.newcomers(client.candidates(replica.spec), replica.members):
+    def needs_repair(self, spec: JobSpec, members: Collection[PeerId]) -> bool:
+        """Return True if a leader would change a group with these members."""
+        client, revoked = self._client, self._admission.revoked()
+        if first_leader(spec) in revoked or any(
+            p in revoked or client.has_left(p) for p in members
+        ):
+            return True
+        present = sum(peer == self.me or client.features_of(peer) is not None for peer in members)
+        is_short = present < spec.options.replicas
+        return is_short and bool(placement.newcomers(client.candidates(spec), members))
+
+    def put_to_sleep(self, replica: Replica, feature: str) -> None:
+        """Close the group that `replica` leads, unless it needs repair.
+
+        All its connected members must have the whole log, and `feature`.
+        """
+        raft = replica.raft
+        if self.needs_repair(replica.spec, replica.members):
             return
         for node, progress in raft.progress.items():
-            peer = PeerId(node.peer)
-            if client.has_left(peer) or peer in replica.revoked():
-                return
             is_current = node in raft.log.config.voters and progress.match == raft.log.last_index
-            can_sleep = features.DORMANT in (client.features_of(peer) or ())
-            if peer in present and not (is_current and can_sleep):
+            known = self._client.features_of(PeerId(node.peer))
+            if known is not None and not (is_current and feature in known):
                 return
         is_settled = replica.leads() and membership.is_settled(raft)
         if is_settled and self._may_sleep(replica) and len(self._dormant) < DORMANT_MAX:
@@ -421,8 +431,8 @@ class ReplicaManager:
     def _close(self, replica: Replica) -> None:
         """Stop a replica that still runs. `_leave` makes its record once the journal is closed."""
         if not replica.fate:
-            self._closing[replica] = set(self._client.candidates(replica.spec))
-            replica.stop(dormant.FATE)
+            self._hooks.closing(replica)
+            replica.stop(StopReason.DORMANT)
 
     def _note_dormant(self, record: dormant.Dormant) -> None:
         self._dormant[JobId(record.info.job)] = record
@@ -474,6 +484,8 @@ class ReplicaManager:
 
     def waiting(self, job: JobId) -> str:
         """Return a message for users that says why the job's replica here is waiting, or ""."""
+        if self.awaits_other_replicas(job):
+            return returning.message(job)
         replica = self.get(job)
         if replica is None:
             return ""
@@ -481,6 +493,22 @@ class ReplicaManager:
             return f"the disk of {self.name(self.me)} is full or failing: free some space on it"
         recovery = self._recoveries.get(replica)
         return recovery.waiting if recovery is not None else ""
+
+    def awaits_other_replicas(self, job: JobId) -> bool:
+        """Return True if the job must not go on here alone (see `returning.py`)."""
+        group = self.get(job) or self._dormant.get(job)
+        if group is None or not self.absences.is_unheard(job):
+            return False
+        client, revoked = self._client, self._admission.revoked()
+        others = [peer for peer in group.members if peer != self.me and peer not in revoked]
+        if not others or any(client.features_of(peer) is not None for peer in others):
+            return False
+        if isinstance(group, dormant.Dormant):
+            spec = codec.decode(group.info.signed.payload, JobSpec)
+            return queueing.was_left_to_others(spec, group.notes, self.me)
+        if group.is_ending or group.has_calls():
+            return False
+        return queueing.was_left_to_others(group.spec, group.latest_notes(), self.me)
 
     def choose(self, spec: JobSpec) -> list[PeerId]:
         """Return the peers that should hold a new job's replicas: this peer first, and then the
@@ -547,7 +575,7 @@ class ReplicaManager:
 
     def _abandon(self, replica: Replica) -> None:
         self._given_up.append((replica.job, replica.branch.name, replica.node.incarnation))
-        self._client.end_group(replica, "abandoned")
+        self._client.end_group(replica, StopReason.ABANDONED)
 
     async def _found(
         self,
@@ -653,7 +681,7 @@ class ReplicaManager:
                 replica = self._of_branch(job, branch)
                 if replica is not None and replica.node.incarnation == incarnation:
                     if self._branches.may_end(peer, replica):
-                        replica.stop("dismissed")
+                        replica.stop(StopReason.DISMISSED)
                     # The sender is not allowed to stop the replica. If it is a known member, its
                     # request is ignored without an error, because it might be a new leader whose
                     # election this replica has not heard of yet. Such a leader will repeat the
@@ -678,6 +706,7 @@ class ReplicaManager:
             if (mail.job, mail.branch, mail.to) in self._given_up:
                 self._client.dismiss(mail.job, mail.branch, sender)
             return
+        self.absences.heard(replica.job)
         is_member = sender in replica.raft.log.config.members
         if mail.data == dormant.NOTICE:
             if sender == replica.raft.leader and self._may_sleep(replica):
@@ -742,7 +771,7 @@ class ReplicaManager:
             for replica in self._of(job):
                 self._branches.check_enlist(peer, enlist.branch, replica)
                 if replica.branch.name == enlist.branch.name or replica.empty:
-                    replica.stop("replaced")
+                    replica.stop(StopReason.REPLACED)
                     while replica in self.all():
                         await self.changed.park()
             info = ReplicaInfo(
@@ -778,7 +807,7 @@ class ReplicaManager:
     def drop(self, job: JobId) -> None:
         """Stop and delete this peer's replicas of a job that has been removed from the grid."""
         for replica in self._of(job):
-            replica.stop("removed")
+            replica.stop(StopReason.REMOVED)
 
     def hand_over(self) -> None:
         """Resign from leading all jobs, so that other peers take them over."""

@@ -70,8 +70,9 @@ async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, 
         pipes = [os.pipe(), os.pipe()]
         theirs += [write for _, write in pipes]
         setup = msgspec.structs.replace(place.setup, shared_bytes=shared_bytes())
+        devices = place.runner.slots.reservations.devices_of(place.job)
         child = await place.processes.start_driver(
-            setup, stdin=source, stdout=pipes[0][1], stderr=pipes[1][1]
+            setup, stdin=source, stdout=pipes[0][1], stderr=pipes[1][1], devices=devices
         )
         return child, [read for read, _ in pipes]
     finally:

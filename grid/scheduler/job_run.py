@@ -41,13 +41,13 @@ from grid.protocol.errors import NotLeadingError, PeerError, cause_of, in_one_li
 from grid.protocol.job import (
     FAILED,
     FINISHED,
-    RUNNING,
     JobId,
     JobSpec,
     Outcome,
     OutputFile,
     first_leader,
 )
+from grid.protocol.lifecycle import Event, Phase
 from grid.protocol.signed import StageOptions
 from grid.replication.state.events import Discarded, Needed
 from grid.scheduler.driver import killed, serve_driver, start_again, start_driver
@@ -206,7 +206,7 @@ class JobRun:
         self.caller: Caller | None = None
         """The user's own process if it acts as the driver, as with `grid.connect`."""
         self.began_s = spec.created_s
-        """The time from which `--timeout` counts. For a job with steps, it is when they ended."""
+        """The time from which `--timeout` counts. It leaves out the wait for other jobs."""
         self.inherited: Inherited | None = None
         """The files of a job with steps, once those have ended."""
         self._services = services
@@ -513,8 +513,7 @@ class JobRun:
                 ) as place:
                     await self._before_start()
                     self._start(scheduler, place, recorded, nursery)
-                    self.output.state = RUNNING
-                    self.output.changed()
+                    self.output.advance(Event.SCRIPT_STARTED)
                     self.announce()
                     return await self._conclude(place, scheduler, nursery)
             finally:
@@ -728,6 +727,7 @@ class JobRun:
                 extension.script_started()
             broken = await serve_driver(driver, scheduler, place, nursery, self.extensions)
             await driver.exited.wait()
+            self.output.advance(Event.SCRIPT_EXITED)
             if scheduler.replayer is not None and not broken:
                 scheduler.replayer.end()
             output.cancel_scope.deadline = trio.current_time() + OUTPUT_LINGER_S
@@ -834,12 +834,14 @@ class JobRun:
 
     async def _time_out(self, timeout_s: float, gone_s: float) -> None:
         await trio.sleep(max(0.0, timeout_s - gone_s))
-        self.end(
-            FAILED,
-            EXIT_TIMEOUT,
-            f"the job ran longer than its time limit of {timeout_s:g} s",
-            "timeout",
-        )
+        self.time_out()
+
+    def time_out(self) -> None:
+        """End the job, because it has used up its `--timeout`."""
+        why = f"the job ran longer than its time limit of {self.spec.options.timeout_s:g} s"
+        if self.output.life.phase is Phase.AWAITING_MACHINE:
+            why += ", while it waited for a machine that can run it"
+        self.end(FAILED, EXIT_TIMEOUT, why, "timeout")
 
     # ---- status ----
 
@@ -851,6 +853,7 @@ class JobRun:
     def describe(self, stages_max: int | None = None) -> Description:
         """Return the job's description. `stages_max` limits it to that many latest stages."""
         known = Description(epoch=self.epoch, leader=self._services.me.hex(), needs=[*self.needs])
+        known.phase = self.output.life.phase.value
         if self.replica is not None:
             known.needs += self.replica.job_state.needs
             known.replicas = [peer.hex() for peer in self.replica.voters]

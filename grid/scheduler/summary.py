@@ -78,6 +78,7 @@ def describe(
         left_out=known.left_out or UNSET,
         after=[_earlier(step) for step in spec.after] or UNSET,
         reuses=spec.reuses.hex() or UNSET,
+        phase=UNSET if outcome else known.phase,
         waits_for=UNSET if outcome else known.waits_for or UNSET,
         branch=known.branch or UNSET,
         uncopied_bytes=UNSET if outcome else known.uncopied_bytes or UNSET,
@@ -100,7 +101,7 @@ def machines_in(shown: Description) -> list[PeerId]:
 
 def pack_shown(shown: Description) -> bytes:
     """Compress a description. An ended job stores it in the last event of its log."""
-    stored = to_builtins(replace(shown, uncopied_bytes=UNSET))
+    stored = to_builtins(replace(shown, uncopied_bytes=UNSET, phase=UNSET))
     # The log of a job without needs must stay as release 871222d writes it.
     if not shown.needs:
         del stored["needs"]
@@ -240,6 +241,7 @@ def summary(shown: Description) -> JobRow:
         priority=shown.priority,
         gpus=shown.gpus,
         waits_for=shown.waits_for,
+        phase=shown.phase,
     )
 
 

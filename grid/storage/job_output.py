@@ -29,7 +29,8 @@ from grid.ipc.ranges import Range, RangeSet
 from grid.platform.files import sync
 from grid.protocol import limits
 from grid.protocol.answers import Poll
-from grid.protocol.job import FINAL, PENDING, Outcome
+from grid.protocol.job import FINAL, PENDING, RUNNING, Outcome
+from grid.protocol.lifecycle import BEGUN, Event, Life, step
 
 CHUNK_BYTES_MAX = 256 << 10
 """The amount of output that one answer to a poll may carry."""
@@ -199,7 +200,7 @@ class JobOutput:
         self.stderr = JobLog(folder / "stderr")
         self.prints = Prints()
         self.updated = trio.lowlevel.ParkingLot()
-        self.state = PENDING
+        self._life = Life()
         self.outcome: Outcome | None = None
         self.held_from: tuple[int, int] | None = None
         """A position in stdout and one in stderr. Output beyond them is withheld from users. The
@@ -211,6 +212,26 @@ class JobOutput:
         branch. Otherwise it is None.
         """
         self.version = 0
+
+    @property
+    def life(self) -> Life:
+        """The job's phase and this peer's role. Only `advance` changes them."""
+        return self._life
+
+    @property
+    def state(self) -> str:
+        """The job's state, as announcements and JSON have it."""
+        if self.outcome is not None:
+            return self.outcome.state
+        return RUNNING if self._life.phase in BEGUN else PENDING
+
+    def advance(self, event: Event) -> None:
+        """Apply an event to the job's life cycle."""
+        before = self._life.phase
+        now_s = trio.current_time() if trio.lowlevel.in_trio_run() else self._life.since_s
+        self._life = step(self._life, event, now_s)
+        if self._life.phase is not before:
+            self.changed()
 
     def changed(self) -> None:
         """Wake the waiting polls, because the job's state or progress has changed."""
@@ -240,8 +261,7 @@ class JobOutput:
         """Record how the job has ended, and show any output that was withheld."""
         assert self.outcome is None, f"the job has already ended in state {self.state}"
         self.outcome, self.held_from = outcome, None
-        self.state = outcome.state
-        self.changed()
+        self.advance(Event.OUTCOME_STORED)
 
     def hold(self, held_from: tuple[int, int] | None) -> None:
         """Withhold all output that comes after the given positions in stdout and stderr.

@@ -13,6 +13,7 @@ queues a task or frees a slot then calls `Slots.fill`.
   ask another machine for tasks (`sharing/bids.py`). The resources are then *promised* to it. If
   they went to another job instead, a delay of milliseconds could cost a turn of hours. Promises are
   not stored. Each `fill` works them out again.
+- A job that has yet to start competes through a reservation (`sharing/reservations.py`).
 - A machine may *rest* (see `grid.peer.rest`). It then starts no task and keeps no idle worker.
 - Otherwise idle workers stay until their memory is needed, by the rules in `sharing/idle.py`.
 - If a job's runner raises an exception, only that job stops on this machine. The exception does not
@@ -24,19 +25,20 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, ParamSpec, Protocol
+from typing import TYPE_CHECKING, Final, ParamSpec, Protocol, TypeAlias
 
 import trio
 
 from grid.platform import capacity
 from grid.protocol.messages import Ranges, Steal
-from grid.protocol.resources import Resources
+from grid.protocol.resources import UNLIMITED_BYTES, Resources
 from grid.worker import recall
 from grid.worker.sandbox.visible import GPU_TAG
 from grid.worker.sharing import idle
 from grid.worker.sharing.bids import Bid
 from grid.worker.sharing.gpus import Gpus
 from grid.worker.sharing.meter import Meter
+from grid.worker.sharing.reservations import Reservations, State
 from grid.worker.sharing.turns import Demand, Party, Turns
 from grid.worker.tracing import TaskTotals, WorkerTracer
 
@@ -82,6 +84,10 @@ class Runner(Protocol):
     def fail(self, error: Exception) -> None: ...
 
 
+_Queued: TypeAlias = dict[Demand, Runner | Reservations]
+"""The waiting tasks and reservations, and the object that serves each."""
+
+
 class Slots:
     """The slots of this machine, and the runners of the jobs that compete for them."""
 
@@ -104,6 +110,7 @@ class Slots:
         self._cores = capacity.cpus()
         self.memory_bytes = memory_bytes
         self.gpus = Gpus(gpus)
+        self.reservations = Reservations(self.gpus)
         self.meter = Meter()
         self.totals = TaskTotals()
         self.was_resized = False
@@ -165,8 +172,20 @@ class Slots:
 
     @property
     def busy(self) -> int:
-        """The number of slots in use."""
-        return sum(map(_BUSY, self.runners))
+        """The number of slots in use, including the reserved ones."""
+        busy = sum(map(_BUSY, self.runners))
+        if self.reservations.by_job:
+            busy += sum(each.needs.cpus for each in self.reservations.in_state(State.GRANTED))
+        return busy
+
+    @property
+    def room(self) -> Resources:
+        """The resources that a further reservation could get now."""
+        free_bytes = self._free_memory_bytes()
+        free = 0 if self.draining else max(0, self.free - sum(self._promised.values()))
+        return Resources(
+            free, UNLIMITED_BYTES if free_bytes is None else free_bytes, self.gpus.room
+        )
 
     @property
     def free(self) -> int:
@@ -180,12 +199,14 @@ class Slots:
 
     def open_to(self, party: Party) -> int:
         """Return the number of free slots that a job could fill if it had more tasks here."""
-        return 0 if self.draining else self.spare + self._promised.get(party, 0)
+        kept = self._promised.get(party, 0) + self.reservations.held_by(party.job).cpus
+        return 0 if self.draining else self.spare + kept
 
     def request(
         self, job: bytes, epoch: int, slots: int, known_stages: Ranges = (), bare: bool = False
     ) -> Steal:
         """Return the request with which this machine asks another for tasks to fill `slots`."""
+        reserved, free_bytes = self.reservations.held_by(job), self._free_memory_bytes()
         return Steal(
             job,
             epoch,
@@ -195,8 +216,8 @@ class Slots:
             bare=bare,
             memory_bytes=self.memory_bytes,
             gpus=len(self.gpus.devices),
-            free_gpus=self.gpus.room,
-            free_memory_bytes=self._free_memory_bytes(),
+            free_gpus=max(self.gpus.room, reserved.gpus),
+            free_memory_bytes=None if free_bytes is None else free_bytes + reserved.memory_bytes,
         )
 
     def is_saving_for(self, needs: Resources) -> bool:
@@ -212,6 +233,7 @@ class Slots:
 
     def _free_memory_bytes(self) -> int | None:
         used = sum(runner.in_use.memory_bytes for runner in self.runners)
+        used += sum(each.needs.memory_bytes for each in self.reservations.in_state(State.GRANTED))
         return max(0, self.memory_bytes - used) if self.memory_bytes else None
 
     def rest(self, because: str, lets_tasks_finish: bool = False) -> None:
@@ -248,7 +270,7 @@ class Slots:
     def _share(self) -> None:
         """Share out the free resources, then let busy workers queue their next batch of tasks."""
         self._promised, self._is_holding_back = {}, False
-        queued: dict[Demand, Runner] = {}
+        queued: _Queued = {}
         in_use: dict[Party, Resources] = {}
         free, room, now_s = self.total, self.memory_bytes, trio.current_time()
         for runner in self.runners:
@@ -258,6 +280,8 @@ class Slots:
             free, room = free - used.cpus, room - used.memory_bytes
             for each_demand in () if self.draining else runner.demands():
                 queued[each_demand] = runner
+        if self.reservations.by_job:
+            free, room = self._add_reservations(queued, in_use)
         bids = self._open_bids(queued, now_s)
         waiting = [*bids, *queued]
         if self._turns or len(waiting) > 1 or len(in_use) > 1:
@@ -276,11 +300,19 @@ class Slots:
                 bids[demand].won(now_s)
                 self.timed.set()
                 demand.promised += 1
-            elif _guarded(runner := queued[demand], runner.feed, demand):
-                self.runners.remove(runner)
-                self.runners.append(runner)
-                in_use[runner.party] = runner.in_use
+            elif isinstance(source := queued[demand], Reservations):
+                source.grant(demand, now_s)
+                if not demand.awaits_exits:
+                    # Other reservations may now have their turn, so the sharing begins again.
+                    self._fill_again = True
+                    return
+            elif _guarded(source, source.feed, demand):
+                self.runners.remove(source)
+                self.runners.append(source)
+                in_use[source.party] = source.in_use
                 needs_room |= demand.needs.memory_bytes > 0
+                if self.reservations.by_job and source.busy:
+                    self.reservations.note_running(source.party)
             else:
                 waiting.remove(demand)
                 continue
@@ -306,8 +338,24 @@ class Slots:
             len(waiting) == 1
             and not self._is_shrinking
             and (runner_ahead := queued.get(waiting[0]))
+            and not isinstance(runner_ahead, Reservations)
         ):
             _guarded(runner_ahead, runner_ahead.feed_ahead, waiting[0].needs)
+
+    def _add_reservations(self, queued: _Queued, in_use: dict[Party, Resources]) -> tuple[int, int]:
+        """Add the granted reservations to `in_use`, and the pending ones to `queued`.
+
+        Return the slots and the memory that remain free.
+        """
+        self.reservations.yield_to(queued)
+        for each in self.reservations.in_state(State.GRANTED):
+            in_use[each.party] = each.needs
+        room = self.room
+        wanting = [demand.party for demand in queued if not room.shortage(demand.needs)]
+        starved = {party for party in wanting if not in_use[party].cpus}
+        if not self.draining:
+            queued |= dict.fromkeys(self.reservations.demands(room, starved), self.reservations)
+        return self.total - self.busy, room.memory_bytes
 
     def _open_bids(self, queued: Iterable[Demand], now_s: float) -> dict[Demand, Bid]:
         """Return a demand for each job that bids against the queued tasks of other jobs."""
@@ -336,9 +384,7 @@ class Slots:
                 [demand.party for demand in waiting if getattr(demand.needs, name)],
             )
 
-    def _next(
-        self, waiting: list[Demand], queued: dict[Demand, Runner], free: int, room: int
-    ) -> Demand | None:
+    def _next(self, waiting: list[Demand], queued: _Queued, free: int, room: int) -> Demand | None:
         """Return the demand whose task gets some of the `free` slots next, or None if all wait.
 
         `room` is the memory that is not yet given to a task.
@@ -352,6 +398,9 @@ class Slots:
             ),
             "cpus": lambda demand: min(demand.needs.cpus, self.total) <= free,
         }
+        for demand in filter(self.reservations.is_owed, waiting):
+            if all(fits[name](demand) for name in COUNTED if getattr(demand.needs, name)):
+                return demand
         for name in COUNTED:
             rivals = [demand for demand in waiting if getattr(demand.needs, name)]
             if not rivals:

@@ -273,6 +273,7 @@ class SimProcesses:
         stdin: int | None,
         stdout: int,
         stderr: int,
+        devices: tuple[str, ...] = (),
         memory_bytes_max: int | None = None,
     ) -> SimChild:
         """See `JobProcesses.start_driver`."""

@@ -29,6 +29,7 @@ def answers_of(
         send_announcement=lambda peer, announcement: None,
         why_leaderless=lambda job: "",
         wake=_absent,
+        may_be_behind=lambda held: False,
         snapshot=_absent,
     )
 

@@ -27,6 +27,7 @@ from grid.protocol.answers import Poll, write
 from grid.protocol.branches import Branch, LeaderProof
 from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import CANCELLED, FINISHED, RUNNING, JobId, Outcome, job_id, sign_spec
+from grid.protocol.lifecycle import Event
 from grid.protocol.lineage import extend
 from grid.protocol.messages import Announcement, Answer, Ask, JobsWanted, decode, encode
 from grid.protocol.signed import StageOptions
@@ -54,7 +55,7 @@ class Lead:
         self.output = (
             peer.jobs.hosted[JOB].output if JOB in peer.jobs.hosted else JobOutput(peer.folder)
         )
-        self.output.state = RUNNING
+        self.output.advance(Event.SCRIPT_STARTED)
         self.scheduler = object()
         self.abandoned = False
         self.replica = SimpleNamespace(

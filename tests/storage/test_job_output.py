@@ -11,7 +11,8 @@ import trio.testing
 
 from dht.core.identity import PeerId
 from grid.protocol import limits
-from grid.protocol.job import FINISHED, PENDING, RUNNING, Outcome
+from grid.protocol.job import FINISHED, PENDING, Outcome
+from grid.protocol.lifecycle import Event
 from grid.storage.job_output import (
     CHUNK_BYTES_MAX,
     PRINT_ENTRY_BYTES,
@@ -26,7 +27,7 @@ P = PeerId(b"p" * 20)
 @pytest.fixture
 def output(tmp_path: Path) -> JobOutput:
     made = JobOutput(tmp_path)
-    made.state = RUNNING
+    made.advance(Event.SCRIPT_STARTED)
     return made
 
 

@@ -29,6 +29,10 @@ class Accepted(Struct):
     """True if this machine may be switched off. A peer of release 871222d doesn't tell."""
     failure: str | UnsetType = UNSET
     """The job's error if it has already failed, or ""."""
+    state: str | UnsetType = UNSET
+    """The job's state, as in `grid show`."""
+    status: str | UnsetType = UNSET
+    """The words that follow the job's name in a sentence, such as "is running on desk"."""
 
 
 class Copying(Struct):

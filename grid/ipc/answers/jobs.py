@@ -166,6 +166,10 @@ class Description(Struct):
     """The jobs of `--after`, and the earlier jobs whose files they have passed on."""
     waits_for: list[Name] | UnsetType = UNSET
     """The name and the short id of up to eight of those jobs that have yet to end."""
+    phase: Name | UnsetType = UNSET
+    """The phase of a job that has not ended. A pending job is `awaiting-dependencies`, `queued`,
+    `awaiting-machine` or `starting`, and a running one is `running`, `interrupted` or `finishing`.
+    """
     branch: Hex | UnsetType = UNSET
     """The id of the branch on which a recovered job continued."""
     uncopied_bytes: Count | UnsetType = UNSET
@@ -255,6 +259,8 @@ class JobRow(Struct, kw_only=True):
     """The job's `--gpus`, unless it is 0."""
     waits_for: list[Name] | UnsetType = UNSET
     """The name and the short id of up to eight jobs that must end before this one starts."""
+    phase: Name | UnsetType = UNSET
+    """The phase of a job that has not ended, as in `grid show`."""
     kept_until_s: Time | UnsetType = UNSET
     """The time until which an ended job is kept, if there is room."""
     removed_s: Time | UnsetType = UNSET
@@ -328,6 +334,15 @@ class Holding(Struct):
     """Their declared memory."""
     since_s: float
     """The time since which the longest-held of these slots has been busy."""
+
+
+class Started(Struct):
+    """The answer to "start"."""
+
+    job: Hex
+    """The job's id."""
+    was_held: bool
+    """True if the job was waiting to hear from its other machines, and no longer does."""
 
 
 class Reason(Struct):

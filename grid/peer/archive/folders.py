@@ -21,6 +21,7 @@ from grid.ipc.answers.jobs import Description
 from grid.protocol import answers, codec
 from grid.protocol.codec import BlobSizes
 from grid.protocol.job import JobId, JobSpec, Outcome, SignedSpec, first_leader, job_id
+from grid.protocol.lifecycle import Event
 from grid.protocol.messages import Announcement, decode
 from grid.scheduler.summary import describe
 from grid.storage.job_output import JobOutput
@@ -80,7 +81,7 @@ class ArchivedJob:
         self.output.stdout.expect(outcome.stdout_bytes)
         self.output.stderr.expect(outcome.stderr_bytes)
         self.output.outcome = outcome
-        self.output.state = outcome.state
+        self.output.advance(Event.ARCHIVED)
         self.shown = shown
         """The leader's final description of the job."""
         self.errors = shown.errors or {}

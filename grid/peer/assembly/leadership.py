@@ -16,7 +16,6 @@ from grid.peer.jobs.gossip import Gossip
 from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.jobs.job_answers import JobAnswers
 from grid.peer.jobs.job_list import JobList
-from grid.peer.jobs.job_queue import JobQueue
 from grid.peer.jobs.leader_check import Witnesses
 from grid.peer.jobs.led_jobs import LedJobs
 from grid.peer.jobs.queries import JobQueries
@@ -29,6 +28,11 @@ from grid.peer.kept.owner_requests import OwnerRequests
 from grid.peer.kept.removals import Removals
 from grid.peer.kept.repair import Repair
 from grid.peer.policy.quarantine import Quarantine
+from grid.peer.queue.dormancy import Dormancy
+from grid.peer.queue.job_queue import JobQueue
+from grid.peer.queue.offers import Offers
+from grid.peer.queue.placement import Placer
+from grid.peer.queue.reserving import Reserving
 from grid.peer.rest.manners import Manners
 from grid.peer.reuse.requests import ReuseRequests
 from grid.peer.reuse.retries import Retries
@@ -37,6 +41,7 @@ from grid.peer.takeover.readiness import Readiness
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.successors import Candidates
 from grid.protocol.job import JobSpec, open_spec
+from grid.protocol.messages import Offer, Reserve
 from grid.replication.replicas import Admission, Environment, ReplicaManager
 from grid.storage.copies import KEPT_SHARE, CopyHolder
 from grid.storage.disk_health import has_room
@@ -76,7 +81,6 @@ class Leadership:
         self.readiness = Readiness(
             work.services, jobs, overseer, lambda: local.profile.leaving, net.mesh.connected
         )
-        self.job_queue = JobQueue(work.services.slots)
         self.led = LedJobs(
             membership.identity,
             local.profile,
@@ -91,7 +95,7 @@ class Leadership:
             net.access,
             self.readiness,
             Candidates(jobs, mesh, self._may_keep, lambda: self.submissions.connect_widely()),
-            self._elected,
+            self._await_turn,
         )
         self.file_servers = FileServers(work.services, mesh, work.services.name_of)
         self.queries = JobQueries(self._answers(work.services), mesh, membership.grid)
@@ -107,6 +111,17 @@ class Leadership:
             jobs, self.led, self.queries, work.helper, store, copies, overseer, self._replicas
         )
         self.replicas: ReplicaManager = self.hosted.replicas
+        self.dormancy: Dormancy = Dormancy(self.hosted)
+        self.reserving = Reserving(
+            work.services, local.profile, self.queries.open_old_spec, self._send
+        )
+        self.offers = Offers(
+            jobs, mesh, net.inventory, overseer, self._send, lambda: self.job_queue.poke()
+        )
+        placer = Placer(
+            self.offers, work.services, self.led.candidates, self.manners.neighbours, self._may_run
+        )
+        self.job_queue: JobQueue = JobQueue(placer, self.dormancy)
         self.holdings = Holdings(jobs, local.profile, mesh, net.node, net.fetcher)
         self.steps = Steps(self.queries, self.holdings, self.job_list)
         self.adoption = Adoption(self.hosted, self.holdings, net.access)
@@ -126,12 +141,24 @@ class Leadership:
             verification.check_owners,
             self.reuse.prepare,
             self.retries.make,
+            placer.place,
         )
 
-    async def _elected(self, run: ReplicatedRun) -> None:
+    async def _await_turn(self, run: ReplicatedRun) -> None:
         await self.steps.wait(run)
-        await self.manners.scripts.elected(run)
-        self.job_queue.add(run)
+        # The queue chooses the leader of a job with a placement.
+        if run.spec.placement is None or not self.job_queue.must_queue(run):
+            await self.manners.scripts.elected(run)
+        await self.job_queue.admit(run)
+
+    def _send(self, peer: PeerId, message: Reserve | Offer) -> None:
+        """Deliver a message of the queue, which treats this machine like any other."""
+        if peer != self._local.jobs.me:
+            self._net.outgoing.post(peer, message)
+        elif isinstance(message, Reserve):
+            self.reserving.reserve(peer, message)
+        else:
+            self.offers.heard(peer, message)
 
     def _answers(self, services: Services) -> JobAnswers:
         net = self._net
@@ -146,6 +173,7 @@ class Leadership:
             why_leaderless=lambda job: self.replicas.waiting(job),
             send_announcement=self.gossip.send,
             wake=lambda job: self.hosted.wake(job),
+            may_be_behind=lambda held: self.dormancy.may_be_behind(held),
             snapshot=Snapshots(self._local.jobs, services).answer,
         )
 

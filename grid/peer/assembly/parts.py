@@ -15,7 +15,6 @@ from grid.peer.commands.grid_commands import GridCommands
 from grid.peer.commands.job_commands import Commands
 from grid.peer.commands.notifications import Notifications
 from grid.peer.commands.settings import Settings
-from grid.peer.jobs.dormancy import Dormancy
 from grid.peer.jobs.hubs import Hubs
 from grid.peer.jobs.job_messages import JobMessages, LogMessages
 from grid.peer.leaving import Leaving
@@ -87,7 +86,13 @@ class Parts:
             lead.cancellations,
             lead.holdings,
             net.releases,
-            Detaching(lead.hosted, lead.led.candidates, net.inventory, lead.manners.neighbours),
+            Detaching(
+                lead.hosted,
+                lead.led.candidates,
+                net.inventory,
+                lead.manners.neighbours,
+                lead.job_queue,
+            ),
         )
         self.settings = Settings(
             local.home, profile, work.services, work.helper, lead.manners.apply
@@ -119,7 +124,7 @@ class Parts:
             work,
             lead.gossip,
             hubs,
-            JobMessages(jobs, work.helper, lead.hosted, hubs, lead.job_queue),
+            JobMessages(jobs, work.helper, lead.hosted, hubs),
             LogMessages(lead.replicas, work.files.node.group),
             net.presence,
             lead.led,
@@ -127,7 +132,9 @@ class Parts:
             lead.holdings,
             lead.steps,
             lead.job_queue,
-            Dormancy(lead.hosted),
+            lead.dormancy,
+            lead.offers,
+            lead.reserving,
             lead.retries,
             lead.adoption,
             lead.repair,

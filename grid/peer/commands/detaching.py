@@ -9,12 +9,14 @@ machine may be switched off once these steps have succeeded:
 4. If the job has only two voters, the other one leads it, and the log names this machine as
    detached. The other voter then needs no majority to continue (see `grid.replication.absence`).
    A larger group simply elects a new leader when this machine goes.
+
+The admission queue decides where a job of `grid submit -d` starts (`grid.peer.queue`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -26,13 +28,15 @@ from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.standby import until_standby
 from grid.peer.takeover.successors import PAUSE_S_MIN, REASONS_MAX, Candidates
 from grid.protocol.errors import NotLeadingError
-from grid.protocol.job import JobId, JobSpec
+from grid.protocol.job import JobId, JobKind, JobSpec, kind_of
+from grid.protocol.lifecycle import WAITING
 from grid.replication.absence import DETACHED
 from grid.replication.state.events import Noted
 
 if TYPE_CHECKING:
     from grid.peer.jobs.hosted_jobs import HostedJobs
     from grid.peer.members.inventory import Inventory
+    from grid.peer.queue.job_queue import JobQueue
     from grid.peer.rest.neighbours import Neighbours
 
 HAND_OVER_S: Final = 5.0
@@ -51,6 +55,7 @@ class Detaching:
     candidates: Candidates
     inventory: Inventory
     neighbours: Neighbours
+    queue: JobQueue
 
     def later(self, job: JobId) -> None:
         """Take the steps in the background if the job has two voters. Nobody hears the result."""
@@ -62,14 +67,17 @@ class Detaching:
             self.hosted.nursery.start_soon(self.detach, job, ignore)
 
     async def detach(
-        self, job: JobId, report: Callable[[int | None], Awaitable[None]]
+        self, job: JobId, report: Callable[[int | None], Awaitable[None]], *, stays: bool = False
     ) -> tuple[str, list[str]]:
         """Return a warning, which is "" if this machine may be switched off, and further remarks.
 
         `report` gets the number of bytes that remain to be copied, and None once all are copied.
+        With `stays`, the job is not handed over.
         """
         pair = self._pair(job)
-        with self._kept_awake(job), pair[0].delayed_start() if pair else nullcontext():
+        moves = pair is not None and not stays and not _is_placed_script(pair[0].spec)
+        delay = pair[0].delayed_start() if pair and moves else nullcontext()
+        with self.queue.detaching(job), delay:
             if warning := await until_durable(self.candidates.jobs, job, report):
                 return warning, []
             await report(None)
@@ -80,16 +88,8 @@ class Detaching:
             if idle := await self._why_all_idle(held.spec):
                 return "leave this machine on: no other machine will run the job's tasks", idle
             if pair := self._pair(job):
-                await self._hand_over(*pair)
+                await self._hand_over(*pair, stays=stays)
             return "", []
-
-    @contextmanager
-    def _kept_awake(self, job: JobId) -> Iterator[None]:
-        self.hosted.kept_awake.append(job)
-        try:
-            yield
-        finally:
-            self.hosted.kept_awake.remove(job)
 
     def _pair(self, job: JobId) -> tuple[ReplicatedRun, PeerId] | None:
         """Return the job's run here and its only other voter, if that can continue alone."""
@@ -111,14 +111,16 @@ class Detaching:
                 reasons.append(f"{self.inventory.name(peer)} runs no tasks: {why}")
         return reasons[:REASONS_MAX]
 
-    async def _hand_over(self, run: ReplicatedRun, other: PeerId) -> None:
+    async def _hand_over(self, run: ReplicatedRun, other: PeerId, *, stays: bool) -> None:
         """Name this machine in the log as detached, and wait until `other` leads the job."""
         jobs, replica = self.candidates.jobs, run.replica
         with trio.move_on_after(HAND_OVER_S), suppress(NotLeadingError):
             await replica.committed(replica.propose([Noted(DETACHED, jobs.me)]))
+            # Once the queue has chosen a script's machine, the job goes there and stays there.
+            is_placed = _is_placed_script(run.spec) and run.output.life.phase not in WAITING
             # A reluctant machine would pass the job straight back (see `grid.peer.rest.scripts`).
             is_busy = run.place is not None and run.place.runner.held_s > BUSY_S
-            if is_busy or self.neighbours.reluctance(other, run.spec):
+            if stays or is_placed or is_busy or self.neighbours.reluctance(other, run.spec):
                 return
             while (entry := jobs.board.get(run.job)) is not None and entry.leader != other:
                 if not run.abandoned:
@@ -126,3 +128,7 @@ class Detaching:
                         return
                     await run.hand_over([other])
                 await trio.sleep(PAUSE_S_MIN)
+
+
+def _is_placed_script(spec: JobSpec) -> bool:
+    return spec.placement is not None and kind_of(spec) is JobKind.SCRIPT

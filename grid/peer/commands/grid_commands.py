@@ -227,7 +227,7 @@ class GridCommands:
 
         forget = bool(call.params.get("forget", False))
         strict = forget and not call.params.get("force")
-        alone, attached = self.jobs.stranded()
+        alone, attached = self.jobs.stranded(self.mesh.connected())
         if strict and (alone or attached):
             names = ", ".join(run.spec.name for run in (*alone, *attached))
             hint = (

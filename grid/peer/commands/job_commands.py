@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import os
 import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -35,6 +37,7 @@ from grid.ipc.answers.jobs import (
     JobBatch,
     JobRow,
     Resolved,
+    Started,
 )
 from grid.ipc.control_client import ControlError
 from grid.peer.commands.detaching import Detaching
@@ -42,10 +45,12 @@ from grid.peer.commands.downloads import Download, Holders
 from grid.peer.commands.follower import Follower
 from grid.peer.control import Call, job_in
 from grid.peer.jobs import snapshots
+from grid.peer.jobs.submission import script_on
 from grid.peer.kept.reach import add_reach
 from grid.peer.params import bad_request
+from grid.peer.queue.report import report
 from grid.protocol.errors import PeerError
-from grid.protocol.job import FAILED, FINAL, JobId
+from grid.protocol.job import FAILED, FINAL, JobId, job_id
 from grid.scheduler.summary import machines_in
 from grid.storage.blobs.blob import BlobId, BlobMissing, BlobUnavailable, StoreFull
 
@@ -94,7 +99,7 @@ class Commands:
 
     def declare(self, wiring: Wiring) -> None:
         """Handle the commands that start, follow and manage jobs."""
-        wiring.methods(self.index, self.submit, self.attach)
+        wiring.methods(self.index, self.submit, self.attach, self.start)
         wiring.methods(self.follow, self.logs, self.wait)
         wiring.methods(self.result, self.result_file, self.output_files, self.snapshots)
         wiring.methods(self.download_early, self.download, self.downloaded)
@@ -121,46 +126,63 @@ class Commands:
         the job over, so that the user may switch this machine off. If no other machine can, warn
         the user.
         """
-        pins = f"submit:{secrets.token_hex(8)}"
-        try:
+        if call.params.get("detach"):
+            await self._submit_detached(call)
+            return
+        with _submission_errors():
+            pins = f"submit:{secrets.token_hex(8)}"
             spec, signed, blobs, key = await self.submissions.accept(
                 call.params["submission"], pins
             )
             job = await self.hosted.found(spec, signed, blobs, pins, key)
-        except OSError as error:
-            raise ControlError(
-                "disk", f"the job can't be stored on this peer's disk: {error.strerror}"
-            ) from None
-        except PeerError as error:
-            raise ControlError(
-                error.code, f"the job was not accepted: {error}", error.hint
-            ) from None
-        if not call.params.get("detach"):
-            await call.event("accepted", Accepted(job.hex()))
-            for note in self.submissions.notes(spec):
-                await call.note(note)
-            try:
-                await self._follow(call, job, {})
-            finally:
-                # If the job is still running, the user has stopped watching it.
+        await call.event("accepted", Accepted(job.hex()))
+        for note in self.submissions.notes(spec):
+            await call.note(note)
+        try:
+            await self._follow(call, job, {})
+        finally:
+            # If the job is still running, the user has stopped watching it.
+            if script_on(call.params["submission"]) != "here":
                 self.detaching.later(job)
-            return
-        await call.event("submitted", Accepted(job.hex()))
 
-        async def report(missing: int | None) -> None:
+    async def _submit_detached(self, call: Call) -> None:
+        async def progress(missing: int | None) -> None:
             if missing is None:
                 await call.event("preparing")
             else:
                 await call.event("copying", Copying(missing))
 
-        warning, reasons = await self.detaching.detach(job, report)
+        submission, pins = call.params["submission"], f"submit:{secrets.token_hex(8)}"
+        where, queue = script_on(submission), self.detaching.queue
+        with _submission_errors():
+            spec, signed, blobs, key = await self.submissions.accept(
+                submission, pins, is_detached=True
+            )
+        with queue.detaching(job_id(signed.payload)):
+            with _submission_errors():
+                job = await self.hosted.found(spec, signed, blobs, pins, key)
+            held = self.hosted.jobs.hosted.get(job)
+            await call.event("submitted", Accepted(job.hex()))
+            warning, reasons = await self.detaching.detach(job, progress, stays=where == "here")
         if warning:
             await call.note(warning)
         copies = [] if warning else [self.presence.name(peer) for peer in self.hosted.copies(job)]
         notes = [*reasons, *self.submissions.notes(spec)]
         shown = self.hosted.jobs.describe(job)
         failure = shown.error if shown.state == FAILED else ""
-        await call.event("accepted", Accepted(job.hex(), copies, notes, not warning, failure))
+        accepted = Accepted(job.hex(), copies, notes, not warning, failure)
+        if held is not None:
+            accepted.status, more = await report(held, where, queue.starts.placer, self.queries)
+            accepted.state, accepted.notes = held.state, [*more, *notes]
+        await call.event("accepted", accepted)
+
+    async def start(self, call: Call) -> Started:
+        """Let a job go on here although this machine was away and hears of no other replica."""
+        job, replicas = job_in(call.params), self.hosted.replicas
+        was_held = replicas.awaits_other_replicas(job)
+        if was_held:
+            replicas.absences.dismiss(job)
+        return Started(job.hex(), was_held)
 
     async def attach(self, call: Call) -> None:
         """Start a job whose script runs in the client's own process, for `grid.connect()`."""
@@ -374,3 +396,15 @@ class Commands:
     async def forget(self, call: Call) -> Forgotten:
         """Remove this user's ended job from all machines, and report any that still have a copy."""
         return await self.owner_requests.forget(job_in(call.params))
+
+
+@contextmanager
+def _submission_errors() -> Iterator[None]:
+    """Turn the errors of accepting a job into ControlError."""
+    try:
+        yield
+    except OSError as error:
+        text = f"the job can't be stored on this peer's disk: {error.strerror}"
+        raise ControlError("disk", text) from None
+    except PeerError as error:
+        raise ControlError(error.code, f"the job was not accepted: {error}", error.hint) from None

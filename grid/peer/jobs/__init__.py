@@ -10,8 +10,6 @@ The life of a job:
   peer becomes the leader.
 - `led_jobs.py` handles the communication with other peers for each job that this peer leads. It
   uses `verification.py` for `--verify`.
-- `job_queue.py` holds jobs of commands back until a slot is free for them, and `dormancy.py`
-  closes the logs of those that are far back in the queue.
 - `hubs.py` combines the messages between a leader and its helpers, once the helpers are many.
 - `gossip.py` spreads announcements of jobs through the grid, and `leader_check.py` checks a peer's
   claim to be a job's leader.
@@ -21,6 +19,7 @@ The life of a job:
 Questions about jobs:
 
 - `job_answers.py` answers questions about the jobs that this peer has.
+- `queue_reasons.py` says why a job waits in the queue (`grid.peer.queue`).
 - `file_servers.py` finds the shares that hold a job up.
 - `snapshots.py` collects the files of a running job from its machines.
 - `queries.py` finds the peer that can answer a question about any job.

@@ -52,7 +52,6 @@ from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import (
     FINAL,
-    RUNNING,
     BlobRef,
     JobId,
     JobSpec,
@@ -62,15 +61,16 @@ from grid.protocol.job import (
     first_leader,
     job_id,
 )
+from grid.protocol.lifecycle import BEGUN, Event
 from grid.protocol.limits import FREE_BYTES_MIN
 from grid.protocol.messages import Discard, Have, Keep, Release, Survey
-from grid.replication.aside import BROKEN, FAILED
 from grid.replication.state.events import (
     NEW_VOLUME,
     Checkpointed,
     Confirmed,
     Ended,
     JobEvent,
+    Noted,
     Output,
     RangeDone,
     SegmentsCut,
@@ -79,6 +79,7 @@ from grid.replication.state.events import (
     Told,
 )
 from grid.replication.state.job_state import OUTPUT_KEPT_BYTES
+from grid.replication.stop_reason import StopReason
 from grid.scheduler.summary import unpack_outcome, unpack_shown
 from grid.storage.blobs.blob import BlobId
 from grid.storage.copies import KEEP_BLOBS_MAX, owner_of
@@ -134,8 +135,6 @@ class HostedJobs:
         default_factory=trio.lowlevel.ParkingLot, init=False
     )
     """Coroutines wait here for any run to begin or end."""
-    kept_awake: list[JobId] = field(default_factory=list, init=False)
-    """The jobs that must keep their leader for now, because their user is detaching from them."""
     _early_keeps: deque[tuple[PeerId, Keep]] = field(
         default_factory=lambda: deque(maxlen=EARLY_KEEPS_MAX), init=False
     )
@@ -234,6 +233,11 @@ class HostedJobs:
         """Start hosting the job of a replica that was just created or loaded from disk."""
         self._host(replica.info, replica.spec).attach(replica, None)
 
+    def closing(self, replica: Replica) -> None:
+        """Note the time from which a replica that falls asleep hears nothing of its job."""
+        if held := self.jobs.hosted.get(replica.job):
+            held.output.advance(Event.PUT_TO_SLEEP)
+
     def slept(self, record: Dormant) -> None:
         """Host a job whose replica is closed until it is needed."""
         spec = codec.decode(record.info.signed.payload, JobSpec)
@@ -265,6 +269,8 @@ class HostedJobs:
         held = self.jobs.hosted.get(replica.job)
         if held is None or held.history != replica.branch.name:
             return
+        if type(event) is Noted or held.life.phase not in BEGUN:
+            held.follow()
         match event:
             case RangeDone(result=where) | SegmentsCut(arguments=where):
                 if isinstance(where, Stored):
@@ -347,6 +353,7 @@ class HostedJobs:
                 provisional.lengths if provisional is not None and same else (0, 0),
             )
         output.hold(provisional.lengths if provisional is not None else None)
+        held.follow()
         self._restore_output(replica, output)
         self.begin_filling(held.job, held.output, held.history)
         for stored in replica.job_state.blobs():
@@ -521,7 +528,7 @@ class HostedJobs:
         self.copy_holder.release(replica.job, files, final=outcome is not None)
         if outcome is not None and replica.job not in self.jobs.archived:
             self.jobs.archive(replica.job, replica.spec, outcome, held.describe())
-        self.jobs.release(replica.job, keep=replica.fate in (FAILED, BROKEN))
+        self.jobs.release(replica.job, keep=replica.fate in (StopReason.FAILED, StopReason.BROKEN))
 
     # ---- messages from other peers ----
 
@@ -574,6 +581,8 @@ class HostedJobs:
         An announcement is a message, passed from peer to peer, with the job's leader and state.
         """
         announcement = entry.announcement
+        if (held := self.jobs.hosted.get(job)) and held.replica is not None:
+            held.follow()
         # A machine that has missed a job's removal may run the job until it learns of that.
         if not (entry.live and self.jobs.archived.was_removed(job)):
             self.helper.heard(job, entry)
@@ -733,7 +742,7 @@ class HostedJobs:
                     # A run normally records its errors as the job's outcome. An error that arrives
                     # here was not recorded. Stop this replica so that another peer takes over.
                     if faults:
-                        replica.stop(FAILED)
+                        replica.stop(StopReason.FAILED)
                 # The job has ended. The previous leader may have died before announcing the end, so
                 # announce it again.
                 else:
@@ -744,13 +753,11 @@ class HostedJobs:
         # This peer may have been running tasks for the previous leader. Pass their results to the
         # new run, so that the work is not lost.
         offers = await self.helper.hand_over(job)
+        held.follow()
+        held.output.advance(Event.ELECTED)
         run = self.jobs.led[job] = self.led.new_run(replica, term, held.output)
         if not in_place.always_starts_afresh(replica.spec):
             run.early.extend((self.jobs.me, message) for message in offers)
-        announced = self.jobs.board.get(job)
-        if RUNNING in (held.state, announced and announced.announcement.state):
-            # The job was started by an earlier leader.
-            run.output.state = RUNNING
         run.announce()
         self.run_changed.unpark_all()
         try:
@@ -764,6 +771,7 @@ class HostedJobs:
                 nursery.cancel_scope.cancel()
         finally:
             self.jobs.led.pop(job, None)
+            held.output.advance(Event.DEPOSED)
             self.run_changed.unpark_all()
             if run.output.outcome is not None:
                 self.jobs.ended(run, held.shown)
@@ -781,4 +789,5 @@ def _is_routine(event: JobEvent) -> bool:
         return not event.blobs and type(event.result) is not Stored
     if type(event) is SegmentsCut:
         return type(event.arguments) is not Stored
-    return type(event) in (StageOpened, StageClosed)
+    # The first stage shows that the job has begun.
+    return type(event) is StageClosed or (type(event) is StageOpened and event.stage > 0)

@@ -30,12 +30,14 @@ from grid.ipc.control_client import ControlError
 from grid.ipc.watching import task_notes
 from grid.peer.archive.archive import REMOVED, Archive
 from grid.peer.job_registry import HostedJob, JobRegistry, KnownJob
-from grid.peer.takeover.replicated_run import AWAITS_SLOT, ReplicatedRun
+from grid.peer.jobs.queue_reasons import why_queued
+from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.wiring import Wiring
 from grid.protocol import answers, codec, limits, listing
 from grid.protocol.answers import FinishedFiles, Poll, TaskLog
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import CANCELLED, FINAL, JobId, JobSpec, Outcome
+from grid.protocol.lifecycle import WAITING
 from grid.protocol.messages import Announcement, Answer, Ask, Question
 from grid.protocol.transcript import digest as digest_of
 from grid.scheduler.job_run import JobRun
@@ -96,7 +98,7 @@ class JobAnswers:
     """The handler of the methods "forget" and "fetched" (see `grid.peer.kept.owner_requests`)."""
     reusable: Callable[[JobId, PeerId], Awaitable[bytes]]
     """The handler of the method "reusable" (see `grid.peer.reuse.requests`)."""
-    machines: Callable[[JobRun, bool], Awaitable[Machines]]
+    machines: Callable[[JobRun | HostedJob, bool], Awaitable[Machines]]
     """A function that asks the grid's machines for their resources, for `grid explain`. Its last
     argument is true if the reasons are only for a progress line.
     """
@@ -107,6 +109,8 @@ class JobAnswers:
     send_announcement: Callable[[PeerId, Announcement], None]
     wake: Callable[[JobId], Awaitable[None]]
     """A function that gives a dormant job a leader again."""
+    may_be_behind: Callable[[HostedJob], bool]
+    """A function that returns True if a dormant job may have gone on without this peer."""
     snapshot: Callable[[JobId], Awaitable[Reply]]
     """The handler of the method "snapshot" (see `grid.peer.jobs.snapshots`)."""
 
@@ -123,7 +127,7 @@ class JobAnswers:
         if method == "snapshot":
             return await self.snapshot(job)
         held = self.jobs.hosted.get(job)
-        if held and held.dormant and (held.dormant.is_stale or method not in DORMANT_METHODS):
+        if held and held.dormant and (self.may_be_behind(held) or method not in DORMANT_METHODS):
             await self.wake(job)
         run, source = self.jobs.running(job), self.jobs.get(job)
         notice = params.get("notice", "") if method == "forget" else ""
@@ -195,8 +199,12 @@ class JobAnswers:
 
     async def _explain(self, run: JobRun, for_progress: bool) -> list[Reason]:
         stalled = await self.why_stalled(run, for_progress)
-        if isinstance(run, ReplicatedRun) and (reasons := run.why_waiting()):
-            return stalled + reasons + self.refusing(run.spec)
+        if isinstance(run, ReplicatedRun):
+            reasons, held = run.why_waiting(), self.jobs.hosted.get(run.job)
+            if held and held.life.phase in WAITING and run.search is None and not run.is_ending:
+                reasons += why_queued(held, self.jobs, await self.machines(held, for_progress))
+            if reasons:
+                return stalled + reasons + self.refusing(run.spec)
         here = self.jobs.names([self.jobs.me])
         reasons = explain(run, here, self.jobs.names)
         if concerns_machines(reasons, for_progress):
@@ -265,8 +273,9 @@ class JobAnswers:
                 return _with_outcome(answer, hosted.output), body
             case "show":
                 return self._show(hosted.job), b""
-            case "explain" if hosted.dormant is not None:
-                return Explanation([AWAITS_SLOT]), b""
+            case "explain" if hosted.dormant is not None and not self.why_leaderless(hosted.job):
+                machines = await self.machines(hosted, bool(params.get("for_progress")))
+                return Explanation(why_queued(hosted, self.jobs, machines)), b""
             case "explain":
                 log = hosted.replica.job_state if hosted.replica is not None else None
                 return Explanation(leaderless(self.why_leaderless(hosted.job), log)), b""

@@ -16,7 +16,6 @@ from grid.filesystem.group import CATALOGUE, Group
 from grid.peer.job_registry import JobRegistry
 from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.jobs.hubs import Hubs
-from grid.peer.jobs.job_queue import JobQueue
 from grid.peer.wiring import Wiring
 from grid.protocol import codec
 from grid.protocol.job import JobId
@@ -57,7 +56,6 @@ class JobMessages:
     helper: Helper
     hosted: HostedJobs
     hubs: Hubs
-    queue: JobQueue
 
     def declare(self, wiring: Wiring) -> None:
         """Handle the messages about tasks, and tell the helper of connections."""
@@ -130,8 +128,6 @@ class JobMessages:
 
     async def _steal(self, job: JobId, peer: PeerId, message: Steal) -> Message:
         run, helped = self.jobs.led.get(job), self.helper.jobs.get(job)
-        if run is not None:
-            self.queue.offered(run.spec, peer, message.slots)
         if run is not None and run.helpers is not None:
             return _with_key(await run.helpers.steal(peer, message), run.key)
         if helped is not None and helped.remote is not None and helped.ready.is_set():

@@ -77,7 +77,7 @@ class LedJobs:
     access: Access
     readiness: Readiness
     candidates: Candidates
-    on_elected: Callable[[ReplicatedRun], Awaitable[None]]
+    await_turn: Callable[[ReplicatedRun], Awaitable[None]]
 
     def declare(self, wiring: Wiring) -> None:
         """Tell the runs of connections, and of changes of the policy."""
@@ -95,7 +95,7 @@ class LedJobs:
             self.connect,
             self.readiness,
             self.candidates,
-            self.on_elected,
+            self.await_turn,
         )
         run.copies = self._copies(run, replica.voters)
         run.announce = lambda: self.announce(run, replica.info.signed)

@@ -103,6 +103,8 @@ class Submissions:
         Callable[[dict[str, Any], str, bytes], Awaitable[tuple[JobSpec, list[BlobRef]]]] | None
     ) = None
     """A function that makes the spec of `grid retry` (see `grid.peer.reuse.retries`)."""
+    place_detached: Callable[[JobSpec, str], Awaitable[JobSpec]] | None = None
+    """A function that says where a detached job may start (see `grid.peer.queue.placement`)."""
     _unflushed: dict[BlobId, None] = field(default_factory=dict)
     """The packs that may not be on the disk yet. The store's quota bounds their number."""
     _adopted: trio.Event = field(default_factory=trio.Event)
@@ -179,7 +181,7 @@ class Submissions:
             raise ControlError("role", "this machine's membership doesn't let it submit jobs", hint)
 
     async def accept(
-        self, submission: dict[str, Any], pins: str
+        self, submission: dict[str, Any], pins: str, *, is_detached: bool = False
     ) -> tuple[JobSpec, SignedSpec, list[BlobRef], bytes]:
         """Store a submission's files, and return (spec, signed spec, blobs, key).
 
@@ -197,6 +199,10 @@ class Submissions:
                 blobs.append(book)
             spec = await self._place(spec, bool((submission.get("options") or {}).get("here")))
             self.check_owners(spec, self.access)
+            # A retry begins as a copy of the old spec.
+            spec = replace(spec, placement=None)
+            if is_detached and self.place_detached is not None:
+                spec = await self.place_detached(spec, script_on(submission))
         except (ControlError, trio.Cancelled):
             self.store.unpin(pins)
             raise
@@ -373,6 +379,11 @@ class Submissions:
             stdin_path=str(options.get("stdin-path") or ""),
         )
         return spec, blobs
+
+
+def script_on(submission: dict[str, Any]) -> str:
+    """Return the submission's value of `--script-on`, or "" if it has none."""
+    return str((submission.get("options") or {}).get("script-on") or "")
 
 
 def _wheels(submission: dict[str, Any]) -> list[Path]:

@@ -27,6 +27,7 @@ from dht.node import Contact, Node, Unanswered
 from grid.ipc.answers.machines import Gpu, Machine
 from grid.ipc.phrases import series
 from grid.peer.asking import request
+from grid.peer.job_registry import HostedJob
 from grid.peer.members.polling import ANSWER_S, Poll
 from grid.peer.members.releases import read_any_info
 from grid.protocol import features
@@ -45,6 +46,7 @@ from grid.scheduler.obstacles import Machines
 from grid.scheduler.waiting import names_or_count
 from grid.transport.errors import TransportError
 from grid.worker.gpu_devices import card_of
+from grid.worker.sharing.reservations import State
 
 if TYPE_CHECKING:
     from dht.supervision import Nursery
@@ -116,6 +118,10 @@ class Inventory:
             )
         tags = sorted(tag for tag in slots.tags if len(tag) <= TEXT_CHARS_MAX)[:TAGS_MAX]
         holders = [_holder(runner, slots) for runner in slots.runners]
+        for reserved in slots.reservations.in_state(State.GRANTED):
+            cpus, memory_bytes, gpus, _ = reserved.needs
+            held_s = trio.current_time() - reserved.granted_s
+            holders.append(Holder(*reserved.party, cpus, memory_bytes, gpus, held_s))
         holders = [each for each in holders if each.slots or each.gpus or each.queued]
         holders.sort(key=lambda each: (-each.gpus, -each.slots, -each.awaited_slots))
         rests_because = "leaving" if self.profile.leaving else slots.rests_because
@@ -153,11 +159,12 @@ class Inventory:
         return found
 
     async def machines(
-        self, run: JobRun, for_progress: bool, runs: Callable[[PeerId, JobSpec], bool]
+        self, run: JobRun | HostedJob, for_progress: bool, runs: Callable[[PeerId, JobSpec], bool]
     ) -> Machines:
-        """Survey the machines for a job that this peer leads. `runs` says which accept the job."""
+        """Survey the machines for a job that this peer keeps. `runs` says which accept the job."""
         accounts = await self.survey(PROGRESS_REQUESTS_PER_S if for_progress else REQUESTS_PER_S)
-        unfit = run.helpers.reasons if run.helpers is not None else {}
+        helpers = None if isinstance(run, HostedJob) else run.helpers
+        unfit = helpers.reasons if helpers is not None else {}
         return Machines(
             run.job,
             run.spec,

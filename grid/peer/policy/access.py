@@ -68,6 +68,9 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Describe: Who.MEMBER,
     messages.SharesWanted: Who.MEMBER,
     messages.Resting: Who.MEMBER,
+    # Only a job with a valid signed spec gets a reservation, and only within its owner's share.
+    messages.Reserve: Who.MEMBER,
+    messages.Offer: Who.MEMBER,
     # An `Ask` is a request about a job, and most kinds change nothing. The three kinds that do
     # ("cancel", "forget" and "fetched") are checked by their handlers.
     messages.Ask: Who.MEMBER,

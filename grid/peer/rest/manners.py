@@ -148,7 +148,10 @@ class Manners:
         self._slots.on_free.append(freed.unpark_all)
         try:
             with trio.move_on_after(ENDED_S):
-                while self._slots.busy and not self._reason.lets_tasks_finish:
+                while (
+                    any(each.busy for each in self._slots.runners)
+                    and not self._reason.lets_tasks_finish
+                ):
                     await freed.park()
         finally:
             self._slots.on_free.remove(freed.unpark_all)

@@ -31,9 +31,10 @@ from grid.ipc.phrases import first_few
 from grid.peer.archive.archive import REMOVED
 from grid.peer.jobs.queries import recently_live
 from grid.peer.steps.inheritance import SHOWN_MAX, Ended, Inheritance
-from grid.protocol import codec, features, limits, listing
+from grid.protocol import codec, features, limits, listing, queueing
 from grid.protocol.errors import PeerError, RefusedError, cause_of
 from grid.protocol.job import FAILED, FINAL, FINISHED, BlobRef, JobId, Outcome, Step, Stored
+from grid.protocol.lifecycle import Event
 from grid.protocol.messages import Inherited, InheritedWanted
 from grid.replication import minority
 from grid.replication.state.events import Noted
@@ -49,7 +50,7 @@ if TYPE_CHECKING:
     from grid.peer.takeover.replicated_run import ReplicatedRun
     from grid.peer.wiring import Wiring
 
-NOTE: Final = "after"
+NOTE: Final = queueing.DEPENDENCIES_NOTE
 """The key of the note in the job's log that holds its `_Start`."""
 AGAIN_S: Final = 2.0
 """The pause before other machines are asked again for a step's outcome or its files."""
@@ -107,7 +108,8 @@ class Steps:
             await trio.sleep(limits.JOB_FORGET_S)
             run.replica.resign()
             await trio.sleep_forever()
-        run.waits_for, run.held_up = [], ""
+        run.held_up = ""
+        run.advance(Event.DEPENDENCIES_ENDED)
 
 
 class _Wait:
@@ -170,11 +172,12 @@ class _Wait:
     async def _outcomes(self) -> list[tuple[Step, Description, Outcome]]:
         """Wait until all steps have ended, and return them in order. Raises StepFailed."""
         run, found = self._run, dict[Step, tuple[Description, Outcome]]()
-        run.waits_for = list(reversed(run.spec.after))
+        held = self._holdings.jobs.hosted[run.job]
+        held.waits_for = list(reversed(run.spec.after))
 
         async def watch(step: Step) -> None:
             found[step] = await self._outcome(step)
-            run.waits_for.remove(step)
+            held.waits_for.remove(step)
 
         async with trio.open_nursery() as nursery:
             for step in run.spec.after:

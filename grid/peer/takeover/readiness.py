@@ -16,7 +16,7 @@ succeeds. Each failure doubles the pause between trials, up to `RETRY_S_MAX`. Th
 waiting job from installing packages nonstop. Its limit lets the job continue soon after the cause
 is fixed.
 
-A workflow tool submits hundreds of jobs of commands that need the same things, and a trial costs as
+A workflow tool or a loop submits hundreds of jobs that need the same things, and a trial costs as
 much as such a job. One successful trial therefore vouches for all jobs like it for `VOUCHES_S`.
 """
 
@@ -58,7 +58,7 @@ script is already running when its workers stop starting, or when it runs out of
 machine passes a trial after each one, so repeated interruptions are probably due to the job.
 """
 VOUCHES_S: Final = 60.0
-"""The time for which a successful trial of a job of commands stands for those of similar jobs."""
+"""The time for which a successful trial stands for those of similar jobs."""
 REASON_CHARS_MAX: Final = 1_000
 """The reason for a failure is cut to this length. That is enough for the few lines of an error from
 uv, the package installer.
@@ -87,10 +87,13 @@ class _StartAttempts:
     """The number of times that the job's script had to stop because of this machine."""
 
 
-def _needs_of(spec: JobSpec) -> Hashable:
+def trial_key(spec: JobSpec) -> Hashable:
     """Return a value that is equal for jobs whose trials test the same things."""
-    software = spec.python, spec.lock, spec.wheels, spec.argv, spec.needs
-    return spec.submitter, kind_of(spec), software, spec.options, spec.gpus, spec.in_place
+    software = spec.python, spec.lock, spec.wheels, spec.needs, spec.platforms
+    # The `argv` of a job of commands lists their programs.
+    own = spec.argv if kind_of(spec) is JobKind.COMMANDS else (spec.code, spec.inputs)
+    sandbox = spec.options.network, spec.options.tags, spec.in_place
+    return spec.submitter, software, own, sandbox
 
 
 def _cancel_trial(job: JobId, record: _StartAttempts) -> None:
@@ -143,7 +146,7 @@ class Readiness:
             return unable(refusal.reason)
         if self.is_leaving():
             return unable("the machine is leaving the grid")
-        is_vouched = trio.current_time() < self._vouched_until_s.get(_needs_of(spec), -math.inf)
+        is_vouched = trio.current_time() < self._vouched_until_s.get(trial_key(spec), -math.inf)
         if is_vouched and job not in self._records and has_room(self.services.store):
             return READY
         record = self._records.setdefault(job, _StartAttempts())
@@ -194,8 +197,7 @@ class Readiness:
             with scope:
                 await self._start_a_worker(job, spec, key)
                 record.answer = READY
-                if kind_of(spec) is JobKind.COMMANDS:
-                    self._vouched_until_s.renew(_needs_of(spec), trio.current_time() + VOUCHES_S)
+                self._vouched_until_s.renew(trial_key(spec), trio.current_time() + VOUCHES_S)
         except Exception as error:
             self.failed(job, reason_for(job, error))
         finally:

@@ -43,8 +43,10 @@ from grid.peer.takeover import floor, in_place
 from grid.peer.takeover.detach_wait import DURABLE_S
 from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX, Readiness
 from grid.peer.takeover.successors import Candidates, Search
+from grid.protocol import queueing
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of
-from grid.protocol.job import CANCELLED, FAILED, RUNNING, Outcome, Step
+from grid.protocol.job import CANCELLED, FAILED, RUNNING, Outcome
+from grid.protocol.lifecycle import Event
 from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.messages import Claims, Completed, Message, Prepared
 from grid.replication import minority
@@ -80,9 +82,6 @@ REJOIN_S: Final = 20.0
 """The time that connected voters get to join a failing history. A peer that has refused to join is
 asked again after ten seconds.
 """
-STEPS_SHOWN_MAX: Final = 8
-"""A description names at most this many of the jobs for which a job still waits."""
-AWAITS_SLOT: Final = Reason("busy", "the job waits for a free slot, and starts nothing until then")
 FAILED_ALONE: Final = (
     "the job has failed here without most of the machines that keep it. If it is still running on "
     "those, it will go on when they are back"
@@ -130,36 +129,37 @@ class ReplicatedRun(JobRun):
         connect: Callable[[JobRun, Workspace, trio.Nursery], Helpers],
         readiness: Readiness,
         candidates: Candidates,
-        on_elected: Callable[[ReplicatedRun], Awaitable[None]],
+        await_turn: Callable[[ReplicatedRun], Awaitable[None]],
     ) -> None:
-        """`on_elected` waits for the job's steps, and may pass the job on before it starts here."""
+        """`await_turn` waits for the job's dependencies and its queue, and may pass the job on."""
         super().__init__(replica.job, replica.spec, services, connect, term, replica, output)
-        self.readiness, self.candidates, self._on_elected = readiness, candidates, on_elected
-        self.admitted = trio.Event()
-        """This is unset while the job waits for a slot (see `grid.peer.jobs.job_queue`)."""
-        self.admitted.set()
-        self.waits_for: list[Step] = []
-        """The job's steps that have yet to end, the latest first (see `grid.peer.steps`)."""
+        self.readiness, self.candidates, self._await_turn = readiness, candidates, await_turn
+
+    def advance(self, event: Event) -> None:
+        """Apply an event to the job's life cycle, and announce the state if that changes."""
+        before = self.output.state
+        self.output.advance(event)
+        if self.output.state != before:
+            self.announce()
 
     async def _run(self) -> Outcome:
         self._was_running = self.output.state == RUNNING
         if self.replica.is_cancelled:
             self.end(CANCELLED, None, "")
             await trio.lowlevel.checkpoint()
-        await self._on_elected(self)
+        await self._await_turn(self)
         async with trio.open_nursery() as nursery:
-            if not self.admitted.is_set():
-                self._start_timer(nursery)
-                await self.admitted.wait()
             outcome = None
             while outcome is None:
                 must_wait = self._services.refusal(self.spec) or self.readiness.is_in_doubt(
                     self.job
                 )
-                if must_wait or self.epoch > 1:
+                has_waited = queueing.read_note(self.replica.job_state.notes).counted_s > 0
+                if must_wait or has_waited or self.epoch > 1:
                     self._start_timer(nursery)
-                if must_wait:
-                    outcome = await self._wait()
+                if must_wait and (outcome := await self._wait()) is None:
+                    # The job has given up its reservation meanwhile.
+                    await self._await_turn(self)
                 outcome = outcome or await self._attempt()
             nursery.cancel_scope.cancel()
         return outcome
@@ -398,11 +398,13 @@ class ReplicatedRun(JobRun):
         """
         replica = self.replica
         search = self.search = Search(self.candidates, replica)
+        self.advance(Event.START_FAILED)
         while True:
             own = self.readiness.check(self.job, self.spec, self.key)
             self._own = None if self._services.refusal(self.spec) else own
             if own == READY and not self._has_opened:
                 self.search = replica.recruit = None
+                self.advance(Event.ADMITTED)
                 return None
             await search.ask()
             if search.ready_voters:
@@ -442,18 +444,22 @@ class ReplicatedRun(JobRun):
             peer == me or mesh.hello(peer) for peer in self.replica.members
         )
 
+    async def await_copies(self) -> None:
+        """On the job's first leader, wait until other replicas have the job's files.
+
+        `grid submit -d` waits for those copies too, and only this leader learns of them.
+        """
+        if self.epoch == 1 and not self.replica.branch.name:
+            blobs, voters = dict(self.replica.info.blobs), self.replica.voters
+            await self.copies.durable(blobs, self.copies.willing(voters, blobs), DURABLE_S)
+
     async def hand_over(self, voters: list[PeerId]) -> None:
         """Resign in favour of those `voters` that have the whole log. There may be none.
 
         Voters are the members of the job's Raft group that can be elected.
         """
         replica, raft = self.replica, self.replica.raft
-        if self.epoch == 1 and not replica.branch.name:
-            # `grid submit -d` waits until the job's files have been copied to other replicas, and
-            # only the leader learns when the copies are complete. The job's first leader therefore
-            # waits for the copies before it resigns.
-            blobs = dict(replica.info.blobs)
-            await self.copies.durable(blobs, self.copies.willing(replica.voters, blobs), DURABLE_S)
+        await self.await_copies()
         current = {
             node.peer
             for node, progress in raft.progress.items()
@@ -496,11 +502,8 @@ class ReplicatedRun(JobRun):
             return leaderless(why, self.replica.job_state)
         if self.is_ending:
             return []
-        if not self.admitted.is_set():
-            return [AWAITS_SLOT]
         if self.search is None:
-            texts = [f"the job waits for {step.label} to end" for step in self.waits_for]
-            return [Reason("dependency", text) for text in (self.held_up, *texts) if text]
+            return [Reason("dependency", self.held_up)] if self.held_up else []
         if self._own is not None and self._own.reason.endswith(marker.REMOVED):
             return leaderless(in_place.ENDED_ELSEWHERE, None)
         return leaderless(
@@ -516,6 +519,7 @@ class ReplicatedRun(JobRun):
         if self.spec.in_place and self.helpers is not None and self.helpers.reasons:
             unfit = list(self.helpers.reasons.items())[:PEERS_MAX]
             shown.left_out = {peer.hex(): why[:REASON_CHARS_MAX] for peer, why in unfit}
-        if self.waits_for and not self.is_ending:
-            shown.waits_for = [step.label for step in self.waits_for[:STEPS_SHOWN_MAX]]
+        held = self.candidates.jobs.hosted.get(self.job)
+        if held and not self.is_ending and (steps := held.pending_dependencies()):
+            shown.waits_for = [step.label for step in steps]
         return shown

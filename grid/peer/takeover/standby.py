@@ -20,6 +20,7 @@ import trio
 from grid.peer.takeover.replicated_run import ReplicatedRun, note_startable
 from grid.peer.takeover.successors import Candidates, Search
 from grid.protocol.job import RUNNING, JobId
+from grid.protocol.lifecycle import WAITING
 from grid.replication.placement import Tenure, tenure
 
 if TYPE_CHECKING:
@@ -50,8 +51,9 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
             # Even if no candidate is left, wait until the job has started on this machine. If the
             # start fails, the user then sees the error. A queued job may not start for days.
             run = candidates.jobs.led.get(job)
-            is_queued = isinstance(run, ReplicatedRun) and not run.admitted.is_set()
-            if search.is_exhausted and (held.state == RUNNING or held.spec.after or is_queued):
+            is_failing = isinstance(run, ReplicatedRun) and run.search is not None
+            is_waiting = held.life.phase in WAITING and not is_failing
+            if search.is_exhausted and (held.state == RUNNING or is_waiting):
                 break
             await search.pause()
     if held.output.outcome is not None:

@@ -395,14 +395,20 @@ class JobProcesses:
         return await self._start("worker", self._setup, {}, self._memory_bytes_max, gpu, devices)
 
     async def start_driver(
-        self, setup: wire.Setup, *, stdin: int | None, stdout: int, stderr: int
+        self,
+        setup: wire.Setup,
+        *,
+        stdin: int | None,
+        stdout: int,
+        stderr: int,
+        devices: tuple[str, ...] = (),
     ) -> Child:
         """Fork the driver with these standard streams, which the caller must still close.
 
-        Raises WorkerStartError if the driver can't start.
+        `devices` are the GPUs that are reserved for it. Raises WorkerStartError if it can't start.
         """
         fds = {"stdout": stdout, "stderr": stderr} | ({} if stdin is None else {"stdin": stdin})
-        return await self._start("driver", setup, fds, 0)
+        return await self._start("driver", setup, fds, 0, bool(devices), devices)
 
     async def aclose(self) -> None:
         """Kill all the job's processes and wait until they are gone. Idempotent."""

@@ -15,10 +15,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from grid.protocol.resources import ROUNDING
 from grid.worker.sharing.turns import Party
 
-ROUNDING: Final = 1e-9
-"""The margin by which parts may add up to more than 1, so that ten times 0.1 fits."""
 TURN_FACTOR: Final = 4
 """A worker with tasks to run keeps its lease for this many times as long as its first task took.
 That task usually includes loading a model. Without such a turn, two jobs on one GPU would do little

@@ -56,8 +56,9 @@ from dht.ticks import next_tick_s
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import BlobLostError, PeerError, RefusedError, cause_of, in_one_line
+from grid.protocol.features import QUEUE
 from grid.protocol.gossip.job_board import Entry, JobBoard
-from grid.protocol.job import JobId, first_leader
+from grid.protocol.job import PENDING, JobId, first_leader
 from grid.protocol.messages import (
     Claims,
     Completed,
@@ -227,6 +228,10 @@ class Helper:
         helped = self.jobs.get(job)
         if helped is not None:
             helped.follow(entry)
+        elif entry.announcement.state == PENDING and self._mesh.supports(entry.leader, QUEUE):
+            # The job has no tasks yet. Only an earlier release learns of free slots from requests.
+            self._stop_asking(job)
+            return
         # Under `--verify`, a job fails if its leader knows of no machine that could check results.
         # A machine that is only busy for the moment must therefore make itself known.
         slots = self._services.slots

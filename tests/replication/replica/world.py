@@ -114,6 +114,9 @@ class Host:
     def changed(self, replica: Replica) -> None:
         self.said.append(("changed", replica.voters))
 
+    def closing(self, replica: Replica) -> None:
+        self.said.append(("closing",))
+
     def slept(self, record: Dormant) -> None:
         self.dormant[record.info.job] = record
 

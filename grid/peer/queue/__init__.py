@@ -1,0 +1,18 @@
+"""The admission queue, which decides when and where a job starts.
+
+A workflow tool or a shell loop submits hundreds of jobs. A job that has started holds processes,
+and an open replica has files and heartbeats, so most of them must wait as mere records.
+
+Each waiting job is *queued on* one peer: its leader, or its last leader while it is dormant, or
+else the connected member with the lowest id. That peer asks machines to reserve the job's
+resources. Each machine alone decides which request it grants, so peers that disagree about a job
+can't overfill a machine. Nor can they start the job twice, because only its Raft leader starts it.
+
+- `job_queue.py` is this peer's queue. Read it first.
+- `plan.py` decides which machines are asked for which jobs. It does no I/O.
+- `offers.py` sends those requests, and `reserving.py` answers them on each machine.
+- `placement.py` says which machines suit a job.
+- `starting.py` takes a job from its granted reservation to its start.
+- `dormancy.py` has the rules for closing and opening the replicas of waiting jobs.
+- `report.py` tells the user of `grid submit -d` what has become of the job.
+"""

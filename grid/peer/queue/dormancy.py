@@ -1,0 +1,111 @@
+"""The rules by which the replicas of waiting jobs close and open (see `grid.replication.dormant`).
+
+Whether a dormant group needs repair follows from a comparison of its members with the peers that
+are here now. No event marks a group, so none can be missed.
+
+A job with `--strict` stays awake, because its group must shrink while a member is leaving.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dht.core.identity import PeerId
+from grid.peer.jobs.queries import recently_live
+from grid.protocol import features
+from grid.protocol.job import JobId, JobKind, kind_of
+from grid.protocol.lifecycle import WAITING, Event, Role
+
+if TYPE_CHECKING:
+    from grid.peer.job_registry import HostedJob
+    from grid.peer.jobs.hosted_jobs import HostedJobs
+    from grid.peer.takeover.replicated_run import ReplicatedRun
+    from grid.peer.wiring import Wiring
+
+CHECKS_MAX: Final = 8
+"""The number of jobs that this peer keeps awake out of their turn, for example to repair them."""
+CHECK_S: Final = 10.0
+"""A job that has not gone back to sleep within this time no longer delays urgent checks."""
+SETTLE_S: Final = 3.0
+"""A leader keeps a job awake for this long, so that other peers can check its announcement."""
+UNSEEN_S: Final = 30.0
+"""A job is woken at this interval to ask for a dependency of which this peer hears nothing."""
+
+
+@dataclass
+class Dormancy:
+    """Wakes jobs and puts them to sleep, when `JobQueue` asks it to."""
+
+    hosted: HostedJobs
+    _connected_s: dict[PeerId, float] = field(default_factory=dict, init=False)
+    """The time at which the connection to each connected peer was made."""
+    _checks: dict[JobId, float] = field(default_factory=dict, init=False)
+    """The time at which each job was woken out of its turn."""
+
+    def declare(self, wiring: Wiring) -> None:
+        """Follow the connections."""
+        wiring.on_up.append(lambda peer, _: self._connected_s.update({peer: trio.current_time()}))
+        wiring.on_down.append(lambda peer: self._connected_s.pop(peer, None))
+
+    def queued_on(self, held: HostedJob) -> PeerId | None:
+        """Return the peer in whose queue a waiting job is, or None if it has no members yet."""
+        if (group := held.replica or held.dormant) is None:
+            return None
+        me = self.hosted.jobs.me
+        present = [peer for peer in group.members if peer == me or peer in self._connected_s]
+        return group.leader if group.leader in present else min(present, default=None)
+
+    def may_be_behind(self, held: HostedJob) -> bool:
+        """Return True if a dormant job may have gone on while this peer was out of touch."""
+        if held.dormant is None:
+            return False
+        responsible = self.queued_on(held)
+        return any(
+            self._connected_s.get(peer, -math.inf) > held.life.since_s
+            for peer in held.dormant.members
+            if responsible in (peer, self.hosted.jobs.me)
+        )
+
+    def has_news_of_dependencies(self, held: HostedJob) -> bool:
+        """Return True if a job that `held` still waits for has ended, or may have."""
+        jobs = self.hosted.jobs
+        for job in (JobId(step.job) for step in held.waits_for):
+            is_seen = job in jobs.hosted or recently_live(jobs.board.get(job))
+            is_due = held.dormant and trio.current_time() > held.life.since_s + UNSEEN_S
+            if jobs.has_ended(job) or (is_due and not is_seen):
+                return True
+        return not held.waits_for
+
+    def wake(self, held: HostedJob) -> None:
+        """Open the job's replica if it is dormant, and have it elect a leader."""
+        if held.life.role is Role.DORMANT:
+            held.output.advance(Event.WOKEN)
+            self.hosted.nursery.start_soon(self.hosted.replicas.wake, held.job)
+
+    def check(self, held: HostedJob, *, is_urgent: bool) -> None:
+        """Wake a job out of its turn, unless too many others are awake for such reasons."""
+        for job in list(self._checks):
+            other = self.hosted.jobs.hosted.get(job)
+            if other is None or other.life.role is Role.DORMANT or other.life.phase not in WAITING:
+                del self._checks[job]
+        now_s = trio.current_time()
+        since_s = now_s - CHECK_S if is_urgent else -math.inf
+        if sum(woken_s > since_s for woken_s in self._checks.values()) < CHECKS_MAX:
+            self._checks[held.job] = now_s
+            self.wake(held)
+
+    def put_to_sleep(self, run: ReplicatedRun) -> None:
+        """Close the group of a waiting job, once it is whole and has the job's files."""
+        spec, life = run.spec, run.output.life
+        is_new = trio.current_time() < life.since_s + SETTLE_S
+        if is_new or life.phase not in WAITING or spec.options.strict or run.is_ending:
+            return
+        if run.copies.entrust_to_replicas(dict(run.replica.info.blobs)):
+            # Release 0.11.0 takes every dormant job for a queued command, and would wake others.
+            is_plain = kind_of(spec) is JobKind.COMMANDS and not spec.after
+            feature = features.DORMANT if is_plain else features.QUEUE
+            self.hosted.replicas.put_to_sleep(run.replica, feature)

@@ -1,0 +1,269 @@
+"""This peer's admission queue, for scripts and commands alike.
+
+The queue stores nothing: its order follows from the jobs' specs, so a job keeps its place when its
+leader changes. Whenever an offer or a job changes, a *round* compares what is with what should be:
+
+1. It finds out for which waiting jobs this peer is responsible, and which machines fit them.
+2. It starts the jobs whose reservations were granted, and requests the next ones.
+3. It wakes the first `AWAKE_JOBS` jobs, and puts all other waiting jobs to sleep.
+
+A round looks at all open replicas, but only at a few of the dormant ones, which may be thousands.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dht.ticks import next_tick_s
+from grid.peer.queue.plan import Entry, in_order, make_plan
+from grid.peer.queue.starting import Starts, Waiter
+from grid.peer.takeover.replicated_run import ReplicatedRun
+from grid.peer.takeover.successors import WIDEN_S
+from grid.protocol import codec, limits, queueing
+from grid.protocol.errors import NotLeadingError
+from grid.protocol.job import JobId, first_leader
+from grid.protocol.lifecycle import WAITING, Phase, Role
+from grid.protocol.queueing import QueueNote
+from grid.replication.state.events import Noted
+
+if TYPE_CHECKING:
+    from grid.peer.job_registry import HostedJob
+    from grid.peer.queue.dormancy import Dormancy
+    from grid.peer.queue.placement import Placer
+    from grid.peer.wiring import Wiring
+
+AWAKE_JOBS: Final = 8
+"""The number of queued jobs that keep their leader, so that they can start at once."""
+SWEPT_MAX: Final = 128
+"""The number of dormant jobs that are looked at in each `limits.HEARTBEAT_S`."""
+IDLE_S: Final = 4.0
+"""The interval between two rounds while no job waits."""
+PAUSE_S_PER_JOB: Final = 50e-6
+"""A round takes about 2 µs for each queued job. This pause after it leaves the peer its time."""
+
+
+class JobQueue:
+    """The waiting jobs for which this peer is responsible."""
+
+    def __init__(self, placer: Placer, dormancy: Dormancy) -> None:
+        self.starts = Starts(placer, dormancy, self.poke)
+        self._placer, self._offers, self._dormancy = placer, placer.offers, dormancy
+        self._jobs, self._replicas = dormancy.hosted.jobs, dormancy.hosted.replicas
+        self._entries: dict[JobId, Entry] = {}
+        """The jobs that some machine could start. The others hold no place."""
+        self._unswept: list[JobId] = []
+        """The dormant jobs that have yet to be looked at, with the first of the queue last."""
+        self._swept_s = self._widened_s = -math.inf
+        self._changed = trio.Event()
+
+    def declare(self, wiring: Wiring) -> None:
+        """Make rounds in the background."""
+        wiring.task(self._run)
+        # The jobs of a peer that is gone may now be in this queue, and the first must come first.
+        wiring.on_down.append(lambda peer: self._unswept.clear())
+
+    def poke(self) -> None:
+        """Have a round made soon."""
+        self._changed.set()
+
+    def must_queue(self, run: ReplicatedRun) -> bool:
+        """Return True if `admit` would wait for a reservation."""
+        is_exempt = run.replica.job_state.next_stage or self._placer.services.is_throwaway
+        return queueing.queues(run.spec) and not is_exempt
+
+    async def admit(self, run: ReplicatedRun) -> None:
+        """Return when the job may start here. If it moves, sleeps or ends, this is cancelled."""
+        notes = run.replica.job_state.notes
+        if self.must_queue(run):
+            waiter = self.starts.waiters[run.job] = Waiter(run, trio.Event())
+            self.poke()
+            try:
+                await waiter.admitted.wait()
+            finally:
+                del self.starts.waiters[run.job]
+            start = self.starts.under_way.get(run.job)
+            machine = (start and start.machine) or self._jobs.me
+            await run.commit([_note(queueing.read_note(notes), Phase.STARTING, machine)])
+        if (note := queueing.read_note(notes)).phase is not None:
+            run.began_s = time.time() - note.elapsed_s(time.time())
+
+    @contextmanager
+    def detaching(self, job: JobId) -> Iterator[None]:
+        """Keep a job from moving and from sleeping during a `with` block. It may start here."""
+        self.starts.detaching.append(job)
+        try:
+            yield
+        finally:
+            self.starts.detaching.remove(job)
+
+    async def _run(self) -> None:
+        while True:
+            self._changed = trio.Event()
+            is_busy = self._round()
+            await trio.sleep(PAUSE_S_PER_JOB * len(self._entries))
+            with trio.move_on_at(next_tick_s(limits.HEARTBEAT_S if is_busy else IDLE_S)):
+                await self._changed.wait()
+
+    def _round(self) -> bool:
+        """Make one round, and return True if any job waits or starts."""
+        hosted = self._jobs.hosted
+        looked_at = [*(replica.job for replica in self._replicas.all()), *self._sweep()]
+        mine = [hosted[job] for job in looked_at if job in hosted and self._look_at(hosted[job])]
+        if mine or self._entries:
+            self._offers.refresh()
+        for held in mine:
+            self._match(held)
+        self._take_grants()
+        front = self._request() if mine or self._entries or self._offers.has_requests else []
+        for job in front:
+            self._dormancy.wake(hosted[job])
+        for run in list(self._jobs.led.values()):
+            if isinstance(run, ReplicatedRun) and run.job not in front and self._is_idle(run):
+                self._dormancy.put_to_sleep(run)
+        waits = any(held.life.phase in WAITING for held in hosted.values())
+        return waits or bool(self.starts.waiters or self.starts.under_way)
+
+    def _sweep(self) -> list[JobId]:
+        """Return the dormant jobs that are due for a look."""
+        hosted = self._jobs.hosted
+        if trio.current_time() < self._swept_s:
+            return []
+        self._swept_s = next_tick_s(limits.HEARTBEAT_S)
+        if not self._unswept:
+            self._unswept = [job for job, held in hosted.items() if held.dormant is not None]
+            self._unswept.sort(key=lambda job: queueing.rank_of(hosted[job].spec), reverse=True)
+        return [self._unswept.pop() for _ in range(min(SWEPT_MAX, len(self._unswept)))]
+
+    def _look_at(self, held: HostedJob) -> bool:
+        """Wake a dormant job if it needs that. Return True if the job waits here for room."""
+        is_mine = self._is_responsible(held)
+        has_dependencies = held.life.phase is Phase.AWAITING_DEPENDENCIES
+        if held.dormant is not None and held.life.role is Role.DORMANT:
+            if is_mine and has_dependencies and self._dormancy.has_news_of_dependencies(held):
+                self._dormancy.check(held, is_urgent=True)
+            elif self._dormancy.may_be_behind(held) or (
+                is_mine and self._replicas.needs_repair(held.spec, held.dormant.members)
+            ):
+                self._dormancy.check(held, is_urgent=False)
+        if is_mine and not has_dependencies and held.job not in self.starts.under_way:
+            return True
+        self._entries.pop(held.job, None)
+        return False
+
+    def _is_responsible(self, held: HostedJob) -> bool:
+        if waiter := self.starts.waiters.get(held.job):
+            return not waiter.run.is_ending
+        if held.life.phase not in WAITING or self._replicas.awaits_other_replicas(held.job):
+            return False
+        if held.life.role is Role.LEADER:
+            # The run is on its way to `admit`, unless something else holds it up.
+            run = self._jobs.running(held.job)
+            is_held_up = isinstance(run, ReplicatedRun) and (run.is_ending or run.why_waiting())
+            return held.job in self._entries and not is_held_up
+        if held.spec.options.strict:
+            return False
+        # A job keeps its place during an election.
+        is_electing = held.replica is not None and held.replica.leader is None
+        is_mine = self._dormancy.queued_on(held) == self._jobs.me
+        return is_mine or (is_electing and held.job in self._entries)
+
+    def _match(self, held: HostedJob) -> None:
+        """Enter a job into the queue with the machines that could start it, if there are any."""
+        job, spec = held.job, held.spec
+        fitting = self._placer.fitting(spec)
+        machines = self._placer.preferred(fitting, spec)
+        if not self._offers.are_complete and (spec.placement or not machines):
+            return
+        if machines:
+            rank, needs = queueing.rank_of(spec), queueing.needs_of(spec)
+            self._entries[job] = Entry(rank, job, spec.owner, needs, machines)
+            if job not in self.starts.waiters:
+                self._decide(held, Phase.QUEUED)
+            return
+        self._entries.pop(job, None)
+        if fitting:
+            self.starts.begin_unreserved(held)
+        if job not in self.starts.under_way:
+            self._decide(held, Phase.QUEUED if fitting else Phase.AWAITING_MACHINE)
+
+    def _take_grants(self) -> None:
+        """Start each job that has a reservation, on the best machine that has granted one."""
+        offers = self._offers.latest
+        for job in [job for job in self._entries if job not in self._jobs.hosted]:
+            del self._entries[job]
+        for job in [JobId(job) for offer in offers.values() for job in offer.granted]:
+            machines = self._entries[job].machines if job in self._entries else ()
+            granting = [peer for peer in machines if peer in offers and job in offers[peer].granted]
+            if granting:
+                del self._entries[job]
+                # A job that has just moved here must not move on.
+                machine = self._jobs.me if self._jobs.me in granting else granting[0]
+                self.starts.begin(self._jobs.hosted[job], machine)
+
+    def _request(self) -> list[JobId]:
+        """Ask the machines for reservations, and return the jobs at the front of the queue."""
+        queue = in_order(self._entries.values())
+        plan = make_plan(queue, self._offers.latest, self.starts.budget)
+        for job, start in self.starts.under_way.items():
+            if start.machine is not None:
+                plan.requests[start.machine].insert(0, job)
+        self._offers.request(plan.requests)
+        for job in self.starts.waiters:
+            if job in self._entries and job not in plan.placed:
+                self._decide(self._jobs.hosted[job], Phase.QUEUED)
+        return [entry.job for entry in queue[:AWAKE_JOBS]]
+
+    def _decide(self, held: HostedJob, phase: Phase) -> None:
+        """Record why a job waits, and end it if it has waited too long for a machine."""
+        if trio.current_time() > self._widened_s + WIDEN_S:
+            self._widened_s = trio.current_time()
+            self._dormancy.hosted.nursery.start_soon(self._placer.candidates.connect_widely)
+        note, timeout_s = queueing.read_note(held.notes), held.spec.options.timeout_s
+        is_overdue = 0 < timeout_s <= note.elapsed_s(time.time())
+        if (waiter := self.starts.waiters.get(held.job)) is None:
+            held.output.advance(queueing.EVENTS[phase])
+            # Without a time limit, the note can wait until the job wakes for another reason.
+            if held.dormant is not None and timeout_s and (is_overdue or note.phase is not phase):
+                self._dormancy.check(held, is_urgent=True)
+            return
+        run = waiter.run
+        run.advance(queueing.EVENTS[phase])
+        machine = self._sole_machine(run, note)
+        if is_overdue:
+            run.time_out()
+        elif (note.phase, note.machine) != (phase, machine):
+            with suppress(NotLeadingError):
+                run.replica.propose([_note(note, phase, machine)])
+
+    def _sole_machine(self, run: ReplicatedRun, note: QueueNote) -> bytes:
+        """Return the job's submitter if no other machine could run the job, and otherwise b""."""
+        needs, submitter = queueing.needs_of(run.spec), first_leader(run.spec)
+        offers = self._offers.latest
+        others = [offer for peer, offer in offers.items() if peer != submitter]
+        if any(offer.slots and offer.total.covers(needs) for offer in others):
+            return b""
+        # A member that is absent for the moment may fit the job too.
+        are_all_here = all(peer in offers for peer in run.replica.members)
+        return submitter if are_all_here or note.machine == submitter else b""
+
+    def _is_idle(self, run: ReplicatedRun) -> bool:
+        """Return True if the job's leader has nothing to do but wait."""
+        held = self._jobs.hosted.get(run.job)
+        if held is None or run.job in self.starts.detaching or run.job in self.starts.under_way:
+            return False
+        if held.life.phase is Phase.AWAITING_DEPENDENCIES:
+            return not (run.held_up or self._dormancy.has_news_of_dependencies(held))
+        is_noted = queueing.read_note(held.notes).phase is held.life.phase
+        return is_noted and run.job in self.starts.waiters
+
+
+def _note(before: QueueNote, phase: Phase, machine: bytes) -> Noted:
+    now_s = time.time()
+    note = QueueNote(phase, now_s, before.elapsed_s(now_s), machine)
+    return Noted(queueing.NOTE, codec.encode(note))

@@ -1,0 +1,151 @@
+"""Asks the connected machines for reservations, and keeps their latest offers.
+
+Machines are asked only while jobs are queued on this peer. One with a release before 0.12.0 takes
+no reservations, so its offer is made up from the account that it gives for `grid status`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import trio
+
+from dht.core.identity import PeerId
+from dht.supervision import Nursery
+from grid.protocol import features, limits
+from grid.protocol.job import JobId
+from grid.protocol.messages import Offer, Reserve
+from grid.protocol.resources import UNLIMITED_BYTES
+
+if TYPE_CHECKING:
+    from grid.peer.job_registry import JobRegistry
+    from grid.peer.members.inventory import Inventory
+    from grid.peer.wiring import Wiring
+    from grid.transport.mesh import Mesh
+
+REPEAT_S: Final = 4.0
+"""The interval at which an unchanged request is repeated, well within `reserving.LEASE_S`."""
+ANSWER_S: Final = 3.0
+"""Jobs are placed without regard to a machine that has made no offer within this time."""
+
+
+class _Asked(NamedTuple):
+    message: Reserve
+    first_s: float
+    last_s: float
+
+
+@dataclass
+class Offers:
+    """The offers of this machine and of the connected ones."""
+
+    jobs: JobRegistry
+    mesh: Mesh
+    inventory: Inventory
+    nursery: Nursery
+    send: Callable[[PeerId, Reserve], None]
+    """A function that sends a request to a peer, which may be this one."""
+    on_change: Callable[[], None]
+    latest: dict[PeerId, Offer] = field(default_factory=dict, init=False)
+    _asked: dict[PeerId, _Asked] = field(default_factory=dict, init=False)
+    _refreshed_s: float = field(default=0.0, init=False)
+    _heard: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot, init=False)
+
+    def declare(self, wiring: Wiring) -> None:
+        """Receive offers, and forget those of machines that are gone."""
+        wiring.message(Offer, self.heard)
+        wiring.on_down.append(self._forget)
+
+    def heard(self, peer: PeerId, offer: Offer) -> None:
+        """Record a machine's offer, if this peer has asked for it."""
+        if peer in self._asked and self.latest.get(peer) != offer:
+            self.latest[peer] = offer
+            self._heard.unpark_all()
+            self.on_change()
+
+    def _forget(self, peer: PeerId) -> None:
+        self._asked.pop(peer, None)
+        self.latest.pop(peer, None)
+        self.on_change()
+
+    def takes_reservations(self, peer: PeerId) -> bool:
+        """Return True for this peer, and for a connected one that understands `Reserve`."""
+        return peer == self.jobs.me or self.mesh.supports(peer, features.QUEUE)
+
+    @property
+    def are_complete(self) -> bool:
+        """True if every machine that was asked has made an offer, or has had its time for that."""
+        asked_s = [each.first_s for peer, each in self._asked.items() if peer not in self.latest]
+        return all(each + ANSWER_S <= trio.current_time() for each in asked_s)
+
+    async def survey(self) -> None:
+        """Return once the offers are up to date, or after `ANSWER_S`."""
+        self.refresh()
+        with trio.move_on_after(ANSWER_S):
+            while not self.are_complete:
+                await self._heard.park()
+
+    def refresh(self) -> None:
+        """Ask the machines that have not been asked lately, and keep asking all for a while."""
+        now_s = self._refreshed_s = trio.current_time()
+        for peer in (self.jobs.me, *self.mesh.connected()):
+            asked = self._asked.get(peer)
+            if asked is None or (not asked.message.jobs and now_s > asked.last_s + 2 * REPEAT_S):
+                self.latest.pop(peer, None)
+                self._ask(peer, _Asked(Reserve(), now_s, now_s))
+
+    def request(self, requests: Mapping[PeerId, Sequence[JobId]]) -> None:
+        """Ask each machine for these reservations, and give up all others."""
+        now_s, hosted = trio.current_time(), self.jobs.hosted
+        for peer, asked in list(self._asked.items()):
+            offer = self.latest.get(peer, Offer())
+            known = {*offer.pending, *offer.granted, *offer.used}
+            jobs = tuple(job for job in requests.get(peer, ()) if job in hosted)
+            # The offer may predate a request that has left a job out, and so ended its reservation.
+            known.intersection_update(asked.message.jobs)
+            specs = tuple(hosted[job].signed for job in jobs if job not in known)
+            interval_s = REPEAT_S if self.takes_reservations(peer) else limits.HEARTBEAT_S
+            is_needed = jobs or self._refreshed_s > asked.last_s
+            if {*jobs} != {*asked.message.jobs} or (
+                is_needed and now_s >= asked.last_s + interval_s
+            ):
+                self._ask(peer, _Asked(Reserve(jobs, specs), asked.first_s, now_s))
+
+    @property
+    def has_requests(self) -> bool:
+        """True while some machine is asked for a reservation."""
+        return any(asked.message.jobs for asked in self._asked.values())
+
+    def _ask(self, peer: PeerId, asked: _Asked) -> None:
+        self._asked[peer] = asked
+        if self.takes_reservations(peer):
+            self.send(peer, asked.message)
+        elif self.mesh.supports(peer, features.FLOOR):
+            self.nursery.start_soon(self._ask_older_peer, peer)
+        else:
+            self.heard(peer, Offer())
+
+    async def _ask_older_peer(self, peer: PeerId) -> None:
+        """Answer for a peer that takes no reservations: grant one for each of its free slots.
+
+        One is granted even without a free slot. Only tasks take turns on such a machine, so queued
+        jobs would otherwise never get their share of it.
+        """
+        account = await self.inventory.account(peer)
+        if account is None or peer not in self._asked:
+            return
+        free_slots = 0 if account.rests_because else max(1, account.slots - account.busy)
+        granted = self._asked[peer].message.jobs[:free_slots]
+        offer = Offer(
+            slots=account.slots,
+            memory_bytes=account.memory_bytes,
+            gpus=len(account.gpus),
+            tags=account.tags,
+            free_slots=free_slots - len(granted),
+            free_memory_bytes=account.memory_bytes or UNLIMITED_BYTES,
+            free_gpus=len(account.gpus),
+            granted=granted,
+        )
+        self.heard(peer, offer)

@@ -1,0 +1,164 @@
+"""Says which machines could hold a job's reservation, and in which order they are preferred.
+
+A command may run on any machine that accepts its job. A script runs on the job's leader, and moving
+it must neither change its result nor weaken trust. The submitter therefore writes a `Placement`
+into the spec of each detached job. A script without one doesn't queue, and starts at once.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable, Iterable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+import trio
+from msgspec.structs import replace
+
+from dht.core.bounded import BoundedTable
+from dht.core.identity import PeerId
+from grid.peer.takeover.readiness import trial_key
+from grid.protocol import limits, queueing
+from grid.protocol.job import JobKind, JobSpec, Placement, first_leader, kind_of
+from grid.protocol.messages import Offer
+
+if TYPE_CHECKING:
+    from grid.peer.queue.offers import Offers
+    from grid.peer.rest.neighbours import Neighbours
+    from grid.peer.takeover.successors import Candidates
+    from grid.worker.workspace import Services
+
+UNABLE_S: Final = 30.0
+"""A machine that can't start a job is passed over for this long, for all jobs like that one."""
+
+
+@dataclass
+class Placer:
+    """Matches jobs with the machines' offers."""
+
+    offers: Offers
+    services: Services
+    candidates: Candidates
+    neighbours: Neighbours
+    may_help: Callable[[PeerId, JobSpec], bool]
+    """A function that returns True if a peer may run a job's tasks."""
+    _unable_until_s: BoundedTable[Hashable, float] = field(
+        default_factory=lambda: BoundedTable(limits.JOBS_KNOWN_MAX), init=False
+    )
+
+    async def place(self, spec: JobSpec, script_on: str) -> JobSpec:
+        """Return a new detached job's spec with its placement, given the value of `--script-on`.
+
+        A script that no machine could ever hold gets none. That is decided only here, or a whole
+        queue would start on the wrong machine whenever the right one restarts.
+        """
+        if kind_of(spec) not in (JobKind.SCRIPT, JobKind.COMMANDS):
+            return spec
+        await self.offers.survey()
+        if kind_of(spec) is JobKind.COMMANDS:
+            stays = _must_stay(spec) or script_on == "here"
+            return spec if stays else replace(spec, placement=Placement())
+        placed = replace(spec, placement=self._placement(spec, script_on))
+        if not self._could_hold(placed):
+            await self.candidates.connect_widely()
+            await self.offers.survey()
+        return placed if self._could_hold(placed) else spec
+
+    def _could_hold(self, spec: JobSpec) -> bool:
+        # A desk rests while its user types, and has no objection to that user's own scripts.
+        resting = [self.services.me] if self.services.slots.rests_because else []
+        return any(peer not in resting for peer in self.fitting(spec))
+
+    def _placement(self, spec: JobSpec, script_on: str) -> Placement:
+        services = self.services
+        if script_on == "here" or spec.options.replicas == 1:
+            return Placement(services.me)
+        if script_on == "any":
+            return Placement()
+        if _must_stay(spec) or not self.neighbours.profile.trust.policy.sandbox:
+            # In a group of two, the other machine takes a job over when its user detaches.
+            other = PeerId(spec.replicas[-1])
+            is_pair = len(spec.replicas) == 2 and not spec.options.strict
+            moves = is_pair and not self.neighbours.reluctance(other, spec)
+            return Placement(other if moves else services.me)
+        tags = sorted(services.slots.tags) if spec.options.network else []
+        secrets = tuple(tag for tag in tags if tag.startswith("secret:"))
+        return Placement(shares=tuple(share.text for share in services.shares), tags=secrets)
+
+    def fitting(self, spec: JobSpec) -> list[PeerId]:
+        """Return the machines that could hold the job's reservation, now or once they are free."""
+        needs, offers = queueing.needs_of(spec), self.offers.latest
+        if spec.placement is None or kind_of(spec) is JobKind.COMMANDS:
+            allowed = [peer for peer in offers if self.may_help(peer, spec)]
+        else:
+            allowed = self._hosts(spec, spec.placement)
+        return [peer for peer in allowed if offers[peer].slots and offers[peer].total.covers(needs)]
+
+    def _hosts(self, spec: JobSpec, placement: Placement) -> list[PeerId]:
+        """Return the machines on which a script may start."""
+        offers = self.offers.latest
+        hosts = [peer for peer in offers if _meets(peer, offers[peer], placement)]
+        if placement.tags:
+            # A machine shows its secrets only to jobs that it trusts.
+            hosts = [peer for peer in hosts if self._is_owners(peer, spec)]
+        home = placement.on or first_leader(spec)
+        is_gone = home != self.services.me and home not in self.candidates.mesh.connected()
+        if is_gone and not any(offers[peer].slots for peer in hosts):
+            # The job must outlive its submitter, so any machine may take it over.
+            hosts = list(offers)
+        return [peer for peer in hosts if self.may_lead(peer, spec)]
+
+    def may_lead(self, peer: PeerId, spec: JobSpec) -> bool:
+        """Return True if a waiting job may be moved to this peer."""
+        return self.offers.takes_reservations(peer) and self.candidates.may_run(peer, spec)
+
+    def preferred(self, peers: Iterable[PeerId], spec: JobSpec) -> tuple[PeerId, ...]:
+        """Return those of `peers` that have not failed to start such a job, the best one first."""
+        submitter, key, now_s = first_leader(spec), trial_key(spec), trio.current_time()
+
+        def order(peer: PeerId) -> tuple[int, ...]:
+            # A detached job avoids its submitter, which may be closed. Others start soonest here.
+            is_avoided = peer == submitter if spec.placement else peer != self.services.me
+            return (
+                not self.offers.takes_reservations(peer),
+                is_avoided,
+                self.neighbours.reluctance(peer, spec),
+                not self._is_owners(peer, spec),
+                peer not in spec.replicas,
+                -self.offers.latest[peer].free_slots,
+            )
+
+        able = [peer for peer in peers if self._unable_until_s.get((peer, key), -math.inf) < now_s]
+        return tuple(sorted(able, key=order))
+
+    def note_unable(self, peer: PeerId, spec: JobSpec) -> None:
+        """Record that a machine can't start the job."""
+        self._unable_until_s.renew((peer, trial_key(spec)), trio.current_time() + UNABLE_S)
+
+    def _is_owners(self, peer: PeerId, spec: JobSpec) -> bool:
+        if peer == self.services.me:
+            return self.neighbours.profile.membership.owner == spec.owner
+        hello = self.candidates.mesh.hello(peer)
+        return hello is not None and hello.chain[-1].owner == spec.owner
+
+
+def _must_stay(spec: JobSpec) -> bool:
+    """Return True if the job's options say that its user doesn't trust every leader."""
+    return bool(spec.options.verify) or spec.options.replicas == 1
+
+
+def _meets(peer: PeerId, offer: Offer, placement: Placement) -> bool:
+    if placement.on:
+        return peer == placement.on
+    has_shares = all(_has_share(offer, share) for share in placement.shares)
+    return has_shares and all(tag in offer.tags for tag in placement.tags)
+
+
+def _has_share(offer: Offer, wanted: str) -> bool:
+    """Return True if a machine shares this folder or one above it, with at least its rights."""
+    for share in offer.shares:
+        folder = share.removesuffix(":rw").rstrip("/")
+        has_rights = share.endswith(":rw") or not wanted.endswith(":rw")
+        if has_rights and f"{wanted.removesuffix(':rw')}/".startswith(f"{folder}/"):
+            return True
+    return False

@@ -1,0 +1,109 @@
+"""Decides which machines this peer asks to reserve resources for which of its waiting jobs.
+
+A job for which some machine has room is requested there alone. For the others it is not known which
+machine will be free first, so the next job of each owner is requested on all of them, and the first
+grant wins. Sparrow calls this late binding. Jobs that lack different resources wait side by side,
+so one that waits for a GPU doesn't keep a later one from its turn for a core.
+
+The plan is made afresh from the machines' latest offers, and nothing of it is remembered.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Mapping
+from dataclasses import dataclass, field
+from itertools import zip_longest
+from typing import Final, NamedTuple
+
+from dht.core.identity import PeerId
+from grid.protocol.job import JobId
+from grid.protocol.messages import Offer
+from grid.protocol.resources import Resources
+
+REQUESTS_MAX: Final = 32
+"""The most waiting jobs for which one machine is asked. An owner needs at most three of them."""
+
+
+class Entry(NamedTuple):
+    """A job in the queue. Entries sort by their place among their owner's jobs."""
+
+    rank: tuple[int, float]
+    job: JobId
+    owner: bytes
+    needs: Resources
+    machines: tuple[PeerId, ...]
+    """The machines that could hold the job, with the preferred one first."""
+
+
+@dataclass
+class Plan:
+    """The jobs for which each machine is asked."""
+
+    requests: defaultdict[PeerId, list[JobId]] = field(default_factory=lambda: defaultdict(list))
+    placed: dict[JobId, PeerId] = field(default_factory=dict)
+    """The requests that their machines are expected to grant at once."""
+
+
+def in_order(entries: Iterable[Entry]) -> list[Entry]:
+    """Return the entries in the order of the queue, in which the owners take turns."""
+    by_owner: defaultdict[bytes, list[Entry]] = defaultdict(list)
+    for entry in sorted(entries):
+        by_owner[entry.owner].append(entry)
+    return [entry for turn in zip_longest(*by_owner.values()) for entry in turn if entry]
+
+
+def make_plan(queue: Iterable[Entry], offers: Mapping[PeerId, Offer], starts_max: int) -> Plan:
+    """Return the requests for an ordered queue. At most `starts_max` jobs are placed."""
+    planner = _Planner(offers)
+    # If nothing was requested for a job, the same holds for a later one with no less memory.
+    hopeless: dict[Hashable, int] = {}
+    for entry in queue:
+        if len(planner.plan.placed) >= starts_max:
+            break
+        kind = entry.owner, entry.needs.cpus, entry.needs.gpus, entry.machines
+        if entry.needs.memory_bytes < hopeless.get(kind, math.inf) and not planner.request(entry):
+            hopeless[kind] = entry.needs.memory_bytes
+    return planner.plan
+
+
+class _Planner:
+    def __init__(self, offers: Mapping[PeerId, Offer]) -> None:
+        self.plan = Plan()
+        self._offers = offers
+        self._rooms = {peer: offer.room for peer, offer in offers.items()}
+        self._awaited: set[Hashable] = set()
+        """Each item is a machine, an owner, and a resource for which a job of theirs waits."""
+
+    def request(self, entry: Entry) -> bool:
+        """Add the requests for one job. Return False if earlier jobs leave it nothing to ask."""
+        full: dict[PeerId, Hashable] = {}
+        is_requested = False
+        for peer in entry.machines:
+            offer = self._offers.get(peer)
+            if offer is None or len(self.plan.requests[peer]) >= REQUESTS_MAX:
+                continue
+            needs = entry.needs.within(offer.slots)
+            if entry.job in offer.used:
+                # The machine forgets a used reservation once it is left out of a request.
+                is_requested = True
+            elif shortage := self._rooms[peer].shortage(needs):
+                full[peer] = peer, entry.owner, shortage
+            else:
+                is_requested = True
+                self.plan.requests[peer].append(entry.job)
+                self._rooms[peer] = self._rooms[peer].minus(needs)
+                # A machine that leaves a request pending is keeping its room for another job.
+                if entry.job not in offer.pending:
+                    self.plan.placed[entry.job] = peer
+                    return True
+        peers = [peer for peer, awaited in full.items() if awaited not in self._awaited]
+        if entry.needs.cpus > 1:
+            # A machine holds free slots back for such a job, which one machine is enough to do.
+            peers.sort(key=lambda peer: entry.job not in self._offers[peer].pending)
+            del peers[1:]
+        for peer in peers:
+            self._awaited.add(full[peer])
+            self.plan.requests[peer].append(entry.job)
+        return is_requested or bool(peers)

@@ -1,0 +1,118 @@
+"""Tells the user of `grid submit -d` whether the job runs, waits or has failed, and why."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import trio
+from msgspec.structs import replace
+
+from dht.core.identity import PeerId
+from grid.ipc.control_client import ControlError
+from grid.ipc.phrases import plural, series
+from grid.protocol import queueing
+from grid.protocol.job import (
+    CANCELLED,
+    FINISHED,
+    JobKind,
+    JobSpec,
+    Outcome,
+    Placement,
+    first_leader,
+    kind_of,
+)
+from grid.protocol.lifecycle import BEGUN, Phase
+from grid.scheduler.obstacles import in_words
+
+if TYPE_CHECKING:
+    from grid.peer.job_registry import HostedJob
+    from grid.peer.jobs.queries import JobQueries
+    from grid.peer.queue.placement import Placer
+
+START_S: Final = 5.0
+"""The command waits this long for a job that is starting. Installing packages may take longer."""
+CRASH_S: Final = 0.5
+"""It then watches a script for this long, in which a mistyped name has usually ended it."""
+LAST_LINE_BYTES_MAX: Final = 300
+"""This much of the end of a failed script's stderr is searched for its error."""
+ANYWHERE: Final = "To let it run on any machine, add: --script-on any"
+
+
+class Report(NamedTuple):
+    """The words that follow the job's name in a sentence, and further lines."""
+
+    status: str
+    notes: list[str]
+
+
+async def report(held: HostedJob, script_on: str, placer: Placer, queries: JobQueries) -> Report:
+    """Wait briefly until a new job has started or has found its place, and describe it."""
+    with trio.move_on_after(START_S):
+        while held.life.phase is Phase.STARTING:
+            await held.output.updated.park()
+    with trio.move_on_after(CRASH_S):
+        while held.life.phase in BEGUN and kind_of(held.spec) is JobKind.SCRIPT:
+            await held.output.updated.park()
+    notes = _placement_notes(placer, held.spec, script_on, waits=held.life.phase is Phase.QUEUED)
+    if held.life.phase in (Phase.AWAITING_MACHINE, Phase.INTERRUPTED):
+        with trio.move_on_after(START_S), suppress(ControlError):
+            explanation, _ = await queries.ask(held.job, "explain", {})
+            # The first reason only repeats the status.
+            notes += [f"warning: {reason.text}" for reason in explanation.reasons[1:]]
+    return Report(_status(held, placer), notes)
+
+
+def _status(held: HostedJob, placer: Placer) -> str:
+    if held.output.outcome is not None:
+        return _ending(held, held.output.outcome)
+    match held.life.phase:
+        case Phase.AWAITING_DEPENDENCIES:
+            steps = held.pending_dependencies() or held.spec.after
+            return f"waits for {series(step.name for step in steps)}"
+        case Phase.QUEUED:
+            ahead = placer.candidates.jobs.count_ahead(held)
+            return f"is queued behind {plural(ahead, 'job')}" if ahead else "is queued, and is next"
+        case Phase.AWAITING_MACHINE if not placer.fitting(held.spec):
+            return f"waits for a machine with {in_words(queueing.needs_of(held.spec)) or 'slots'}"
+        case Phase.AWAITING_MACHINE | Phase.INTERRUPTED:
+            return "waits for a machine that can start it"
+        case Phase.STARTING:
+            return "is starting"
+    machine = queueing.read_note(held.notes).machine or (held.replica and held.replica.leader)
+    return f"is running on {placer.services.name_of(PeerId(machine))}" if machine else "is running"
+
+
+def _ending(held: HostedJob, outcome: Outcome) -> str:
+    if outcome.state in (FINISHED, CANCELLED):
+        return "is done" if outcome.state == FINISHED else "was cancelled"
+    stderr, lines = held.output.stderr, []
+    with suppress(OSError):
+        end = stderr.read(max(0, stderr.length - LAST_LINE_BYTES_MAX), LAST_LINE_BYTES_MAX)
+        lines = end.decode(errors="replace").strip().splitlines()
+    why = outcome.error or ": ".join([f"exit status {outcome.exit_code}", *lines[-1:]])
+    return f"has failed: {why}"
+
+
+def _placement_notes(placer: Placer, spec: JobSpec, script_on: str, *, waits: bool) -> list[str]:
+    """Return the lines that tell a detached script's user where it can't run, and why."""
+    if kind_of(spec) is not JobKind.SCRIPT:
+        return []
+    anywhere = replace(spec, placement=Placement())
+    elsewhere = [] if script_on or spec.options.replicas == 1 else placer.fitting(anywhere)
+    if spec.placement is None:
+        wanted = in_words(queueing.needs_of(spec)) or "a working slot"
+        text = (
+            f"warning: no machine that may run the script has {wanted}, so it starts at once "
+            "without that. Its tasks wait for a machine that fits them"
+        )
+        has_choice = any(peer != first_leader(spec) for peer in elsewhere)
+        return [f"{text}. {ANYWHERE}" if has_choice else text]
+    if not waits or len(elsewhere) <= len(placer.fitting(spec)):
+        return []
+    if spec.placement.on:
+        why = "the job has --verify" if spec.options.verify else "this machine has no sandbox"
+        where = f"{placer.services.name_of(PeerId(spec.placement.on))}, because {why}"
+    else:
+        where = "a machine that has this one's shared folders and secrets"
+    return [f"the script waits for {where}. {ANYWHERE}"]

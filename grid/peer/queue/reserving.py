@@ -1,0 +1,132 @@
+"""Reserves this machine's resources for the jobs in other peers' queues, and in its own.
+
+A request lists all that its sender wants here, and replaces the previous one. A reservation lasts
+for as long as any peer lists its job, so it survives the job's move to another leader. Each peer
+that has asked gets this machine's `Offer` again whenever that changes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dht.core.identity import PeerId
+from dht.ticks import next_tick
+from grid.protocol import limits, queueing
+from grid.protocol.job import JobId, JobSpec, SignedSpec
+from grid.protocol.messages import RESERVATIONS_MAX, Offer, Reserve
+from grid.worker.sharing.reservations import Reservation, State
+from grid.worker.sharing.turns import Party
+
+if TYPE_CHECKING:
+    from grid.peer.members.profile import Profile
+    from grid.peer.wiring import Wiring
+    from grid.worker.workspace import Services
+
+LEASE_S: Final = 20.0
+"""A request lapses if it is not repeated for this long, because its sender may be frozen."""
+
+
+@dataclass
+class _Request:
+    jobs: tuple[bytes, ...]
+    until_s: float
+    answer: Offer | None = None
+
+
+@dataclass
+class Reserving:
+    """The requests that peers have made to this machine."""
+
+    services: Services
+    profile: Profile
+    open_spec: Callable[[SignedSpec], tuple[JobId, JobSpec]]
+    send: Callable[[PeerId, Offer], None]
+    """A function that sends an offer to a peer, which may be this one."""
+    _requests: dict[PeerId, _Request] = field(default_factory=dict, init=False)
+    _states: list[State] = field(default_factory=list, init=False)
+    """The states of the reservations when the offer was last sent."""
+    _asked: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot, init=False)
+
+    def declare(self, wiring: Wiring) -> None:
+        """Handle requests, and report grants at once and other changes regularly."""
+        wiring.message(Reserve, self.reserve)
+        wiring.on_down.append(self._forget)
+        wiring.task(self._run)
+        self.services.slots.on_free.append(self._report_grants)
+
+    def reserve(self, peer: PeerId, message: Reserve) -> None:
+        """Replace a peer's request. Raises as `open_spec` does."""
+        slots = self.services.slots
+        reservations = slots.reservations.by_job
+        for job, spec in [self.open_spec(signed) for signed in message.specs]:
+            is_refused = self.services.refusal(spec) or job in self.profile.jobs.archived
+            if not is_refused and job not in reservations and len(reservations) < RESERVATIONS_MAX:
+                needs = queueing.needs_of(spec).within(slots.total)
+                reservations[job] = Reservation(Party.of(job, spec), needs, queueing.rank_of(spec))
+        # This peer's own scripts keep their reservations even if the peer stalls.
+        lease_s = math.inf if peer == self.services.me and message.jobs else LEASE_S
+        self._requests[peer] = _Request(message.jobs, trio.current_time() + lease_s)
+        self._asked.unpark_all()
+        self._settle()
+
+    def _forget(self, peer: PeerId) -> None:
+        if self._requests.pop(peer, None):
+            self._settle()
+
+    def _settle(self) -> None:
+        """End the reservations that nobody wants, and grant those whose turn has come."""
+        slots = self.services.slots
+        wanted = {job for request in self._requests.values() for job in request.jobs}
+        for job in list(slots.reservations.by_job):
+            if job not in wanted:
+                slots.reservations.remove(job)
+        slots.fill()
+        self._report()
+
+    async def _run(self) -> None:
+        while True:
+            if not self._requests:
+                await self._asked.park()
+            await next_tick(limits.HEARTBEAT_S)
+            for peer, request in list(self._requests.items()):
+                if request.until_s < trio.current_time():
+                    self._forget(peer)
+            self._report()
+
+    def _report_grants(self) -> None:
+        reservations = self.services.slots.reservations.by_job
+        if reservations and self._states != [each.state for each in reservations.values()]:
+            self._report()
+
+    def _report(self) -> None:
+        self._states = [each.state for each in self.services.slots.reservations.by_job.values()]
+        offer = self._offer()
+        for peer, request in self._requests.items():
+            if request.answer != offer:
+                request.answer = offer
+                self.send(peer, offer)
+
+    def _offer(self) -> Offer:
+        slots, room = self.services.slots, self.services.slots.room
+
+        def jobs_in(state: State) -> tuple[bytes, ...]:
+            return tuple(each.party.job for each in slots.reservations.in_state(state))
+
+        return Offer(
+            slots=0 if self.profile.leaving else slots.total,
+            memory_bytes=slots.memory_bytes,
+            gpus=len(slots.gpus.devices),
+            tags=tuple(sorted(slots.tags)),
+            free_slots=room.cpus,
+            free_memory_bytes=room.memory_bytes,
+            free_gpus=float(room.gpus),
+            shares=tuple(share.text for share in self.services.shares),
+            pending=jobs_in(State.PENDING),
+            granted=jobs_in(State.GRANTED) + jobs_in(State.YIELDING),
+            used=jobs_in(State.USED),
+        )

@@ -1,0 +1,237 @@
+"""Takes a job from the grant of its reservation to its start.
+
+1. The job is woken, and this peer becomes its leader.
+2. The machine that has granted the reservation shows that it can start the job.
+3. A detached job moves to that machine, whose own queue finds the reservation and starts the job.
+   Any other job starts here, and that machine steals its first task.
+4. The reservation is kept until the job's tasks have taken its place, or the job has ended.
+
+Each step may be given up, and the job then has its old place in the queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import trio
+
+from dht.core.backoff import Backoff
+from dht.core.identity import PeerId
+from grid.peer.asking import try_request
+from grid.peer.takeover.readiness import PREPARING, READY, trial_key
+from grid.peer.takeover.replicated_run import ReplicatedRun
+from grid.peer.takeover.successors import ANSWER_S, PAUSE_S_MIN, RECRUIT_S, SILENT_S
+from grid.protocol import limits, queueing
+from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, kind_of
+from grid.protocol.lifecycle import BEGUN, Event, Phase
+from grid.protocol.messages import Prepare, Prepared
+
+if TYPE_CHECKING:
+    from grid.peer.job_registry import HostedJob
+    from grid.peer.queue.dormancy import Dormancy
+    from grid.peer.queue.placement import Placer
+
+STARTING_MAX: Final = 8
+"""The number of jobs that this peer starts at a time."""
+STARTING_S: Final = 10.0
+"""A start that takes longer, as an installation of packages does, no longer delays others."""
+ELECTION_S: Final = 30.0
+"""A reservation waits this long for its job's next leader, who may have to open a branch."""
+UNRESERVED: Final = (
+    "warning: no machine that has the resources for the job can start it, so its script runs on "
+    "{} without them. See: grid explain"
+)
+
+
+class Waiter(NamedTuple):
+    """A run that waits in the queue, and the event that lets it start."""
+
+    run: ReplicatedRun
+    admitted: trio.Event
+
+
+class Start(NamedTuple):
+    """A job that has left the queue, and still needs its reservation."""
+
+    held: HostedJob
+    machine: PeerId | None
+    """The machine with the reservation, or None if the job starts without one."""
+    since_s: float
+
+
+@dataclass
+class Starts:
+    """The jobs that this peer is starting, and the scripts that run here on a reservation."""
+
+    placer: Placer
+    dormancy: Dormancy
+    on_change: Callable[[], None]
+    waiters: dict[JobId, Waiter] = field(default_factory=dict, init=False)
+    under_way: dict[JobId, Start] = field(default_factory=dict, init=False)
+    detaching: list[JobId] = field(default_factory=list, init=False)
+    """The jobs that must keep their leader, because only that can tell when they are copied."""
+
+    @property
+    def budget(self) -> int:
+        """The number of further jobs that may begin to start."""
+        since_s = trio.current_time() - STARTING_S
+        recent = [start.held for start in self.under_way.values() if start.since_s > since_s]
+        return STARTING_MAX - sum(held.life.phase not in BEGUN for held in recent)
+
+    def begin(self, held: HostedJob, machine: PeerId | None) -> None:
+        """Start a job for which `machine` has granted a reservation."""
+        start = self.under_way[held.job] = Start(held, machine, trio.current_time())
+        self.dormancy.hosted.nursery.start_soon(self._start, start)
+
+    def begin_unreserved(self, held: HostedJob) -> None:
+        """Start a job here that none of the machines which fit it can start.
+
+        It then runs, or fails with their reasons. Jobs that are alike do so one at a time.
+        """
+        others = [start.held.spec for start in self.under_way.values() if start.machine is None]
+        if self.budget > 0 and trial_key(held.spec) not in map(trial_key, others):
+            self.begin(held, None)
+
+    def moves_to(self, machine: PeerId, spec: JobSpec) -> bool:
+        """Return True if a job whose reservation is on `machine` must be led there."""
+        placer = self.placer
+        if spec.placement is None or machine == placer.services.me:
+            return False
+        if kind_of(spec) is not JobKind.COMMANDS:
+            return True
+        is_submitter = machine == first_leader(spec)
+        is_reluctant = placer.neighbours.reluctance(machine, spec)
+        return placer.may_lead(machine, spec) and not (is_submitter or is_reluctant)
+
+    async def _start(self, start: Start) -> None:
+        held, machine, _ = start
+        try:
+            if (waiter := await self._lead(held)) is None:
+                return
+            run = waiter.run
+            run.advance(Event.ADMITTED)
+            if machine is None:
+                if kind_of(run.spec) is JobKind.SCRIPT and not run.readiness.is_in_doubt(run.job):
+                    text = UNRESERVED.format(self.placer.services.name)
+                    if notice := run.notice("unreserved", [text]):
+                        await run.commit(notice)
+            elif not await self._prepare(run, machine):
+                return
+            elif self.moves_to(machine, run.spec):
+                await self._move(held, run, machine)
+                return
+            waiter.admitted.set()
+            await self._keep_reservation(run, machine)
+        finally:
+            del self.under_way[held.job]
+            self.on_change()
+
+    async def _lead(self, held: HostedJob) -> Waiter | None:
+        """Return the job's waiting run here, or None if this peer doesn't become its leader."""
+        me, pause = self.placer.services.me, _pauses()
+        with trio.move_on_after(ELECTION_S):
+            while held.job not in self.waiters or self.waiters[held.job].run.abandoned:
+                replica = held.replica
+                has_leader = replica and replica.leader != me and replica.loop.hears_leader()
+                if has_leader or not self._is_pending(held):
+                    return None
+                self.dormancy.wake(held)
+                await pause()
+            return self.waiters[held.job]
+        return None
+
+    def _is_pending(self, held: HostedJob) -> bool:
+        is_hosted = self.dormancy.hosted.jobs.hosted.get(held.job) is held
+        return is_hosted and held.life.phase not in (*BEGUN, Phase.ENDED)
+
+    def _may_go_on(self, run: ReplicatedRun, machine: PeerId) -> bool:
+        """Return True while the job is led here, and the machine has its reservation."""
+        offer = self.placer.offers.latest.get(machine)
+        return offer is not None and run.job in offer.granted and not _is_over(run)
+
+    async def _prepare(self, run: ReplicatedRun, machine: PeerId) -> bool:
+        """Return True once `machine` has shown that it can start the job."""
+        pause, heard_s = _pauses(), trio.current_time()
+        while self._may_go_on(run, machine):
+            answer = await self._ask_if_ready(run, machine)
+            if answer == READY:
+                return self._may_go_on(run, machine)
+            if answer == PREPARING:
+                heard_s = trio.current_time()
+            elif answer is not None or trio.current_time() > heard_s + SILENT_S:
+                self.placer.note_unable(machine, run.spec)
+                return False
+            await pause()
+        return False
+
+    async def _ask_if_ready(self, run: ReplicatedRun, machine: PeerId) -> Prepared | None:
+        if machine != self.placer.services.me:
+            request = Prepare(run.job, run.key)
+            return await try_request(run.candidates.mesh, machine, request, ANSWER_S, Prepared)
+        # Here the start itself is the trial, unless one has failed.
+        is_in_doubt = run.readiness.is_in_doubt(run.job)
+        return run.readiness.check(run.job, run.spec, run.key) if is_in_doubt else READY
+
+    async def _move(self, held: HostedJob, run: ReplicatedRun, machine: PeerId) -> None:
+        """Make `machine` the job's leader, and return once it has started the job."""
+        replica, pause, before = run.replica, _pauses(), queueing.read_note(held.notes)
+        while run.job in self.detaching and self._may_go_on(run, machine):
+            await pause()
+        await run.await_copies()
+        deadline_s, pause = trio.current_time() + RECRUIT_S, _pauses()
+        while self._may_go_on(run, machine):
+            if trio.current_time() > deadline_s:
+                self.placer.note_unable(machine, run.spec)
+                break
+            if machine in replica.voters:
+                await run.hand_over([machine])
+            else:
+                replica.recruit = machine
+                replica.upkeep.unpark_all()
+            await pause()
+        replica.recruit = None
+        with trio.move_on_after(STARTING_S):
+            while run.abandoned and replica.leader in (None, machine):
+                note = queueing.read_note(held.notes)
+                if replica.closed.is_set() or (note != before and note.phase is Phase.STARTING):
+                    return
+                await pause()
+
+    async def _keep_reservation(self, run: ReplicatedRun, machine: PeerId | None) -> None:
+        """Return when the job no longer needs its reservation."""
+        pause, is_script = _pauses(), kind_of(run.spec) is not JobKind.COMMANDS
+        while not _is_over(run) and run.search is None and not _has_slot(run):
+            if machine is not None and not self._may_go_on(run, machine):
+                return
+            # The script's tasks may need another machine, whose own script waits for this one.
+            if is_script and run.replica.job_state.next_stage:
+                return
+            if run.helpers is not None and machine in run.helpers.reasons:
+                self.placer.note_unable(machine, run.spec)
+                return
+            await pause()
+
+
+def _pauses() -> Callable[[], Awaitable[None]]:
+    """Return a function that sleeps between two looks, briefly at first."""
+    backoff = Backoff(PAUSE_S_MIN / 4, limits.HEARTBEAT_S / 2)
+
+    async def pause() -> None:
+        await trio.sleep(backoff.take())
+
+    return pause
+
+
+def _is_over(run: ReplicatedRun) -> bool:
+    return run.abandoned or run.is_concluding or run.output.outcome is not None
+
+
+def _has_slot(run: ReplicatedRun) -> bool:
+    """Return True while one of the job's tasks runs here, or another machine has taken one."""
+    if run.scheduler is None or run.place is None or run.helpers is None:
+        return False
+    claims = run.scheduler.claims
+    helpers = filter(run.helpers.is_set_up, claims.peers())
+    return bool(run.place.runner.busy or any(map(claims.total, helpers)))

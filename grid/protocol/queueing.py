@@ -1,0 +1,85 @@
+"""Says which jobs wait in the admission queue, and what a job's log records about its wait.
+
+The record is a note, which earlier releases store without reading it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, TypeAlias
+
+from grid.protocol import codec
+from grid.protocol.job import JobKind, JobSpec, first_leader, kind_of
+from grid.protocol.lifecycle import Event, Phase
+from grid.protocol.resources import Resources
+
+NOTE: Final = "queue"
+"""The key of the note that holds a `QueueNote`."""
+DEPENDENCIES_NOTE: Final = "after"
+"""The key of the note that a leader writes once the jobs of `--after` have ended."""
+EVENTS: Final = {
+    Phase.QUEUED: Event.NO_ROOM,
+    Phase.AWAITING_MACHINE: Event.NO_MACHINE_FITS,
+    Phase.STARTING: Event.ADMITTED,
+}
+"""The phases that the queue decides on, and the event that leads to each."""
+Notes: TypeAlias = Mapping[str, bytes]
+
+
+class QueueNote(codec.Struct, frozen=True):
+    """The queue's latest decision about a job."""
+
+    phase: Phase | None = None
+    since_s: codec.Time = 0.0
+    """The Unix time of the decision."""
+    counted_s: codec.Time = 0.0
+    """The part of `--timeout` that had been used up by then."""
+    machine: bytes = b""
+    """The machine with the job's reservation. While the job waits, it is the submitter if no other
+    machine fits the job, and otherwise b"".
+    """
+
+    def elapsed_s(self, now_s: float) -> float:
+        """Return the time that counts towards `--timeout`. Time behind other jobs does not."""
+        if self.phase in (None, Phase.QUEUED):
+            return self.counted_s
+        return self.counted_s + max(0.0, now_s - self.since_s)
+
+
+def read_note(notes: Notes) -> QueueNote:
+    """Return the queue's note among those of a log. It has no phase if there is none."""
+    try:
+        return codec.decode(notes[NOTE], QueueNote)
+    except (KeyError, codec.CodecError):
+        return QueueNote()
+
+
+def queues(spec: JobSpec) -> bool:
+    """Return True if the job needs a reservation to start, as long as it has made no call."""
+    return spec.placement is not None or kind_of(spec) is JobKind.COMMANDS
+
+
+def needs_of(spec: JobSpec) -> Resources:
+    """Return the resources that the job reserves, which are those of one of its tasks."""
+    options = spec.options
+    return Resources(max(1, options.cpus), options.memory_bytes, spec.gpus, frozenset(options.tags))
+
+
+def rank_of(spec: JobSpec) -> tuple[int, float]:
+    """Return the job's sort key among its owner's jobs. It is the same on every peer."""
+    return -spec.priority, spec.created_s
+
+
+def noted_event(spec: JobSpec, notes: Notes) -> Event:
+    """Return the latest event that the notes show of a job that is not known to run."""
+    if (phase := read_note(notes).phase) in EVENTS:
+        return EVENTS[phase]
+    if spec.after and DEPENDENCIES_NOTE not in notes:
+        return Event.DEPENDENCY_PENDING
+    return Event.DEPENDENCIES_ENDED
+
+
+def was_left_to_others(spec: JobSpec, notes: Notes, me: bytes) -> bool:
+    """Return True if `me` has submitted a job without calls that another machine may start."""
+    waits = queues(spec) or noted_event(spec, notes) is Event.DEPENDENCY_PENDING
+    return waits and first_leader(spec) == me and read_note(notes).machine != me

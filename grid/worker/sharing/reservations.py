@@ -1,0 +1,154 @@
+"""Keeps some of this machine's resources for jobs that are about to start, and for their scripts.
+
+A queued job has neither tasks nor processes. Its *reservation* competes in `Slots` as one task of
+the job would, so owners' shares and priorities hold between queued and running jobs alike.
+
+- A granted reservation ends when a task of its job could use it, and that task is served first. A
+  script therefore never keeps its own tasks from running.
+- A job that fits may overtake one that doesn't, which is called backfilling. After `OVERTAKES_MAX`
+  times, resources are held back for the larger job as they are for a large task.
+- A job that holds nothing always wins its turn against its owner's running jobs, so a whole queue
+  would start, one job after another. `STARVED_MAX` prevents that.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from grid.protocol.resources import Resources
+from grid.worker.sharing.gpus import Gpus, Lease
+from grid.worker.sharing.turns import Demand, Party
+
+OVERTAKES_MAX: Final = 8
+"""The number of later jobs that may start here before a job for which there is no room yet."""
+STARVED_MAX: Final = 4
+"""An owner's next job waits while this many of their started jobs have no slot for their tasks."""
+NOTHING: Final = Resources(cpus=0)
+
+
+class State(Enum):
+    """The states of a reservation, in their order."""
+
+    PENDING = auto()
+    GRANTED = auto()
+    YIELDING = auto()
+    """The job has a task here, which has yet to start."""
+    USED = auto()
+
+
+@dataclass(slots=True, eq=False)
+class Reservation:
+    """One job's request for the resources of one task."""
+
+    party: Party
+    needs: Resources
+    rank: tuple[int, float]
+    state: State = State.PENDING
+    lease: Lease | None = None
+    overtakes: int = 0
+    granted_s: float = 0.0
+
+
+class Reservations:
+    """The reservations on this machine. Call `Slots.fill` after adding or removing one."""
+
+    def __init__(self, gpus: Gpus) -> None:
+        self.by_job: dict[bytes, Reservation] = {}
+        self._gpus = gpus
+
+    def in_state(self, state: State) -> list[Reservation]:
+        """Return the reservations in this state."""
+        return [each for each in self.by_job.values() if each.state is state]
+
+    def held_by(self, job: bytes) -> Resources:
+        """Return the resources that are kept for a job."""
+        found = self.by_job.get(job)
+        return found.needs if found and found.state is State.GRANTED else NOTHING
+
+    def devices_of(self, job: bytes) -> tuple[str, ...]:
+        """Return the GPUs that are kept for a job's script."""
+        found = self.by_job.get(job)
+        return found.lease.devices if found and found.lease else ()
+
+    def remove(self, job: bytes) -> None:
+        """End a job's reservation, whatever its state."""
+        self._release_gpus(self.by_job.pop(job))
+
+    def _release_gpus(self, reservation: Reservation) -> None:
+        if reservation.lease is not None:
+            self._gpus.release([reservation.lease])
+            reservation.lease = None
+
+    def yield_to(self, tasks: Collection[Demand]) -> None:
+        """Pass the reservations of the jobs that have waiting tasks on to those."""
+        waiting = {demand.party for demand in tasks}
+        for each in self.by_job.values():
+            if each.state is State.GRANTED and each.party in waiting:
+                each.state = State.YIELDING
+                self._release_gpus(each)
+            elif each.state is State.YIELDING and each.party not in waiting:
+                each.state = State.USED
+
+    def note_running(self, party: Party) -> None:
+        """Record that a task of the job has started here."""
+        found = self.by_job.get(party.job)
+        if found is not None and found.state is State.YIELDING:
+            found.state = State.USED
+
+    def is_owed(self, demand: Demand) -> bool:
+        """Return True if the demand's next task takes the place of its job's reservation."""
+        found = self.by_job.get(demand.party.job)
+        return found is not None and found.state is State.YIELDING and not demand.promised
+
+    def demands(self, room: Resources, starved: Collection[Party]) -> list[Demand]:
+        """Return the demands of the pending reservations that compete for what is free.
+
+        `starved` are the jobs that run nothing here, although they have tasks that would fit.
+        """
+        pending = []
+        for each in sorted(self.in_state(State.PENDING), key=lambda each: each.rank):
+            owners = Counter(p.owner for p in starved if p.priority >= each.party.priority)
+            if owners[each.party.owner] < STARVED_MAX:
+                pending.append(each)
+        fitting = [each for each in pending if not room.shortage(each.needs)]
+        if fitting:
+            pending = [each for each in pending if each in fitting or _holds_back(each, fitting)]
+        # Only an owner's first job that fits competes, because `Turns` knows no order of arrival.
+        firsts = {each.party.owner: each for each in reversed(fitting)}.values()
+        return [
+            Demand(each.party, each.needs, tasks=1)
+            for each in pending
+            if each in firsts or each not in fitting
+        ]
+
+    def grant(self, demand: Demand, now_s: float) -> None:
+        """Grant a reservation whose turn has come, unless idle workers must first free its GPUs."""
+        reservation = self.by_job[demand.party.job]
+        if demand.needs.gpus:
+            reservation.lease = self._gpus.take(demand.party, demand.needs.gpus, now_s)
+            if reservation.lease is None:
+                demand.promised, demand.awaits_exits = 1, True
+                return
+        reservation.state, reservation.granted_s = State.GRANTED, now_s
+        for each in self.in_state(State.PENDING):
+            if each.party.owner != demand.party.owner or each.rank < reservation.rank:
+                each.overtakes += 1
+
+    def has_gpus_for(self, demand: Demand) -> bool:
+        """Return True if the GPUs of a pending reservation are free."""
+        return self._gpus.has_room(demand.needs.gpus)
+
+    def keeps_gpus(self, demand: Demand) -> bool:
+        """Return False, because a reservation always waits for its turn."""
+        return False
+
+
+def _holds_back(large: Reservation, fitting: list[Reservation]) -> bool:
+    """Return True if the reservations that fit must not overtake one that doesn't."""
+    owner, _, priority = large.party
+    outranks = any(each.party.owner == owner and each.party.priority < priority for each in fitting)
+    return outranks or large.overtakes >= OVERTAKES_MAX
