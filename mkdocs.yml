@@ -54,6 +54,7 @@ nav:
       - use/watching.md
       - use/commands.md
       - use/slurm.md
+      - use/queue.md
       - use/steps.md
       - use/in-place.md
       - use/workflows.md

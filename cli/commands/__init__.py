@@ -82,6 +82,7 @@ COMMANDS = {
     "wait": Command("cli.commands.results", "wait", JOBS, SCRIPT_EXIT_STATUS),
     "result": Command("cli.commands.results", "result", JOBS, SCRIPT_EXIT_STATUS),
     "cancel": Command("cli.commands.jobs", "cancel", JOBS),
+    "start": Command("cli.commands.jobs", "start", JOBS),
     "retry": Command("cli.commands.retry", "retry", JOBS, SCRIPT_EXIT_STATUS),
     "forget": Command("cli.commands.forget", "forget", JOBS),
     "explain": Command("cli.commands.jobs", "explain", JOBS),

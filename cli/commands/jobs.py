@@ -37,7 +37,7 @@ from cli.options import (
 )
 from cli.parameters import argument, option
 from cli.records import Findings, JobList, JobState, NotableTasks, OfJob, UnreadableItem
-from grid.ipc.answers.jobs import Cancelled, Description, Explanation
+from grid.ipc.answers.jobs import Cancelled, Description, Explanation, Started
 from grid.ipc.control_client import Client, ConnectionLost, ControlError, typed
 from grid.ipc.phrases import format_size
 from grid.replication import aside
@@ -233,6 +233,30 @@ def cancel(
             else:
                 console.say(f"job {short(full)} is {typed(Cancelled, found).state}")
     raise Exit(status)
+
+
+def start(
+    job: list[str] = argument(metavar="JOB...", help=JOB_HELP, autocompletion=complete_job),
+    json: bool = JSON,
+) -> None:
+    """Run queued jobs here, although their other machines can't be reached.
+
+    After this machine was off or asleep, the jobs that it had queued wait for another machine that
+    keeps them, because they may have run or been cancelled meanwhile. With --json, each job gets
+    one line.
+    """
+    home, client = open_client()
+    with client:
+        for full in [resolve_job(home, client, text, own=True) for text in job]:
+            found, id_ = client.ask(Started, "start", job=full), short(full)
+            if json:
+                console.record(found)
+            elif found.was_held:
+                console.say(f"job {id_} will start here when there is room for it")
+            else:
+                console.say(
+                    f"job {id_} doesn't wait for its other machines. See: grid status {id_}"
+                )
 
 
 def explain(job: str = LAST_JOB, json: bool = JSON) -> None:

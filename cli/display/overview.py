@@ -58,6 +58,12 @@ NEWS_MOST = 4
 UPDATES_MOST = 3
 """The overview explains why a machine needs an update, but for at most this many machines."""
 LIVE_STATES = ("running", "pending")
+PENDING_WORDS = {
+    "queued": "queued",
+    "awaiting-machine": "waiting",
+    "awaiting-dependencies": "waiting",
+}
+"""The word for each phase in which a job has not begun to start."""
 ENDED_STYLES = {"finished": "green", "failed": "red", "cancelled": "yellow", "removed": "dim"}
 OWNER_CHARS_MAX = 24
 OFFER_CHARS_MAX = 14
@@ -282,7 +288,9 @@ def _left(job: JobRow) -> Cell:
         known = 0 < job.done < job.total and not job.open
         return format_duration(elapsed_s / job.done * (job.total - job.done)) if known else "", ""
     if state == "pending":
-        return "waiting" if job.waits_for else "starting", "cyan"
+        return "waiting" if job.waits_for else PENDING_WORDS.get(
+            job.phase or "", "starting"
+        ), "cyan"
     text = "done" if state == "finished" else state.partition(",")[0]
     return text, ENDED_STYLES.get(state, "yellow")
 
@@ -309,6 +317,8 @@ def _place(job: JobRow, call: str) -> str:
     machines = ", ".join(job.machines or ())
     if state in LIVE_STATES and job.waits_for:
         return f"waits for {', '.join(map(clean, job.waits_for))}"
+    if job.phase in ("awaiting-machine", "interrupted"):
+        return f"no machine can run it: grid status {call}"
     if state in LIVE_STATES:
         return machines + (f" ({plural(job.failed, 'task')} failed)" if job.failed else "")
     if state == "removed":

@@ -101,6 +101,11 @@ class Peer:
         self.trusts_all = bool(probe().why)  # Unsandboxed peers run only trusted jobs.
         self._grid = grid
 
+    @property
+    def is_todays_release(self) -> bool:
+        """True unless the peer's commands are those of an earlier release."""
+        return True
+
     # ---- life ----
 
     def start(self, *words: str, slots: int = 1, listen: str = "127.0.0.1:0") -> Peer:
@@ -205,7 +210,13 @@ class Peer:
         return self("submit", *options, self.script(text), *arguments)
 
     def detached(self, text: str, *options: str) -> str:
-        """Submit a script with -d; returns the job's id."""
+        """Submit a script with -d, and return the job's id.
+
+        Tests of failures must know which machine runs the script. It is this one, except in a grid
+        of two, where the other one takes it. Use `labs.queue` to let the grid choose.
+        """
+        if self.is_todays_release and sum(peer.running for peer in self._grid.peers) != 2:
+            options = "--script-on", "here", *options
         done = self("submit", "-d", *options, self.script(text))
         assert done.status == 0, done.err
         return done.out.strip()

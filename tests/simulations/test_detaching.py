@@ -67,7 +67,7 @@ def test_closing_the_laptop_of_two_machines_neither_restarts_the_script_nor_hold
     async def plot(story, laptop, desk):
         assert (await story.detach(**PATIENT))["can_close"]
         (run,) = desk.peer.jobs.led.values()
-        assert laptop.identity.id not in run.replica.job_state.tallies
+        assert run.scheduler.replayer is None
         await laptop.kill()
         assert await seconds_until(lambda: run.replica.voters == (desk.identity.id,)) < 2
         await story.finishes(desk, 90)

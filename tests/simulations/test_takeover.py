@@ -59,7 +59,11 @@ class Story(world.World):
         return submission | {"env": {"TOKEN": "sealed"}, "options": {"alone-after": 5.0, **options}}
 
     async def detach(self, **options):
-        """Submit the job as `grid submit -d` does. Return what the user is told."""
+        """Submit the job as `grid submit -d` does. Return what the user is told.
+
+        The script starts on the first host, except in a grid of two, where the other one takes it.
+        """
+        options.setdefault("script-on", "" if len(self.hosts) == 2 else "here")
         params, told = {"submission": self.submission(**options), "detach": True}, {}
         await self.hosts[0].ask("submit", params, lambda name, data, body: told.update(data))
         self.job = SimJob(

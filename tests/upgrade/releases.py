@@ -110,6 +110,10 @@ class Machine(Peer):
         super().__init__(grid, grid.root / name)
         self.python = python
 
+    @property
+    def is_todays_release(self) -> bool:
+        return self.python is None
+
     def _command(
         self, command: Sequence[str], stdin: str = "", log: Path | None = None, **environment: str
     ) -> Command:

@@ -120,6 +120,7 @@ def _jobs(tour: Tour, machine: Machine) -> None:
     until(lambda: machine("status", "--json").json.get("news") != [], "the peer has news")
     tour.step("status with a job", machine, "status")
     tour.step("wait, timed out", machine, "wait", "--timeout", "0.1s", "last")
+    tour.step("start", machine, "start", "last")
     tour.step("cancel", machine, "cancel", "last")
     tour.step("wait, cancelled", machine, "wait", "last")
     tour.step("stack, ended", machine, "stack", "last")

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from grid.peer.jobs.dormancy import AWAKE_JOBS
+from grid.peer.queue.job_queue import AWAKE_JOBS
 from tests.e2e.grids import Grid, Peer, runs, until
 from tests.e2e.lab.labs import dormant, lab, queue
 
@@ -35,7 +35,6 @@ def test_dormant_jobs_answer_and_outlive_all_their_first_machines(
     assert first("cancel", back.pop()).status == 0
     assert second("wait", jobs.pop()).status == 130
 
-    # A machine without slots starts one job of the line, so that some job's tasks take turns.
     heirs = [grid.join(first, "--no-work") for _ in range(3)]
     until(lambda: len(set.intersection(*map(dormant, heirs))) >= 3, "new machines get copies")
     until(lambda: all(len(heirs[0].show(job)["replicas"]) == 5 for job in jobs), "all have five")
