@@ -67,7 +67,7 @@ def test_a_job_that_has_failed_already_is_not_called_done(
     assert capfd.readouterr() == (f"{JOB}\n", f"job.py has failed ({JOB[:8]}): no room\n")
 
 
-def test_interrupt_before_the_job_is_durable_says_that_it_runs(
+def test_interrupt_before_the_job_is_durable_says_that_it_was_accepted(
     capfd: pytest.CaptureFixture[str], job: Job, home: Any
 ) -> None:
     def events() -> Iterator[Event]:
@@ -77,7 +77,7 @@ def test_interrupt_before_the_job_is_durable_says_that_it_runs(
     assert detached(job, home, events()) == DETACHED
     out, err = capfd.readouterr()
     assert out == ""
-    assert "is running, but leave this machine on" in err
+    assert "was accepted, but leave this machine on" in err
     assert f"grid cancel {JOB[:8]}" in err
 
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
 import trio
 
+from grid.ipc.control_client import ControlError
 from grid.peer.members import inventory, polling
 from grid.peer.members.inventory import Inventory
 from grid.peer.members.profile import Profile
@@ -46,10 +48,16 @@ class Story(test_links.Story):
         archive, told = self.folder / f"{name}.tar", {}
         world._pack(archive, json.dumps(["endless", tasks, 0.0]).encode())
         submission = {"name": name, "script": "job.py", "argv": [], "code": str(archive)}
-        # A strict job stays on its submitter, even if there are only two machines.
         submission |= {"python": python_minor(), "options": {"strict": True, **options}}
-        params = {"submission": submission, "detach": True}
-        await host.ask("submit", params, lambda event, data, body: told.update(data))
+
+        async def watch():
+            # A script that is watched starts at once on its submitter, so that its tasks wait.
+            with suppress(ControlError):
+                await host.ask(
+                    "submit", {"submission": submission}, lambda _, data, body: told.update(data)
+                )
+
+        self.nursery.start_soon(watch)
         await trio.sleep(5)
         return told["job"]
 

@@ -56,6 +56,7 @@ class Lead:
             peer.jobs.hosted[JOB].output if JOB in peer.jobs.hosted else JobOutput(peer.folder)
         )
         self.output.advance(Event.SCRIPT_STARTED)
+        self.output.version = 0  # The tests poll as followers that have seen the start.
         self.scheduler = object()
         self.abandoned = False
         self.replica = SimpleNamespace(

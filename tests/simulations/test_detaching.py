@@ -122,7 +122,7 @@ def test_output_is_not_held_back_if_the_leader_of_two_machines_leaves(latency_s)
 
 def test_a_strict_job_of_two_machines_stays_and_pauses():
     async def plot(story, laptop, desk):
-        assert not (await story.detach(strict=True))["can_close"]
+        assert not (await story.detach(strict=True, script_on="here"))["can_close"]
         assert laptop.peer.jobs.led
         await laptop.kill()
         await trio.sleep(20)

@@ -12,6 +12,7 @@ from grid.ipc import wire
 from grid.ipc.control_client import ControlError
 from grid.peer.jobs.submission import Submissions
 from grid.peer.members.profile import Profile
+from grid.peer.queue.placement import Placer
 from grid.peer.takeover import floor
 from grid.protocol import features, messages
 from grid.protocol.job import JobId
@@ -52,7 +53,7 @@ class Story(test_takeover.Story):
         self.go, self.used, self.raising = trio.Event(), trio.Event(), trio.Event()
         self.ran = {}
         hello, task, apply = Profile.hello, children._Worker._task, Replica._apply
-        make, raise_floor = Submissions._make, floor.raise_floor
+        make, place, raise_floor = Submissions._make, Placer.place, floor.raise_floor
 
         async def values(script, name, mean_s, count):
             return [value async for value in script.map(Function(name, mean_s), range(count))]
@@ -88,6 +89,9 @@ class Story(test_takeover.Story):
             spec, blobs = await make(*arguments)
             return msgspec.structs.replace(spec, needs=()) if self.is_old() else spec, blobs
 
+        async def place_unless_old(placer, spec, script_on):
+            return spec if self.is_old() else await place(placer, spec, script_on)
+
         async def raise_floor_unless_old(*arguments):
             if self.is_old():
                 return []
@@ -100,6 +104,7 @@ class Story(test_takeover.Story):
         monkeypatch.setattr(children._Worker, "_task", run_task)
         monkeypatch.setattr(Replica, "_apply", checked_apply)
         monkeypatch.setattr(Submissions, "_make", make_spec)
+        monkeypatch.setattr(Placer, "place", place_unless_old)
         monkeypatch.setattr(floor, "raise_floor", raise_floor_unless_old)
         monkeypatch.setattr(
             Profile,

@@ -67,7 +67,7 @@ def test_paused_helper_returns_its_tasks_at_once_and_works_again_after_resume(mo
     long_job(monkeypatch, 12, 4.0)
 
     async def plot(story, leader, helper):
-        await story.detach(strict=True)  # A strict job stays on its submitter.
+        await story.detach(strict=True, script_on="here")
         await trio.sleep(1)
         run = run_on(story, leader)
         held, queued = run.scheduler.claims.total(helper.identity.id), run.place.runner.queue.total
@@ -267,7 +267,7 @@ def test_tasks_that_a_paused_helper_finishes_are_not_called_waiting(monkeypatch)
     long_job(monkeypatch, 8, 60.0)
 
     async def plot(story, leader, helper):
-        await story.detach(strict=True)  # A strict job stays on its submitter.
+        await story.detach(strict=True, script_on="here")
         await trio.sleep(2)
         await helper.ask("pause", {"finish": True})
         await trio.sleep(2)

@@ -18,7 +18,7 @@ def test_fewer_slots_let_running_tasks_end_and_return_the_waiting_ones():
     async def plot(story, laptop, desk):
         await change(laptop, slots=0)
         await change(desk, slots=4)
-        await story.detach(strict=True)  # A strict job stays on its submitter.
+        await story.detach(strict=True, script_on="here")
         slots = desk.peer.services.slots
         with trio.fail_after(10):
             while slots.busy < 4:  # noqa: ASYNC110

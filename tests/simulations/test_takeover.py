@@ -58,12 +58,13 @@ class Story(world.World):
         }
         return submission | {"env": {"TOKEN": "sealed"}, "options": {"alone-after": 5.0, **options}}
 
-    async def detach(self, **options):
+    async def detach(self, script_on=None, **options):
         """Submit the job as `grid submit -d` does. Return what the user is told.
 
         The script starts on the first host, except in a grid of two, where the other one takes it.
         """
-        options.setdefault("script-on", "" if len(self.hosts) == 2 else "here")
+        usual = "" if len(self.hosts) == 2 else "here"
+        options.setdefault("script-on", usual if script_on is None else script_on)
         params, told = {"submission": self.submission(**options), "detach": True}, {}
         await self.hosts[0].ask("submit", params, lambda name, data, body: told.update(data))
         self.job = SimJob(

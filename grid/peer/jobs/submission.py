@@ -199,10 +199,11 @@ class Submissions:
                 blobs.append(book)
             spec = await self._place(spec, bool((submission.get("options") or {}).get("here")))
             self.check_owners(spec, self.access)
-            # A retry begins as a copy of the old spec.
+            # A retry begins as a copy of the old spec. A script that had to stay here still must.
+            stays = spec.placement is not None and spec.placement.on == self.mesh.id
             spec = replace(spec, placement=None)
             if is_detached and self.place_detached is not None:
-                spec = await self.place_detached(spec, script_on(submission))
+                spec = await self.place_detached(spec, "here" if stays else script_on(submission))
         except (ControlError, trio.Cancelled):
             self.store.unpin(pins)
             raise

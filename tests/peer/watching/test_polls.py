@@ -39,7 +39,7 @@ async def test_a_load_is_the_average_since_the_last_measurement(autojump_clock):
 @pytest.mark.slow
 def test_another_machines_job_is_followed_until_the_client_has_seen_its_end():
     async def plot(story, laptop, desk):
-        await story.detach(strict=True)  # A strict job stays on its submitter.
+        await story.detach(strict=True, script_on="here")
         await trio.sleep(6)
         pulse = await desk.ask("pulse", {})
         (row,) = pulse["jobs"]
