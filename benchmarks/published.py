@@ -37,6 +37,7 @@ COMMANDS = {
     "networks": "benchmarks networks --only short results --rivals",
     "relays": "benchmarks relays --rounds 1",
     "failover": "benchmarks.failover --only deaths --kills 3 --tasks 1000",
+    "long-queue": "benchmarks.long_queue",
     "long-tasks": "benchmarks.long_tasks --kills 4",
     "instructions": "benchmarks counts --only round_trip small_maps eff_1ms --counts instructions",
     "scale": "simulations run scale --tasks-each 30 --seed 1",

@@ -114,7 +114,7 @@ def test_a_laptop_is_told_who_holds_the_tagged_machine_and_since_when(play):
         slots_of(big).tags |= {"big"}
         first = await story.submit(big, "sweep", 8)
         began_s = laptop.wall_s()
-        await trio.sleep(20)
+        await trio.sleep(21)
         job = await story.submit(laptop, "mine", 3, tags=["big"])
         waits, (code, text) = await explain(laptop, job)
         assert waits == ("no-tag", "3 tasks are waiting for a machine with the tag big: h1")

@@ -425,6 +425,7 @@ async def test_replica_shows_committed_output_without_a_leader(
     followed.replica.job_state.apply(
         StageOpened(0, b"f" * 32, 1, "f", ordered=True, options=StageOptions())
     )
+    followed.follow()
     world.tell(peers[0], 1)
     world.kill(peers[0])
     for asker in (peers[1], peers[3]):
