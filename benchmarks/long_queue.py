@@ -49,7 +49,7 @@ def measure(peers: list[Peer]) -> dict[str, list[int]]:
 
 def ended(desk: Peer) -> Counter[str]:
     """Count the jobs by their states, or return no counts while some have not ended."""
-    states = Counter(row["state"] for row in desk("jobs", "--all", "--json").json["jobs"])
+    states = Counter(row["state"] for row in desk("jobs", "--json").json["jobs"])
     return Counter() if states["pending"] or states["running"] else states
 
 
