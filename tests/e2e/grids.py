@@ -101,11 +101,6 @@ class Peer:
         self.trusts_all = bool(probe().why)  # Unsandboxed peers run only trusted jobs.
         self._grid = grid
 
-    @property
-    def is_todays_release(self) -> bool:
-        """True unless the peer's commands are those of an earlier release."""
-        return True
-
     # ---- life ----
 
     def start(self, *words: str, slots: int = 1, listen: str = "127.0.0.1:0") -> Peer:
@@ -209,15 +204,18 @@ class Peer:
         """Submit a script and wait for its end."""
         return self("submit", *options, self.script(text), *arguments)
 
-    def detached(self, text: str, *options: str) -> str:
-        """Submit a script with -d, and return the job's id.
+    @property
+    def known_leader(self) -> tuple[str, ...]:
+        """The options of `grid submit -d` with which a test knows where its script starts.
 
-        Tests of failures must know which machine runs the script. It is this one, except in a grid
-        of two, where the other one takes it. Use `labs.queue` to let the grid choose.
+        That is this machine, except in a grid of two, where the other one takes the script.
         """
-        if self.is_todays_release and sum(peer.running for peer in self._grid.peers) != 2:
-            options = "--script-on", "here", *options
-        done = self("submit", "-d", *options, self.script(text))
+        is_pair = sum(peer.running for peer in self._grid.peers) == 2
+        return () if is_pair else ("--script-on", "here")
+
+    def detached(self, text: str, *options: str) -> str:
+        """Submit a script with -d and `known_leader`, and return the job's id."""
+        done = self("submit", "-d", *self.known_leader, *options, self.script(text))
         assert done.status == 0, done.err
         return done.out.strip()
 

@@ -111,8 +111,8 @@ class Machine(Peer):
         self.python = python
 
     @property
-    def is_todays_release(self) -> bool:
-        return self.python is None
+    def known_leader(self) -> tuple[str, ...]:
+        return super().known_leader if self.python is None else ()
 
     def _command(
         self, command: Sequence[str], stdin: str = "", log: Path | None = None, **environment: str

@@ -122,7 +122,9 @@ def check_fetched(peer: Peer, job: str, count: int, *folders: str) -> None:
 def test_long_list_of_files_outlives_a_takeover_and_a_restart(grid: Grid, tmp_path: Path) -> None:
     first, second, third = grow(grid, 3)
     gate, count = Gate(tmp_path / "gate"), NAMED_FILES_MAX + 1
-    job = first("submit", "-d", *gate.options, first.script(MANY), str(count)).out.strip()
+    job = first(
+        "submit", "-d", *first.known_leader, *gate.options, first.script(MANY), str(count)
+    ).out.strip()
     until(lambda: gate.seen(first.id), "the tasks are done")
     until(lambda: second("logs", job).out, "that is in the log")
     first.kill()
@@ -138,7 +140,9 @@ def test_long_list_of_files_outlives_a_takeover_and_a_restart(grid: Grid, tmp_pa
 def test_machine_without_a_replica_fetches_more_names_than_a_message_holds(grid: Grid) -> None:
     first, folders = grid.found(), ["x" * 250] * 3
     count = MESSAGE_BYTES_MAX // len("".join(folders)) + 1
-    job = first("submit", "-d", first.script(MANY), str(count), *folders).out.strip()
+    job = first(
+        "submit", "-d", *first.known_leader, first.script(MANY), str(count), *folders
+    ).out.strip()
     assert first("wait", job).status == 0
     check_fetched(grid.join(first), job, count, *folders)
 

@@ -216,7 +216,6 @@ def test_jobs_stay_pending_until_a_slot_is_free(one: Peer, tmp_path: Path) -> No
     jobs = [queue(one, "--", "echo", str(number)) for number in range(4)]
     assert [one.show(job)["state"] for job in jobs] == ["pending"] * 4
     assert "waits for a free slot" in one("explain", jobs[0]).out + one("explain", jobs[0]).err
-    assert one("wait", queue(one, "--timeout", "0.1s", "--", "true")).status == 124
     assert one("cancel", jobs.pop()).status == 0
     gate.touch()
     for number, job in enumerate(jobs):

@@ -129,7 +129,7 @@ print(list(grid.options(pure=False).map(work, range(4), return_exceptions=True))
 @pytest.mark.clocks("failures")
 def test_what_is_told_of_tasks_that_failed_or_printed_nothing(grid: Grid) -> None:
     first, second = grow(grid, 2)
-    job = first.detached(FAILS, "--strict")  # A strict job stays on its submitter.
+    job = first.detached(FAILS, "--script-on", "here")
     assert second("wait", job).status == 0
     failed = second("logs", job, "--task", "0:2")
     assert (failed.out, failed.said.splitlines()[-2]) == ("before it fails\n", "ValueError: 2")

@@ -480,6 +480,7 @@ def submit(
     done = through(
         "submit",
         "-d",
+        *through.known_leader,
         *diary.options,
         *gate.options,
         *options,
