@@ -75,13 +75,14 @@ class Leaving:
             await self.hosted.replicas.await_successors()
         self.profile.slots.draining = True
         helper = self.hosted.helper
-        if helped := list(helper.jobs.values()):
+        if helped := dict.fromkeys([*helper.jobs, *helper.retired.values()]):
             await note(f"handing back the unfinished tasks of {plural(len(helped), 'job')}")
             with trio.move_on_after(LEAVE_S):
                 for job in helped:
-                    if job.remote is not None:
-                        await job.remote.settled()
-        for job_id in list(helper.jobs):
+                    for remote in helper.remotes(job):
+                        if remote.leader != self.hosted.jobs.me:
+                            await remote.settled()
+        for job_id in [*helper.jobs, *helper.retired.values()]:
             helper.over(job_id)
         await self.accounts.send()
         if forget:

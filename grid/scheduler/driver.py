@@ -90,7 +90,7 @@ async def serve_driver(
     """Serve the script's process until it closes its channel.
 
     Returns an error message if the process broke the protocol or its data could not be stored, and
-    "" otherwise. The script's unfinished calls are cancelled in any case.
+    "" otherwise. The script's unfinished calls are cancelled, unless the leadership is lost.
     """
 
     def post(message: wire.ToChild, body: bytes = b"") -> None:
@@ -124,6 +124,14 @@ async def serve_driver(
                     place.spool.unlink(message.path)
                 case wire.Ready() | wire.Print():
                     pass
+                case wire.Stage() if not scheduler.ledger.next_stage:
+                    producer.handle(message, data)
+                    # A leader that finds no call in the log starts the job afresh, perhaps on
+                    # another machine. No task may begin while that can still happen.
+                    with contextlib.suppress(NotLeadingError):
+                        await scheduler.recorder.flushed(patient=False)
+                    if scheduler.recorder.lost:
+                        await trio.sleep_forever()
                 case _ if handler := handlers.get(type(message)):
                     nursery.start_soon(handler, post, message, data)
                 case _:
@@ -138,7 +146,8 @@ async def serve_driver(
     finally:
         for extension in extensions:
             extension.script_ended(is_clean)
-        producer.close()
+        if not scheduler.recorder.lost:
+            producer.close()
     return (
         "the driver broke the protocol: it sent a malformed frame"
         if driver.why == "protocol"

@@ -64,14 +64,15 @@ from grid.scheduler.replay.reading import Recorded, read_record
 from grid.scheduler.replay.replayer import Replayer
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
+from grid.scheduler.tasks.own_work import OwnWork
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BlobId
 from grid.storage.copy_plan import COPY_TIMEOUT_BYTES_PER_S, FILE_COPIES
 from grid.storage.disk import write_file
 from grid.storage.disk_health import has_room
-from grid.storage.job_blobs import JobData
 from grid.storage.job_output import JobOutput
 from grid.storage.stored_blobs import Task
+from grid.worker.tenancy import Tenancy
 from grid.worker.workspace import Caller, Services, Workspace
 from grid.worker.workspace_builder import open_workspace
 
@@ -329,6 +330,7 @@ class JobRun:
             # the workspace has been removed.
             if ending is None or ending.code in ("disk", "limit"):
                 raise
+            place.runner.closed = True
             files: tuple[OutputFile, ...] = ()
             lost = f"the files that the script left are lost: storing them stalled for {LEFT_S:g} s"
             with trio.CancelScope(
@@ -494,33 +496,47 @@ class JobRun:
             try:
                 if spec.gpus:
                     await self.find_gpus()
-                services = self._services
-                data = JobData(
-                    self.job, services.store, services.fetcher, self.find, services.count_slots
-                )
-                async with open_workspace(
-                    self.job,
-                    spec,
-                    services,
-                    scheduler,
-                    data,
-                    self.epoch,
-                    nursery,
-                    self.caller,
-                    leads=True,
-                    key=self.key,
-                    inherited=self.inherited,
-                ) as place:
-                    await self._before_start()
-                    self._start(scheduler, place, recorded, nursery)
-                    self.output.advance(Event.SCRIPT_STARTED)
-                    self.announce()
-                    return await self._conclude(place, scheduler, nursery)
+                tenancy = self._workspace(scheduler)
+                tenancy.find = self.find
+                async with tenancy.enter():
+                    try:
+                        place = await tenancy.opened()
+                        await self._before_start()
+                        self._start(scheduler, place, recorded, nursery)
+                        self.output.advance(Event.SCRIPT_STARTED)
+                        self.announce()
+                        return await self._conclude(place, scheduler, nursery)
+                    finally:
+                        if self.abandoned and tenancy.is_open:
+                            self._bequeath(tenancy)
             finally:
                 nursery.cancel_scope.cancel()
                 if self._services.is_throwaway:
                     # The job's next leader will offer the same GPUs.
                     self._services.slots.gpus.devices = ()
+
+    def _workspace(self, scheduler: Scheduler) -> Tenancy:
+        """Begin to open the workspace in which the script will run."""
+        return Tenancy(
+            self.job,
+            self._services,
+            lambda data, nursery: open_workspace(
+                self.job,
+                self.spec,
+                self._services,
+                scheduler,
+                data,
+                self.epoch,
+                nursery,
+                self.caller,
+                leads=True,
+                key=self.key,
+                inherited=self.inherited,
+            ),
+        )
+
+    def _bequeath(self, tenancy: Tenancy) -> None:
+        """Pass the workspace of an abandoned run on, if any of its processes should survive."""
 
     async def _before_start(self) -> None:
         """Wait for what must precede this run's first event and task. The workspace is open."""
@@ -622,6 +638,8 @@ class JobRun:
             recorder.flushed,
         )
         place.data.recover = lost_blobs.recover
+        scheduler.own_work = OwnWork(scheduler, place.data)
+        nursery.start_soon(scheduler.own_work.run)
 
     def _discard(self, helpers: Helpers, freed: Mapping[bytes, Sequence[Task]]) -> list[bytes]:
         """Tell all peers to delete the blobs of a `grid.discard`, and return the affected blobs.

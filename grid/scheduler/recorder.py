@@ -167,8 +167,10 @@ class Recorder:
 
     keeps = False
     """True if events are really recorded, in which case the caller must hash the segments."""
+    lost = False
+    """True once this peer has lost the leadership."""
 
-    async def flushed(self) -> None:
+    async def flushed(self, patient: bool = True) -> None:
         """Wait until all events so far are on the disks of a majority of the replicas.
 
         Raises NotLeadingError if this peer has lost the leadership.
@@ -279,8 +281,6 @@ class EventRecorder(Recorder):
         self.owner = owner_of(job)
         self.length = dict(replica.job_state.output_length)
         """The number of bytes recorded for stdout (key 1) and stderr (key 2)."""
-        self.lost = False
-        """True once this peer has lost the leadership."""
         self.keep: Callable[[BlobSizes], Awaitable[None]] | None = None
         """A function that gets the blobs of actors onto the replicas.
 
@@ -353,13 +353,13 @@ class EventRecorder(Recorder):
         if self._passed_on:
             self._passed_on.unpark_all()
 
-    async def flushed(self) -> None:
+    async def flushed(self, patient: bool = True) -> None:
         appended = self.appended
         while self._proposed < appended and not self.lost:
             await self._passed_on.park()
         if self.lost:
             raise NotLeadingError("another peer leads the job")
-        await self._replica.committed(self._sequence, patient=True)
+        await self._replica.committed(self._sequence, patient=patient)
 
     def _inline(self, data: bytes) -> Where:
         """Return `data` and charge it to the budget of inline bytes, or None if it doesn't fit."""

@@ -42,6 +42,10 @@ if TYPE_CHECKING:
     from grid.replication.state.job_state import JobState
     from grid.scheduler.recorder import Recorder
     from grid.scheduler.replay.replayer import Replayer
+    from grid.scheduler.tasks.own_work import OwnWork
+
+KEPT_US_MIN = 100_000
+"""`OwnWork` keeps the results of commands, and those that took this long. Others are cheap."""
 
 
 class Scheduler(Dispatcher):
@@ -81,6 +85,8 @@ class Scheduler(Dispatcher):
 
         `JobRun` assigns it once the workspace, which needs this scheduler, is open.
         """
+        self.own_work: OwnWork | None = None
+        """`JobRun` assigns this if the job has a log, and so may get another leader."""
         self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
         """The producer of each task that makes calls. See `relay_from` for the keys."""
@@ -244,6 +250,8 @@ class Scheduler(Dispatcher):
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """Take the results of tasks [lo, hi) from a worker on this machine."""
         self.recorder.exposed(self.me, stage, self.exposure())
+        if (elapsed_us >= KEPT_US_MIN or self.runner.runs_commands) and self.own_work:
+            self.own_work.keep(stage, lo, hi, body, elapsed_us)
         self.gate.own_result(stage, lo, hi, body, elapsed_us)
 
     def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:

@@ -247,9 +247,9 @@ class TaskCheckpoints(Extension):
 
     def _holds(self, peer: bytes, key: Key) -> bool:
         scheduler = self._scheduler
-        is_here = peer == scheduler.me
-        held = scheduler.runner.held() if is_here else scheduler.claims.table(PeerId(peer))
-        return key.task in held.get(key.stage, ())
+        if peer == scheduler.me and key.task in scheduler.runner.held().get(key.stage, ()):
+            return True
+        return key.task in scheduler.claims.held(PeerId(peer), key.stage)
 
     # ---- saving ----
 

@@ -169,7 +169,7 @@ def _elsewhere(
     names: NamesOf,
 ) -> Reason:
     """Return the reason for the tasks that the leader has handed out."""
-    peers = list(filter(scheduler.claims.total, scheduler.claims.peers()))
+    peers = list(filter(scheduler.claims.total, scheduler.claims.holders()))
     if helpers is not None:
         # A machine is granted tasks before it has found out whether it can run the job.
         peers = [

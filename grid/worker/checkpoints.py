@@ -82,7 +82,7 @@ class CheckpointCourier:
         self._runs: dict[WorkerHandle, _Run] = {}
         self._stopped: dict[_Run, None] = {}
         """The runs whose task has stopped, and whose last checkpoint is still on its way."""
-        self._ids = itertools.count()
+        self.ids = itertools.count()
         self._asking: dict[int, trio.MemorySendChannel[TaskSaved]] = {}
 
     def connect(self, data: JobData, send: Callable[[Request], None]) -> None:
@@ -156,7 +156,7 @@ class CheckpointCourier:
             asker.send_nowait(answer)
 
     async def _ask(self, request: Request) -> TaskSaved:
-        number = next(self._ids)
+        number = next(self.ids)
         self._asking[number], answers = trio.open_memory_channel[TaskSaved](1)
         try:
             while True:

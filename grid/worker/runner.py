@@ -89,6 +89,8 @@ class TaskRunner:
         self.separates_gpu_tasks = False
         """True if only the tasks that ask for a GPU may see one, so that they need own workers."""
         self.closed = False
+        self.is_retired = False
+        """True if the runner only finishes the tasks that its workers have."""
         self.is_exclusive = False
         """True if a task must never run on two machines at once, as in a job with `--in-place`."""
         self.runs_commands = False
@@ -115,13 +117,20 @@ class TaskRunner:
         If `head` is true and a range's stage is not queued yet, that stage goes to the front of the
         queue.
         """
-        for work in works:
+        for work in () if self.is_retired else works:
             self.queue.push(work, first=head)
         self.slots.fill()
 
     def put_back(self, work: TaskRange) -> None:
         """Return a range to the queue, without moving its stage behind the other stages."""
-        self.queue.push(work, first=True)
+        if not self.is_retired:
+            self.queue.push(work, first=True)
+
+    def retire(self) -> None:
+        """Forget the waiting tasks and queue no more. The leader finds them unclaimed."""
+        self.is_retired, self.queue = True, TaskQueue()
+        for work in list(self.fetches):
+            self.fetches.remove(*work)
 
     def drop(self, stage: int, lo: int, hi: int) -> None:
         """Discard the tasks [lo, hi) of a stage, which finished elsewhere or were cancelled.

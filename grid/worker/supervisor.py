@@ -15,6 +15,7 @@ failures to the job's scheduler, and it returns unfinished tasks to the runner's
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -52,6 +53,8 @@ ServeRequest = Callable[
 4. The task's (stage, index).
 """
 
+ASKED_MAX = 16
+"""A new leader gets this many of a task's requests for features again. Fewer features exist."""
 ON_PURPOSE = frozenset({"dropped", "idle"})
 """If a worker is killed for one of these reasons, its task is not to blame."""
 
@@ -114,7 +117,7 @@ class WorkerSupervisor:
         self._nursery = nursery
         self._requests = requests
         self._start_failures = 0
-        self._last_token = 0
+        self.tokens = itertools.count(1)
 
     # ---- starting workers ----
 
@@ -169,8 +172,7 @@ class WorkerSupervisor:
         if child is None:
             self._start_rerun(rerun, None)
         else:
-            self._last_token += 1
-            worker = WorkerHandle(child, self._last_token, kind, lease)
+            worker = WorkerHandle(child, next(self.tokens), kind, lease)
             worker.offered = offered
             worker.sees_gpus = kind.has_gpu_access or not self._runner.separates_gpu_tasks
             await self._serve_worker(worker, rerun)
@@ -186,7 +188,7 @@ class WorkerSupervisor:
         child = worker.child
         if worker.lease is not None:
             worker.lease.worker = worker
-        child.printed = self._runner.scheduler.printed
+        child.printed = lambda message, data: self._runner.scheduler.printed(message, data)
         self.workers.append(worker)
         self._runner.tracer.started(worker)
         self._start_rerun(rerun, worker)
@@ -254,8 +256,10 @@ class WorkerSupervisor:
                 )
             case _:
                 # Every other message is about calls that the task has made itself.
-                is_first = worker.has_only_asked or not worker.has_nested_calls
-                worker.has_only_asked = isinstance(message, wire.Need) and is_first
+                if isinstance(message, wire.Need) and not worker.depends_on_leader:
+                    worker.only_asked = [message, *worker.only_asked][:ASKED_MAX]
+                else:
+                    worker.only_asked = []
                 worker.has_nested_calls = True
                 body = (
                     worker.adopt(self._runner.spool, message.path)
@@ -370,8 +374,8 @@ class WorkerSupervisor:
         bundle.at = at
         # A worker with nested calls is killed when the leader changes. One that has merely asked
         # for a feature has its answer by now, and doesn't depend on the leader any more.
-        if worker.has_only_asked and report.final:
-            worker.has_only_asked = worker.has_nested_calls = False
+        if worker.only_asked and report.final:
+            worker.only_asked, worker.has_nested_calls = [], False
             self._runner.scheduler.relay_closed(worker)
         if report.final:
             worker.close(bundle)

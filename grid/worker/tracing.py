@@ -64,14 +64,20 @@ class WorkerTracer:
         self._totals = totals
         self._seen: dict[WorkerHandle, _Seen] = {}
         self._measured_us = 0
+        self._sharing = [self]
+        """The tracers of all of the job's workspaces on this machine."""
 
-    def open(self, lane: LaneRecorder) -> None:
-        """Record to a lane that the peer keeps, until `close` is called."""
-        self.lane, lane.running = lane, self._running_tasks
+    def open(self, lane: LaneRecorder, beside: WorkerTracer | None = None) -> None:
+        """Record to a lane that the peer keeps, until `close`. `beside` is already using it."""
+        if beside is not None:
+            self._sharing = beside._sharing
+            self._sharing.append(self)
+        self.lane, sharing = lane, self._sharing
+        lane.running = lambda: [task for each in sharing for task in each._running_tasks()]
 
     def started(self, worker: WorkerHandle) -> None:
         """Give a new worker the lowest row that is free."""
-        taken = {seen.row for seen in self._seen.values()}
+        taken = {seen.row for each in self._sharing for seen in each._seen.values()}
         self._seen[worker] = _Seen(next(row for row in itertools.count() if row not in taken))
 
     def slow(self, worker: WorkerHandle, message: wire.Slow) -> None:
@@ -141,7 +147,8 @@ class WorkerTracer:
         for task in self._running_tasks():
             self.lane.add(self.lane.span_of(task, trace.STOPPED))
         # The workers may still send messages until they have exited.
-        self.lane.running, self.lane = list, LaneRecorder(time.time)
+        self.lane = LaneRecorder(time.time)
+        self._sharing.remove(self)
 
     def measured(self) -> None:
         """Record the workers' memory, which the pool has just measured."""

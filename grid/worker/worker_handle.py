@@ -104,8 +104,8 @@ class WorkerHandle:
         """
         self.has_nested_calls = False
         """True once one of the worker's tasks has made grid calls of its own."""
-        self.has_only_asked = False
-        """True if the only reason for `has_nested_calls` is a `wire.Need` of the current task."""
+        self.only_asked: list[wire.Need] = []
+        """The current task's requests, if they are the only reason for `has_nested_calls`."""
         self.cpus = 1
         self.memory_bytes = 0
         """The memory limit of the current task. Zero means that the peer's default applies."""
@@ -122,6 +122,11 @@ class WorkerHandle:
     def idle(self) -> bool:
         """True if the worker is alive and has nothing to run."""
         return not self.bundles and not self.blocked and not self.gone
+
+    @property
+    def depends_on_leader(self) -> bool:
+        """True if the worker has made calls, which a new leader would know nothing of."""
+        return self.has_nested_calls and not self.only_asked
 
     @property
     def has_worked(self) -> bool:

@@ -114,7 +114,9 @@ class Services:
     lanes: dict[JobId, LaneRecorder] = field(default_factory=dict)
     """This machine's part of the traces of its recent jobs, with the most recent job last."""
     open: dict[JobId, Workspace] = field(default_factory=dict)
-    """The workspace of each job that runs here."""
+    """The newest workspace of each job that runs here."""
+    pin_users: list[str] = field(default_factory=list)
+    """The `JobData.owner` of each workspace. A job's last one releases its blobs."""
     _folder_numbers: Iterator[int] = field(default_factory=itertools.count)
     _stat_limiter: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
 
@@ -130,6 +132,14 @@ class Services:
     def marker(self, job: JobId, spec: JobSpec) -> Marker | None:
         """Return the marker of a job with `--in-place`, or None for any other job."""
         return Marker(job, spec.in_place, self.shares) if spec.in_place else None
+
+    def workspaces_of(self, job: JobId) -> list[Workspace]:
+        """Return the job's open workspaces, oldest first."""
+        return self.open[job].family if job in self.open else []
+
+    def tickets_of(self, job: JobId) -> list[str]:
+        """Return the ids of the tickets under which the job's processes run here."""
+        return [place.ticket.id for place in self.workspaces_of(job) if place.ticket]
 
     def new_folder(self) -> Path:
         """Return an unused path for a workspace's folder, without creating the folder."""
@@ -191,7 +201,7 @@ class Services:
         return found
 
 
-@dataclass
+@dataclass(eq=False)
 class Workspace:
     """The folder, data and processes of one job on this peer."""
 
@@ -206,6 +216,8 @@ class Workspace:
     """The job's stubs, if this machine can fetch files when they are opened."""
     ticket: Ticket | None = None
     """This machine's ticket, if the job works in place."""
+    family: list[Workspace] = field(default_factory=list, repr=False)
+    """The job's open workspaces here, including this one and those that are retired."""
     snapshot: dict[tuple[Path, tuple[str, int, int, int]], OutputFile] = field(default_factory=dict)
     """The files of the latest snapshot, by folder and state (`grid.scheduler.output.snapshots`)."""
 

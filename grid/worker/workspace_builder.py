@@ -4,7 +4,7 @@ Every peer that runs a job's script or its tasks calls `open_workspace`. That fu
 sandbox, installs the packages, places the files, starts the processes, and yields a `Workspace`.
 
 - Each workspace gets a new folder, because a previous workspace of the same job may still be
-  closing. The job's log and records are stored elsewhere, because they have a different lifetime.
+  open. The job's log and records are stored elsewhere, because they have a different lifetime.
 - Paths from the job are untrusted, and none of them may lead outside that folder.
 - A job with `--in-place` works in the user's folder instead, and only while it has a ticket.
 - The job's code never runs in the peer's own process.
@@ -115,6 +115,8 @@ async def open_workspace(
     sealed = unseal(spec, key)
     sandbox_spec, spare = await _choose_sandbox(spec, services, caller)
     builder = _Builder(job, spec, services, data, sandbox_spec, spare)
+    workspace = None
+    services.pin_users.append(data.owner)
     try:
         environment = (
             caller.environment
@@ -133,8 +135,9 @@ async def open_workspace(
         processes = await builder.start_processes(setup, environment)
         if marker and not is_trial:
             builder.ticket = Ticket(marker, services.me, leads)
-            await builder.ticket.take()
+            await builder.ticket.take(services.tickets_of(job))
             nursery.start_soon(builder.ticket.keep, processes.expire_after)
+        family = [] if is_trial else services.workspaces_of(job)
         runner = builder.start_runner(processes, scheduler, nursery)
         workspace = Workspace(
             job,
@@ -146,14 +149,19 @@ async def open_workspace(
             setup,
             builder.stubs,
             builder.ticket,
+            family,
         )
+        family.append(workspace)
         if not is_trial:
             services.open[job] = workspace
         yield workspace
     finally:
-        # A later workspace of the job may have opened already.
-        if job in services.open and services.open[job].folder == builder.folder:
-            del services.open[job]
+        if workspace is not None and not is_trial:
+            workspace.family.remove(workspace)
+            if workspace.family:
+                services.open[job] = workspace.family[-1]
+            else:
+                del services.open[job]
         await builder.aclose()
 
 
@@ -353,7 +361,11 @@ class _Builder:
             Party.of(self._job, spec),
             partial(_stores_results, services, spec),
         )
-        runner.tracer.open(data.lane)
+        if other := services.open.get(self._job):
+            # The leader's answers name a worker or a request, but not its workspace.
+            runner.supervisor.tokens = other.runner.supervisor.tokens
+            runner.checkpoints.ids = other.runner.checkpoints.ids
+        runner.tracer.open(data.lane, other.runner.tracer if other else None)
         runner.is_exclusive = spec.in_place is not None
         runner.runs_commands = self._kind is JobKind.COMMANDS
         runner.separates_gpu_tasks = not self._all_see_gpus
@@ -400,7 +412,9 @@ class _Builder:
                 slots.gpus.release(runner.supervisor.leases)
             if self._loans is not None:
                 await self._loans.aclose()
-            self._data.close()
+            self._services.pin_users.remove(self._data.owner)
+            if self._data.owner not in self._services.pin_users:
+                self._data.close()
             self.spool.close()
             await trio.to_thread.run_sync(trees.remove, self.folder)
         slots.fill()

@@ -24,14 +24,14 @@ from dht.core.identity import PeerId
 from grid.protocol import limits
 from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import RUNNING, JobId
-from grid.protocol.messages import Claims, GrantTaken, Nothing, decode, encode
+from grid.protocol.messages import Accepted, Claims, Completed, GrantTaken, Nothing, decode, encode
 from grid.protocol.signed import COMPLETION_DOMAIN, Completion, open_signed
 from grid.scheduler.waiting import explain
 from grid.storage.blobs.store import BlobStore
 from grid.worker.processes.environment import python_minor
 from grid.worker.slots import Slots
 from grid.worker.stealing import helper as helping_module
-from grid.worker.stealing.helper import Helper, Unfit
+from grid.worker.stealing.helper import Helper, Term, Unfit
 from tests.doubles.fakes import JOB, FakeQueue, Place, result_bytes, settle
 from tests.doubles.material import LEADER, OTHER, THIEF, announcement, signed_spec, spec
 from tests.doubles.team import Team
@@ -41,6 +41,7 @@ pytestmark = pytest.mark.slow
 
 SPEC, SIGNED = msgspec.structs.replace(spec(), python=python_minor()), signed_spec()
 Clock = trio.testing.MockClock
+OWN_TERM = Term(THIEF.id, b"", 2)
 
 
 class World:
@@ -229,21 +230,29 @@ async def test_leadership_gets_what_no_leader_acknowledged(
     await trio.sleep(1.0)  # it was sent
     large = world.report(6, 8, filler=limits.RESULT_INLINE_BYTES)
     world.report(8, 9)
-    offers = await world.helper.hand_over(JOB)
-    assert world.closed == 1
+    sent: list[Any] = []
+    world.helper.loopback.receive = sent.append
+    await world.helper.hand_over(JOB, OWN_TERM)
+    await trio.sleep(1.0)
+    assert world.closed == 0
+    offers = [message for message in sent if isinstance(message, Completed)]
     completions = [open_signed(offer.signed, COMPLETION_DOMAIN, Completion) for offer in offers]
     assert {signer for signer, _ in completions} == {THIEF.id}
     results = [result for _, completion in completions for result in completion.results]
     assert [(result.lo, result.hi) for result in results] == [(5, 6), (6, 8), (8, 9)]
     blob = next(result.blob for result in results if result.blob)
     assert await world.store.read(blob, 0, len(large)) == large  # type: ignore[arg-type]
+    _, last = completions[-1]
+    world.helper.handle(JOB, THIEF.id, Accepted(JOB, last.number, last.session))
+    await trio.sleep(1.0)
+    assert world.closed == 1
 
 
 async def test_peer_that_leads_helps_no_more_until_it_resumes(
     autojump_clock: Clock, world: World
 ) -> None:
     await world.help()
-    await world.helper.hand_over(JOB)
+    await world.helper.hand_over(JOB, OWN_TERM)
     world.slots.total = 1
     world.hear(OTHER.id, 2)
     world.asked.clear()
@@ -255,7 +264,7 @@ async def test_peer_that_leads_helps_no_more_until_it_resumes(
 
 
 async def test_handing_over_what_was_never_helped(autojump_clock: Clock, world: World) -> None:
-    assert await world.helper.hand_over(JOB) == []
+    await world.helper.hand_over(JOB, OWN_TERM)
 
 
 async def test_handing_over_while_the_place_is_being_opened(
@@ -269,7 +278,7 @@ async def test_handing_over_while_the_place_is_being_opened(
     monkeypatch.setattr(helping_module, "open_workspace", slow)
     await world.begin()
     with trio.fail_after(1.0):
-        assert await world.helper.hand_over(JOB) == []
+        await world.helper.hand_over(JOB, OWN_TERM)
     assert JOB not in world.helper.jobs
 
 

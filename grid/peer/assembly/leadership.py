@@ -96,6 +96,7 @@ class Leadership:
             self.readiness,
             Candidates(jobs, mesh, self._may_keep, lambda: self.submissions.connect_widely()),
             self._await_turn,
+            work.helper,
         )
         self.file_servers = FileServers(work.services, mesh, work.services.name_of)
         self.queries = JobQueries(self._answers(work.services), mesh, membership.grid)

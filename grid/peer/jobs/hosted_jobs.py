@@ -86,6 +86,7 @@ from grid.storage.copies import KEEP_BLOBS_MAX, owner_of
 from grid.storage.needed import Needed
 from grid.worker.in_place.marker import Marker
 from grid.worker.sandbox.shares import Share
+from grid.worker.stealing.helper import Term
 
 if TYPE_CHECKING:
     from grid.peer.job_registry import HostedJob, JobRegistry
@@ -750,14 +751,17 @@ class HostedJobs:
 
     async def _lead_now(self, held: HostedJob, replica: Replica, term: int) -> None:
         job = replica.job
-        # This peer may have been running tasks for the previous leader. Pass their results to the
-        # new run, so that the work is not lost.
-        offers = await self.helper.hand_over(job)
+        if in_place.always_starts_afresh(replica.spec):
+            for helped in self.helper.workspaces(job):
+                helped.scope.cancel()
+                await helped.closed.wait()
+        await self.helper.hand_over(job, Term(self.jobs.me, replica.branch.name, term))
         held.follow()
         held.output.advance(Event.ELECTED)
         run = self.jobs.led[job] = self.led.new_run(replica, term, held.output)
-        if not in_place.always_starts_afresh(replica.spec):
-            run.early.extend((self.jobs.me, message) for message in offers)
+        # Closing a workspace takes time, and `stepped_down` finds no run meanwhile.
+        if not replica.leads() or replica.term != term:
+            run.abandon()
         run.announce()
         self.run_changed.unpark_all()
         try:

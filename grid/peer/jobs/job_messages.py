@@ -6,7 +6,9 @@ therefore make the declarations for them.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, get_args
 
 from msgspec.structs import replace
@@ -18,6 +20,7 @@ from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.jobs.hubs import Hubs
 from grid.peer.wiring import Wiring
 from grid.protocol import codec
+from grid.protocol.errors import PeerError
 from grid.protocol.job import JobId
 from grid.protocol.messages import (
     Claims,
@@ -67,6 +70,23 @@ class JobMessages:
         wiring.request(FindBlob, self.find_blob)
         wiring.on_up.append(lambda peer, hello: self.helper.up(peer))
         wiring.on_down.append(self.helper.down)
+        self.helper.find_here = partial(self.find_blob, self.jobs.me)
+        self.helper.loopback.receive = self._to_own_run
+        self.hosted.led.loopback.receive = self._from_own_run
+
+    def _to_own_run(self, message: Message) -> None:
+        if (run := self.jobs.led.get(_job_of(message))) is None or run.abandoned:
+            return
+        if run.helpers is None or run.early:
+            run.hold(self.jobs.me, message)
+            return
+        # The message may be from before a change of leader.
+        with suppress(PeerError):
+            run.helpers.handle(self.jobs.me, message)
+
+    def _from_own_run(self, message: Message) -> None:
+        with suppress(PeerError):
+            self.helper.handle(_job_of(message), self.jobs.me, message)
 
     def _discard(self, peer: PeerId, message: Discard) -> None:
         self.hosted.keep(peer, message)
@@ -74,15 +94,12 @@ class JobMessages:
 
     def deliver(self, peer: PeerId, message: Any) -> None:
         """Deliver a one-way message. Exceptions from the run or the helper propagate."""
-        completed = isinstance(message, Completed)
-        job = JobId(
-            codec.decode(message.signed.payload, Completion).job if completed else message.job
-        )
+        job = _job_of(message)
         run = self.jobs.led.get(job)
         if isinstance(message, Needs):
             self.helper.needed(peer, message)
             return
-        if run is not None:
+        if run is not None and not run.abandoned:
             if isinstance(message, Have):
                 run.copies.have(peer, message.blobs, message.refused, message.sizes)
             if run.helpers is not None:
@@ -93,9 +110,8 @@ class JobMessages:
             else:
                 run.hold(peer, message)
             return
-        helped = self.helper.jobs.get(job)
-        if helped is not None and helped.remote is not None:
-            helped.remote.handle(peer, message)
+        if self.helper.remotes(job):
+            self.helper.handle(job, peer, message)
         elif isinstance(message, Claims | Completed) and job in self.jobs.archived:
             entry = self.jobs.board.get(job)
             if entry is not None:
@@ -141,6 +157,12 @@ class JobMessages:
             return Holders((), again=True)
         again = message.task is not None and run.runs_again(message.task, message.blob)
         return Holders(tuple(await run.find(message.blob)), again)
+
+
+def _job_of(message: Any) -> JobId:
+    if isinstance(message, Completed):
+        return JobId(codec.decode(message.signed.payload, Completion).job)
+    return JobId(message.job)
 
 
 def _with_key(answer: Message, key: bytes) -> Message:

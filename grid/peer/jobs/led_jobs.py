@@ -38,6 +38,8 @@ from grid.scheduler.job_run import JobRun
 from grid.scheduler.recorder import recorded_leaders
 from grid.scheduler.verify.gate import open_gate
 from grid.storage.copies import CopyHolder, CopyManager
+from grid.worker.stealing.helper import Helper
+from grid.worker.stealing.loopback import Loopback
 
 if TYPE_CHECKING:
     from grid.peer.job_registry import JobRegistry
@@ -78,6 +80,10 @@ class LedJobs:
     readiness: Readiness
     candidates: Candidates
     await_turn: Callable[[ReplicatedRun], Awaitable[None]]
+    helper: Helper
+
+    def __post_init__(self) -> None:
+        self.loopback = Loopback(self.identity.id, self.outgoing, self.mesh, self.nursery)
 
     def declare(self, wiring: Wiring) -> None:
         """Tell the runs of connections, and of changes of the policy."""
@@ -96,6 +102,7 @@ class LedJobs:
             self.readiness,
             self.candidates,
             self.await_turn,
+            self.helper,
         )
         run.copies = self._copies(run, replica.voters)
         run.announce = lambda: self.announce(run, replica.info.signed)
@@ -176,7 +183,7 @@ class LedJobs:
             workspace.data,
             self.identity,
             run.epoch,
-            self.outgoing,
+            self.loopback,
             nursery,
             partial(request, self.mesh),
             policy,

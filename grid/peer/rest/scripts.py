@@ -50,7 +50,7 @@ class Scripts:
 
     def offer(self, run: ReplicatedRun) -> None:
         """Start to look for a successor, unless a search is running or none could succeed."""
-        # Tasks that run here would end with the leadership, so those that may finish go first.
+        # Tasks with nested calls would end with the leadership, so those that may finish go first.
         is_busy = run.place is not None and run.place.runner.assigned_tasks
         if run.job not in self._offered and not is_busy and self._has_better_voter(run):
             self._offered[run.job] = None

@@ -45,6 +45,7 @@ from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX, Rea
 from grid.peer.takeover.successors import Candidates, Search
 from grid.protocol import queueing
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of
+from grid.protocol.features import QUEUE
 from grid.protocol.job import CANCELLED, FAILED, RUNNING, Outcome
 from grid.protocol.lifecycle import Event
 from grid.protocol.limits import HEARTBEAT_S
@@ -58,6 +59,8 @@ from grid.storage.blobs.blob import StoreFull
 from grid.storage.disk_health import DiskError, blame_disk, has_room
 from grid.worker.in_place import marker
 from grid.worker.processes.fork_server import WorkerStartError
+from grid.worker.stealing.helper import Helper, Term
+from grid.worker.tenancy import Tenancy
 
 if TYPE_CHECKING:
     from grid.protocol.branches import Branch
@@ -77,6 +80,10 @@ NO: Final = b""
 DELAY_S: Final = 5.0
 """The longest time that a script waits for a planned handover before it starts here. A script that
 has started runs again on the next leader, and repeats its side effects.
+"""
+CLAIMS_S: Final = 5.0
+"""The time that a previous leader which is still connected gets to claim its tasks, if second
+copies of them are forbidden. It may have been deposed only because it is slow.
 """
 REJOIN_S: Final = 20.0
 """The time that connected voters get to join a failing history. A peer that has refused to join is
@@ -130,10 +137,13 @@ class ReplicatedRun(JobRun):
         readiness: Readiness,
         candidates: Candidates,
         await_turn: Callable[[ReplicatedRun], Awaitable[None]],
+        helper: Helper,
     ) -> None:
         """`await_turn` waits for the job's dependencies and its queue, and may pass the job on."""
         super().__init__(replica.job, replica.spec, services, connect, term, replica, output)
         self.readiness, self.candidates, self._await_turn = readiness, candidates, await_turn
+        self._helper = helper
+        self.term = Term(services.me, replica.branch.name, term)
 
     def advance(self, event: Event) -> None:
         """Apply an event to the job's life cycle, and announce the state if that changes."""
@@ -295,6 +305,7 @@ class ReplicatedRun(JobRun):
         if self._may_start is not None:
             with trio.move_on_after(DELAY_S):
                 await self._may_start.wait()
+        await self._await_previous_leader(scheduler)
         if place.ticket is not None:
             await in_place.take_folder(self.replica, scheduler, place.ticket, nursery)
         if not self._can_move:
@@ -308,6 +319,26 @@ class ReplicatedRun(JobRun):
                 self._exit_code = outcome.exit_code
                 raise error
         return outcome
+
+    async def _await_previous_leader(self, scheduler: Scheduler) -> None:
+        if all(stage.opened.options.pure for stage in self.replica.job_state.stages.values()):
+            return
+        with trio.move_on_after(CLAIMS_S):
+            for peer in (PeerId(peer) for peer, _ in scheduler.granted.leaders[-1:]):
+                mesh, claims = self.candidates.mesh, scheduler.claims
+                while mesh.supports(peer, QUEUE) and peer not in claims.holders():  # noqa: ASYNC110
+                    await trio.sleep(HEARTBEAT_S / 10)
+
+    def _bequeath(self, tenancy: Tenancy) -> None:
+        scheduler, driver = self.scheduler, self._execution.driver
+        if self.is_ending or self.output.outcome or self._services.refusal(self.spec):
+            return
+        if driver is None or scheduler is None or scheduler.own_work is None:
+            return
+        if scheduler.ledger.next_stage and not in_place.always_starts_afresh(self.spec):
+            remote = self._helper.inherit(self.spec, self.term, tenancy)
+            scheduler.own_work.pass_to(remote, scheduler.actors.exist)
+            driver.kill("ended")
 
     @property
     def _can_move(self) -> bool:

@@ -117,17 +117,11 @@ class Completions:
         signer, completion = open_signed(signed, COMPLETION_DOMAIN, Completion)
         if signer != peer or completion.job != self._scheduler.job:
             raise RefusedError("the batch was not signed by its sender, or belongs to another job")
-        # A new leader also submits the results that it computed while it was still a helper. An
-        # epoch is the number of a leader's term. The numbers restart when a peer continues the job
-        # without a majority of the peers that hold the job's log. The submitted results may thus
-        # name a higher epoch than the current one. The leader's own batches therefore skip the
-        # epoch check.
-        mine = peer == self._scheduler.me
-        if completion.epoch > self._epoch and not mine:
+        if completion.epoch > self._epoch:
             raise FencedError(
                 f"the batch is for epoch {completion.epoch}, but the leader's is {self._epoch}"
             )
-        if completion.epoch < self._epoch and not mine and self._scheduler.actors.exist:
+        if completion.epoch < self._epoch and self._scheduler.actors.exist:
             # The results may rest on answers of actors that the log lacks. The helper sends the
             # sound ones again when it learns of this epoch.
             return
@@ -186,8 +180,6 @@ class Completions:
 
     def _acknowledge(self, key: _SessionKey, session: _Session) -> None:
         peer, number = key
-        if peer == self._scheduler.me:
-            return
         if self._scheduler.recorder.keeps:
             self._unacknowledged[key] = session
             self._wake.unpark_all()
@@ -214,11 +206,7 @@ class Completions:
                     f"results that start at task {result.first} can't include task {result.lo}"
                 )
             if result.segment:
-                # The arguments of settled tasks are freed, so only an unsettled task can be
-                # checked. One is enough, because all tasks of a result share a segment.
-                awaited = scheduler.ledger.stage(result.stage).settled.gaps(result.lo, result.hi)
-                task = awaited[0][0] if awaited else result.lo
-                scheduler.check_segment(result.stage, task, result.segment)
+                self._check_arguments(result)
             replayer, stage = scheduler.replayer, result.stage
             if replayer and replayer.files.excuses(stage, result.lo, result.function, body):
                 result = replace(result, function=scheduler.ledger.stage(stage).function)
@@ -226,6 +214,22 @@ class Completions:
         except RefusedError as error:
             log.debug("a result from %s was refused: %s", short_id(peer), error)
             payloads.release(body)
+
+    def _check_arguments(self, result: ResultRange) -> None:
+        """Raise RefusedError unless the result was computed from its tasks' present arguments."""
+        scheduler, replayer = self._scheduler, self._scheduler.replayer
+        # The arguments of settled tasks are freed, so only an unsettled task can be checked. One is
+        # enough, because all tasks of a result share a segment.
+        awaited = scheduler.ledger.stage(result.stage).settled.gaps(result.lo, result.hi)
+        task = awaited[0][0] if awaited else result.lo
+        try:
+            scheduler.check_segment(result.stage, task, result.segment)
+        except RefusedError:
+            # A long task is reported by itself. A receipt of `--verify` holds only for its segment.
+            if replayer is None or result.hi - result.lo > 1 or result.receipt:
+                raise
+            if not replayer.has_same_call(result.stage, task, result.segment):
+                raise
 
     def _may_be_declared(self, result: ResultRange) -> bool:
         """Return True if the result should be kept until its tasks are declared.

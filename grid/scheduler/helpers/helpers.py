@@ -356,6 +356,8 @@ class Helpers:
                 self.scheduler.claims.grant(peer, works, trio.current_time())
                 self._referrals.heard(peer)
                 self.scheduler.tallies[peer].stolen += sum(work.size for work in works)
+            case Claims() if peer == self.scheduler.me:
+                self._own_claims(message)
             case Claims():
                 self._claims(peer, message)
             case Completed(signed=signed):
@@ -393,6 +395,15 @@ class Helpers:
                 handler(peer, message, partial(self._outgoing.post, peer))
             case _:
                 raise RefusedError(f"a leader does not accept {type(message).__name__} messages")
+
+    def _own_claims(self, message: Claims) -> None:
+        """Handle the heartbeat of this machine's retired workspaces, which need no proof."""
+        self._check_epoch(message.epoch)
+        scheduler = self.scheduler
+        scheduler.reruns.running(message.running)
+        scheduler.claims.claim(scheduler.me, dict(message.held), trio.current_time())
+        if over := tuple(self._over(message)):
+            self._outgoing.post(scheduler.me, Drop(scheduler.job, self.epoch, over))
 
     def _claims(self, peer: PeerId, message: Claims) -> None:
         """Handle a helper's heartbeat."""
@@ -446,7 +457,7 @@ class Helpers:
             if stage in claimed and stage in scheduler.ledger and lo < hi
             for part in claimed[stage].intersect(lo, hi)
         )
-        tables = [scheduler.runner.held(), *map(claims.table, claims.peers())]
+        tables = [scheduler.runner.held(), *map(claims.table, claims.holders())]
         for stage, tasks in by_stage(parts, {}).items():
             for table in tables:
                 for part in table.get(stage, ()):

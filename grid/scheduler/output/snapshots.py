@@ -48,6 +48,16 @@ async def take(
 
     Raises OSError, StoreFull or `trees.TooDeepError`.
     """
+    files, left_out = await _take(place, script_root, store)
+    for retired in [each for each in place.family if each is not place]:
+        more, count = await _take(retired, None, store)
+        files, left_out = files + more, left_out + count
+    return files, left_out
+
+
+async def _take(
+    place: Workspace, script_root: Path | None, store: BlobStore
+) -> tuple[list[OutputFile], int]:
     roots = _running_tasks(place)
     if script_root is not None:
         roots = {script_root: 0, **roots}

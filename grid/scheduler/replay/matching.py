@@ -47,8 +47,9 @@ from grid.ipc.ranges import Range, RangeSet, size_of
 from grid.ipc.segment_format import CALL
 from grid.ipc.wire import ACTOR_CALLS
 from grid.protocol.job import Stored
+from grid.protocol.signed import segment_name
 from grid.replication.state.actors import SCRIPT
-from grid.replication.state.events import RangeDone, TaskFailed, Where
+from grid.replication.state.events import DIGEST_BYTES, RangeDone, TaskFailed, Where
 from grid.replication.state.job_state import JobState
 from grid.replication.state.records import Piece, StageRecord, among
 from grid.scheduler.history.fragments import Fragment
@@ -57,6 +58,7 @@ from grid.scheduler.replay.entries import Entry, entries, known_count, pieces
 from grid.scheduler.replay.items import Keys, kind_of
 from grid.scheduler.replay.order import Order
 from grid.scheduler.replay.record import First, JobRecord, Kind, Parent, kept_count
+from grid.worker.segments import Segment
 
 POOL_CALLS_MAX: Final = 32_768
 """A call that has moved is looked for among this many of the earliest unused calls of its function.
@@ -339,6 +341,23 @@ class RecordMatcher:
         if not is_call and (unmatched or data):
             self._drop_turns(record, first, end)
         return Verdict(same=False, reuse=reuse)
+
+    def has_same_call(
+        self, stage: int, task: int, name: bytes, segment: Segment, digest: bytes, data: bytes
+    ) -> bool:
+        """Return True if a submitted call is the same in `segment` as in the recorded one `name`.
+
+        The segments themselves may differ, because timing decides which calls share one.
+        """
+        record = self.record.view(stage, task, task + 1)
+        if record is None or self._has_actors or not self._is_call(stage, segment.count, data):
+            return False
+        for piece in pieces(record, task, task + 1):
+            old = self._arguments.keys(piece)
+            new = self._arguments.keys_of(segment.count, digest[:DIGEST_BYTES], data)
+            if old and new and name.startswith(segment_name(piece.first, piece.digest)):
+                return not set(old[task - piece.first]).isdisjoint(new[task - segment.first])
+        return False
 
     def _is_call(self, stage: int, count: int, data: bytes | None) -> bool:
         """Return True if the segment holds submitted calls, which can match at any position."""

@@ -235,6 +235,16 @@ class Replayer:
         """Return True if the record has this stage."""
         return self.record.knows(stage)
 
+    def has_same_call(self, stage: int, task: int, name: bytes) -> bool:
+        """Return True if a call of the recorded segment `name` was submitted again in its place."""
+        known = self._scheduler.runner.store.stages[stage]
+        segment = known.segments.at(task)
+        if segment is None or segment.size > limits.SEGMENT_INLINE_BYTES:
+            return False
+        held = known.held[segment.first]
+        data = payloads.read(held.body or b"")
+        return self._replay.has_same_call(stage, task, name, segment, held.digest, data)
+
     def is_closed(self, stage: int, total: int) -> bool:
         """Return True if the record says that the stage was closed with `total` tasks."""
         record = self.record.view(stage)
@@ -298,7 +308,7 @@ class Replayer:
     def _unclaimed(self, stage: StageState, work: TaskRange) -> list[TaskRange]:
         """Return the parts of `work` that are neither settled nor claimed by a helper."""
         parts = RangeSet(stage.settled.gaps(work.lo, work.hi))
-        for peer in self._scheduler.claims.peers():
+        for peer in self._scheduler.claims.holders():
             for part in self._scheduler.claims.held(peer, work.stage):
                 parts.remove(*part)
         return [TaskRange(work.stage, *part) for part in parts]

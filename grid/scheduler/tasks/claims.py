@@ -34,7 +34,8 @@ StageRanges = Mapping[int, Iterable[Range]]
 class ClaimTable:
     """The claims of other peers on the tasks of one job."""
 
-    def __init__(self) -> None:
+    def __init__(self, me: bytes = b"") -> None:
+        self._me = me
         self.interval_s = limits.HEARTBEAT_S
         """The interval between heartbeats that the leader currently asks of each peer."""
         self.fenced: list[PeerId] = []
@@ -65,7 +66,11 @@ class ClaimTable:
         return self.interval_s > limits.HEARTBEAT_S
 
     def peers(self) -> list[PeerId]:
-        """Return the peers that have recently sent a heartbeat or received a grant."""
+        """Return the other peers that have recently sent a heartbeat or received a grant."""
+        return [peer for peer in self._heard_s if peer != self._me]
+
+    def holders(self) -> list[PeerId]:
+        """Return `peers`, and the leader itself while it has a retired workspace."""
         return list(self._heard_s)
 
     def held(self, peer: PeerId, stage: int) -> RangeSet:

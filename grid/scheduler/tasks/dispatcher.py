@@ -203,7 +203,7 @@ class Dispatcher:
         self.spool = spool
         self.ledger = Ledger(next_stage)
         self.tracer = LeaderTracer()
-        self.claims = ClaimTable()
+        self.claims = ClaimTable(me)
         self.reruns = Reruns(self)
         self.granted = Granted(job, me, next_stage)
         self.tallies = defaultdict(PeerTally, {me: PeerTally()})

@@ -59,14 +59,16 @@ class Fence:
                 return
             now_s = trio.current_time()
             missed_s = {each.name: missed_s.get(each.name, now_s) for each in missing}
-            for name, _, leads, is_revoked in missing:
+            for name, peer, leads, is_revoked in missing:
+                # A former leader that claims tasks is about to exchange its ticket.
+                is_rival = leads and peer not in claims.holders()
                 is_overdue = now_s > missed_s[name] + max(SILENT_S, claims.lease_s)
                 if name in revoked_s:
                     if now_s > revoked_s[name] + tickets.LEASE_S + tickets.KILL_S:
                         await marker.discard(name)
                 elif is_revoked:
                     revoked_s[name] = now_s
-                elif stops_all or leads or is_overdue:
+                elif stops_all or is_rival or is_overdue:
                     await marker.write(name + REVOKED)
             await trio.sleep(limits.HEARTBEAT_S)
 

@@ -50,6 +50,9 @@ class Granted(GrantTable):
         self._me = me
         self._unproven: dict[PeerId, int] = {}
 
+    def __contains__(self, peer: bytes) -> bool:
+        return peer == self._me or super().__contains__(peer)
+
     def show(self, peer: PeerId, chain: Sequence[Signed]) -> None:
         """Check a helper's chain of grants, and add the tasks that it proves.
 

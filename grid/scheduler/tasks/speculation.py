@@ -132,7 +132,7 @@ class Speculator:
         late_s = {
             index: max(LATE_S, SLOWNESS * self._duration_s(index)) for index in self._durations
         }
-        holdings = [(peer, self._claims.table(peer)) for peer in self._claims.peers()]
+        holdings = [(peer, self._claims.table(peer)) for peer in self._claims.holders()]
         # A peer that runs none of its tasks is busy with other jobs. Its tasks are not late, but
         # queued, and idle peers are referred to it to take them over.
         holdings = [(peer, held) for peer, held in holdings if self._slots_of(peer)]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -33,16 +33,17 @@ class Ticket:
 
     def __init__(self, marker: Marker, me: PeerId, leads: bool) -> None:
         self.marker = marker
-        self.name = f"{'leader' if leads else 'helper'}.{me.hex()}.{secrets.token_hex(4)}"
+        self.id = f"{me.hex()}.{secrets.token_hex(4)}"
+        self.name = self._next_name = f"{'leader' if leads else 'helper'}.{self.id}"
         self._me = me
         self._expires_s = 0.0
         self._renewing = trio.CancelScope()
 
-    async def take(self) -> None:
-        """Create the ticket. Raises FolderError."""
+    async def take(self, in_use: Sequence[str] = ()) -> None:
+        """Create the ticket. `in_use` has the ids of this peer's other ones. Raises FolderError."""
         for holder in await self.marker.holders():
             # This peer has crashed since it took that ticket, and its processes died with it.
-            if holder.peer == self._me:
+            if holder.peer == self._me and not holder.name.endswith(tuple(in_use)):
                 await self.marker.discard(holder.name)
         self._expires_s = trio.current_time() + LEASE_S
         await self.marker.write(self.name)
@@ -66,10 +67,20 @@ class Ticket:
                     lease.deadline = began_s + LEASE_S
             raise TicketLost(f"the job's processes were stopped: {why}")
 
+    def step_down(self) -> None:
+        """Have the next renewal exchange a leader's ticket for a helper's."""
+        self._next_name = f"helper.{self.id}"
+
     async def _renew(self) -> str:
         """Renew the ticket once. Return why that has failed, or ""."""
         try:
+            # The new ticket comes first, so that a roll call always finds one of the two.
+            if (name := self._next_name) != self.name:
+                await self.marker.write(name)
             is_valid = await self.marker.renew(self.name)
+            if is_valid and name != self.name:
+                await self.marker.discard(self.name)
+                self.name = name
         except FolderError as error:
             return str(error)
         return "" if is_valid else "another machine has taken over the work in the job's folder"
@@ -78,4 +89,5 @@ class Ticket:
         """Remove the ticket. Call this when all of the job's processes here are dead."""
         self._renewing.cancel()
         with trio.move_on_after(RETURN_S), suppress(FolderError):
-            await self.marker.discard(self.name)
+            for name in dict.fromkeys((self.name, self._next_name)):
+                await self.marker.discard(name)

@@ -12,6 +12,7 @@ explains how tasks change hands without getting lost.
 - `grants.py` is the victim's side of a grant. Both leaders and helpers use it.
 - `intake.py` is the thief's side. It checks a grant and stores its contents.
 - `remote_scheduler.py` handles all traffic between a helper and the leader for one job.
+- `loopback.py` carries that traffic if the helper has itself become the leader.
 - `completions.py` batches and signs results, and keeps them until the leader acknowledges them.
 
 The leader's side of the protocol is in `grid/scheduler/helpers/`.

@@ -54,7 +54,9 @@ TRACED_BYTES_MIN: Final = 16 << 10
 """Smaller batches are left out of the job's trace, since their time says nothing about the link."""
 
 
-class _Result(NamedTuple):
+class Result(NamedTuple):
+    """The results of the tasks [lo, hi), with the names of their function and arguments."""
+
     stage: int
     function: bytes
     segment: bytes
@@ -96,7 +98,7 @@ class CompletionQueue:
         """
         self._data = data
         self._identity = identity
-        self._results: deque[_Result] = deque()
+        self._results: deque[Result] = deque()
         self._failures: deque[TaskFailure] = deque()
         self._waiting: StageTasks = {}
         """The ranges in `_results` and `_failures`, by stage."""
@@ -109,7 +111,7 @@ class CompletionQueue:
         """The number of the last batch that repeats old results in this session. Old results are
         those that were first sent to a previous leader.
         """
-        self._session = int(self.last_exchange_s * 1e6)
+        self.session = int(self.last_exchange_s * 1e6)
 
     # ---- adding results ----
 
@@ -124,7 +126,7 @@ class CompletionQueue:
         elapsed_us: int,
     ) -> None:
         """Add the result of tasks [lo, hi)."""
-        self._results.append(_Result(stage, function, segment, lo, hi, body, elapsed_us))
+        self._results.append(Result(stage, function, segment, lo, hi, body, elapsed_us))
         self._wait_for(stage, lo, hi)
 
     def failure(self, failure: TaskFailure) -> None:
@@ -201,7 +203,7 @@ class CompletionQueue:
 
     def accepted(self, number: int, session: int) -> None:
         """Discard the batches up to `number` of `session`, which the leader has acknowledged."""
-        if session != self._session:
+        if session != self.session:
             return
         self.last_exchange_s = trio.current_time()
         for each in [known for known in self._sent if known <= number]:
@@ -216,8 +218,11 @@ class CompletionQueue:
         # The sender may have been waiting because too many batches were unacknowledged.
         self.filled.unpark_all()
 
-    def renew(self, epoch: int) -> None:
-        """Begin a new session, in which all unacknowledged results but no failures are sent."""
+    def renew(self, epoch: int, after: int = 0) -> None:
+        """Begin a new session, in which all unacknowledged results but no failures are sent.
+
+        Its number is above `after`.
+        """
         self._to_resend.extendleft(reversed(self._sent.values()))
         self._sent.clear()
         while self._failures:
@@ -225,7 +230,7 @@ class CompletionQueue:
             self._stop_waiting(TaskRange(failure.stage, failure.index, failure.index + 1))
         self.epoch = epoch
         self._number = self._offered = 0
-        self._session = max(self._session + 1, int(trio.current_time() * 1e6))
+        self.session = max(self.session + 1, after + 1, int(trio.current_time() * 1e6))
         self.last_exchange_s = trio.current_time()
         self.filled.unpark_all()
 
@@ -251,14 +256,6 @@ class CompletionQueue:
         with trio.CancelScope(shield=True):
             batch = await (self._repeat() if self._to_resend else self._gather())
         return batch.message, batch.ranges
-
-    async def collect(self) -> list[Completed]:
-        """Return all unacknowledged results as batches, once this peer has become the leader."""
-        self.renew(self.epoch)
-        collected: list[Completed] = []
-        while self._to_resend or self._results or self._failures:
-            collected.append((await self.next())[0])
-        return collected
 
     async def _repeat(self) -> _Batch:
         """Make one new batch from as many old batches as fit. Old batches went to a previous
@@ -336,7 +333,7 @@ class CompletionQueue:
             self._stop_waiting(work)
         return self._sign(results, failures, ranges, blobs)
 
-    def _receipt(self, result: _Result) -> bytes:
+    def _receipt(self, result: Result) -> bytes:
         """Return this peer's signature over the hashes of the individual results."""
         hashes = b"".join(
             map(result_hashes.hash_of, result_hashes.split(result.body, result.hi - result.lo))
@@ -358,7 +355,7 @@ class CompletionQueue:
             self.last_exchange_s = trio.current_time()
         self._number += 1
         completion = Completion(
-            self.job, self.epoch, self._number, tuple(results), tuple(failures), self._session
+            self.job, self.epoch, self._number, tuple(results), tuple(failures), self.session
         )
         message = Completed(
             sign(completion, COMPLETION_DOMAIN, self._identity), self._data.exposure

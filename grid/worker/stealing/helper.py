@@ -33,8 +33,9 @@ Further rules:
 - A machine that lacks the folder of a job with `--in-place` says so as soon as it hears of the job.
 - A machine that rests returns its waiting tasks to their leaders. A borrowed machine does the same
   with tasks that it would not finish before it leaves.
-- If this peer becomes the leader of a job that it is helping with, it closes the workspace and
-  passes the finished results to its own scheduler.
+- When this peer begins or ceases to lead a job, the workspace that it has is *retired*: it finishes
+  the tasks that its workers have, offers their results to whichever peer leads, even this one, and
+  then closes. New tasks and the script get a new workspace, whose /tmp has no earlier run's files.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from __future__ import annotations
 import logging
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -52,16 +53,15 @@ from dht.core.backoff import Backoff
 from dht.core.bounded import BoundedTable
 from dht.core.identity import BadSignature, Identity, PeerId, short_id
 from dht.supervision import Nursery
-from dht.ticks import next_tick_s
+from dht.ticks import next_tick
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import BlobLostError, PeerError, RefusedError, cause_of, in_one_line
 from grid.protocol.features import QUEUE
 from grid.protocol.gossip.job_board import Entry, JobBoard
-from grid.protocol.job import PENDING, JobId, first_leader
+from grid.protocol.job import PENDING, JobId, JobSpec, first_leader
 from grid.protocol.messages import (
     Claims,
-    Completed,
     FindBlob,
     Give,
     GrantTaken,
@@ -72,6 +72,7 @@ from grid.protocol.messages import (
     Message,
     Needs,
     Nothing,
+    Relay,
     decode,
     encode,
 )
@@ -85,9 +86,11 @@ from grid.worker.in_place.marker import FolderError, Interruption, Marker
 from grid.worker.processes.watch import LimitError
 from grid.worker.sharing.bids import Bid
 from grid.worker.sharing.turns import Party
+from grid.worker.stealing.loopback import Loopback
 from grid.worker.stealing.remote_scheduler import RemoteScheduler
 from grid.worker.stealing.steal_policy import Ask, StealPolicy
-from grid.worker.workspace import Services
+from grid.worker.tenancy import Tenancy
+from grid.worker.workspace import Services, Workspace
 from grid.worker.workspace_builder import open_workspace
 
 if TYPE_CHECKING:
@@ -120,6 +123,10 @@ would not finish. The job's later tasks may be shorter.
 """
 NO_ROOM_PAUSE_S = 5.0
 """This is the same pause after returning tasks for whose output files the disk has no room."""
+LEADERLESS_S = 150.0
+"""A retired workspace, or a script without calls, waits this long for a leader. That is more than
+the longest election timeout.
+"""
 INSTALLING_REPORT_S = limits.LEASE_S - GRANT_AGE_S_MAX
 """The interval at which a leader is notified that its job's packages are still being installed."""
 log = logging.getLogger(__name__)
@@ -135,45 +142,46 @@ class _Answer(NamedTuple):
     """True if the peer that was asked has promised to notify this peer when it has work."""
 
 
+class Term(NamedTuple):
+    """A leader, the name of its branch of the job's history, and its epoch in that branch."""
+
+    leader: PeerId
+    branch: bytes
+    epoch: int
+
+    @classmethod
+    def of(cls, entry: Entry) -> Term:
+        """Return the term that an announcement names."""
+        return cls(entry.leader, entry.announcement.branch.name, entry.announcement.epoch)
+
+
 class Unfit(NamedTuple):
     """The reason why a job can't run on this machine, and the time at which to try again."""
 
     reason: str
     backoff: Backoff
     until_s: float
-    reported_to: tuple[PeerId, bytes, int] | None = None
-    """The last leader that was notified, as (peer, branch, epoch). The branch names the leader's
-    version of the job's history, and the epoch is its term of office.
-    """
+    reported_to: Term | None = None
+    """The last leader that was notified."""
 
 
 class HelpedJob:
-    """The state of one job that this peer helps with."""
+    """The state of one workspace in which this peer helps with a job."""
 
-    leader: PeerId
-    branch: bytes
-    epoch: int
-
-    def __init__(self, entry: Entry, key: bytes) -> None:
-        self.key = key
+    def __init__(self, spec: JobSpec, term: Term, key: bytes = b"") -> None:
+        self.spec, self.key = spec, key
         self.remote: RemoteScheduler | None = None
-        self.follow(entry)
+        self.follow(term)
         self.scope = trio.CancelScope()
         self.ready = trio.Event()
-        self.leaving = trio.Event()
         self.closed = trio.Event()
-        self.collected: list[Message] = []
         self.shunned_until_s = -math.inf
         """This peer asks for no tasks of the job before this time. See `TOO_LONG_PAUSE_S`."""
         self.granted_s = -math.inf
 
-    def follow(self, entry: Entry) -> None:
-        """Switch to the leader that the job's latest announcement names."""
-        self.leader, self.branch, self.epoch = (
-            entry.leader,
-            entry.announcement.branch.name,
-            entry.announcement.epoch,
-        )
+    def follow(self, term: Term) -> None:
+        """Switch to another leader."""
+        self.leader, self.branch, self.epoch = term
         if self.remote is not None:
             self.remote.follow(self.leader, self.branch, self.epoch)
 
@@ -193,6 +201,10 @@ class Helper:
         leads: Callable[[JobId], bool],
     ) -> None:
         self.jobs: dict[JobId, HelpedJob] = {}
+        self.retired: dict[HelpedJob, JobId] = {}
+        self.loopback = Loopback(services.me, outgoing, mesh, nursery)
+        self.find_here: Callable[[FindBlob], Awaitable[Holders]]
+        """Answers as this peer does when it leads. `JobMessages` assigns it."""
         self.unfit = BoundedTable[JobId, Unfit](limits.JOBS_KNOWN_MAX)
         self._services = services
         self._identity = identity
@@ -201,7 +213,7 @@ class Helper:
         self._outgoing = outgoing
         self._nursery = nursery
         self._leads = leads
-        self._retired: set[JobId] = set()
+        self._leading: set[JobId] = set()
         """The jobs that this peer leads or is about to lead, and therefore does not help with."""
         self._rng = rng
         self._policy = StealPolicy(rng, lambda: mesh.neighbours())
@@ -210,25 +222,46 @@ class Helper:
         self._wake = trio.lowlevel.ParkingLot()
         services.slots.on_free.append(self._slots_free)
 
+    def workspaces(self, job: JobId) -> list[HelpedJob]:
+        """Return the job's retired workspaces, and then the one that takes new tasks, if any."""
+        found = [helped for helped, each in self.retired.items() if each == job]
+        return [*found, self.jobs[job]] if job in self.jobs else found
+
+    def remotes(self, job: JobId) -> list[RemoteScheduler]:
+        """Return the links to the leader of those `workspaces` that are open."""
+        return [helped.remote for helped in self.workspaces(job) if helped.remote is not None]
+
     # ---- events from other peers ----
+
+    def handle(self, job: JobId, peer: PeerId, message: Message) -> None:
+        """Pass a message to the workspaces that it may concern. Raises RefusedError."""
+        remotes = self.remotes(job)
+        if isinstance(message, Relay):
+            remotes = [
+                remote
+                for remote in remotes
+                if any(worker.token == message.token for worker in remote.runner.workers)
+            ] or remotes[-1:]
+        for remote in remotes:
+            remote.handle(peer, message)
 
     def heard(self, job: JobId, entry: Entry) -> None:
         """Handle a job's announcement, and start asking for its tasks if the job can run here."""
         if not entry.live:
             self.over(job)
             return
-        if job in self._retired or self._leads(job) or entry.leader == self._services.me:
-            return
         if self._services.refusal(entry.spec):
             self.over(job)
             return
+        if job in self._leading or self._leads(job) or entry.leader == self._services.me:
+            return
+        for helped in self.workspaces(job):
+            helped.follow(Term.of(entry))
         if job in self.unfit and trio.current_time() < self.unfit[job].until_s:
             self._report_unfit(job, entry)
             return
-        helped = self.jobs.get(job)
-        if helped is not None:
-            helped.follow(entry)
-        elif entry.announcement.state == PENDING and self._mesh.supports(entry.leader, QUEUE):
+        is_pending = entry.announcement.state == PENDING and job not in self.jobs
+        if is_pending and self._mesh.supports(entry.leader, QUEUE):
             # The job has no tasks yet. Only an earlier release learns of free slots from requests.
             self._stop_asking(job)
             return
@@ -268,8 +301,8 @@ class Helper:
 
     def grants(self, job: bytes) -> tuple[Signed, ...]:
         """Return a chain of grants that proves that this peer helps with a job, or () if none."""
-        helped = self.jobs.get(JobId(job))
-        return helped.remote.intake.chains.show(self._rng) if helped and helped.remote else ()
+        chains = (remote.intake.chains.show(self._rng) for remote in self.remotes(JobId(job)))
+        return next(chains, ())
 
     def idle_because(self) -> str:
         """Return the reason why this peer is not helping with some running job, or "" if none."""
@@ -284,11 +317,10 @@ class Helper:
         return ""
 
     def over(self, job: JobId) -> None:
-        """Stop helping with a job, and close its workspace."""
-        self._retired.discard(job)
+        """Stop helping with a job, and close its workspaces."""
+        self._leading.discard(job)
         self._stop_asking(job)
-        helped = self.jobs.get(job)
-        if helped is not None:
+        for helped in self.workspaces(job):
             helped.scope.cancel()
 
     def poked(self, job: JobId, by: PeerId) -> None:
@@ -298,7 +330,7 @@ class Helper:
 
     def up(self, peer: PeerId) -> None:
         """Handle a new connection: resend unacknowledged results of the jobs that `peer` leads."""
-        for helped in self.jobs.values():
+        for helped in (*self.retired, *self.jobs.values()):
             if helped.leader == peer and helped.remote is not None:
                 helped.remote.reconnected()
 
@@ -308,40 +340,55 @@ class Helper:
         If `peer` leads a job, also stop the workers whose tasks have submitted further tasks
         (nested calls), because those calls went through the lost connection.
         """
-        for helped in self.jobs.values():
+        for helped in (*self.retired, *self.jobs.values()):
             if helped.remote is not None:
                 helped.remote.granter.lost(peer)
                 if helped.leader == peer:
                     helped.remote.disconnected()
 
-    # ---- becoming the leader ----
+    # ---- beginning and ceasing to lead ----
 
-    def retire(self, job: JobId) -> None:
-        """Stop asking for a job's tasks until `resume`, because this peer is about to lead it."""
-        self._retired.add(job)
+    async def hand_over(self, job: JobId, term: Term) -> None:
+        """Take no tasks of a job until `resume`, and report to this peer's own run in `term`."""
+        self._leading.add(job)
         self._stop_asking(job)
+        if helped := self.jobs.pop(job, None):
+            self.retired[helped] = job
+            if helped.remote is not None:
+                helped.remote.runner.retire()
+                helped.remote.granter.forget(helped.remote.granter.held())
+            if helped.remote is None or not helped.remote.held():
+                helped.scope.cancel()
+                await helped.closed.wait()
+        for helped in self.workspaces(job):
+            helped.follow(term)
 
-    async def hand_over(self, job: JobId) -> list[Message]:
-        """Stop helping with a job that this peer will lead, and return its unacknowledged work.
+    def inherit(self, spec: JobSpec, term: Term, tenancy: Tenancy) -> RemoteScheduler:
+        """Retire the workspace in which this peer has led a job during `term`.
 
-        The job's workspace is closed. The result is a list of messages for this peer's own
-        scheduler. The first messages list the blobs that tasks created here, and the rest are
-        signed batches of results. Large results refer to blobs in this peer's store.
+        The caller must pass its tasks to the returned object, and leave, before it awaits anything.
         """
-        self.retire(job)
-        helped = self.jobs.get(job)
-        if helped is None:
-            return []
-        helped.leaving.set()
-        if helped.remote is None:
-            # The workspace is still being opened, so there are no results to collect.
-            helped.scope.cancel()
-        await helped.closed.wait()
-        return helped.collected
+        place, helped = tenancy.place, HelpedJob(spec, term)
+        tenancy.find = partial(self._find, place.job, helped)
+        remote = helped.remote = self._new_remote(helped, place.data)
+        remote.attach(place.runner)
+        place.runner.retire()
+        place.processes.on_exceeded = place.runner.fail
+        if place.ticket is not None:
+            place.ticket.step_down()
+
+        async def serve() -> None:
+            async with tenancy.enter():
+                await self._report(helped, remote, place)
+
+        tenancy.pass_on()
+        self.retired[helped] = place.job
+        self._nursery.start_soon(self._help, place.job, None, helped, serve)
+        return remote
 
     def resume(self, job: JobId) -> None:
         """Help with a running job again, after this peer has stopped leading it."""
-        self._retired.discard(job)
+        self._leading.discard(job)
         entry = self._board.get(job)
         if entry is not None:
             self.heard(job, entry)
@@ -495,7 +542,7 @@ class Helper:
             )
         if (
             not isinstance(answer, Give)
-            or ask.job in self._retired
+            or ask.job in self._leading
             or self._leads(ask.job)
             or self._services.refusal(entry.spec)
         ):
@@ -506,7 +553,7 @@ class Helper:
         helped = self._open(ask.job, self._board.get(ask.job) or entry, answer.key)
         with trio.move_on_after(GRANT_AGE_S_MAX):
             await helped.ready.wait()
-        if helped.remote is None or helped.leaving.is_set() or self.jobs.get(ask.job) is not helped:
+        if helped.remote is None or self.jobs.get(ask.job) is not helped:
             self._decline(ask, answer, steal.epoch)
             await self._until_ready(ask.job, helped)
             # The job does have tasks, so it should not be made to pause like one that has none.
@@ -542,8 +589,9 @@ class Helper:
             # Check the job's encryption key before the workspace is opened. A wrong key is the
             # sender's fault, and must not mark the job as unable to run here.
             unseal(entry.spec, key)
-            helped = self.jobs[job] = HelpedJob(entry, key)
-            self._nursery.start_soon(self._help, job, entry, helped)
+            helped = self.jobs[job] = HelpedJob(entry.spec, Term.of(entry), key)
+            serve = partial(self._serve, job, entry, helped)
+            self._nursery.start_soon(self._help, job, entry, helped, serve)
         return helped
 
     async def _until_ready(self, job: JobId, helped: HelpedJob) -> None:
@@ -556,11 +604,17 @@ class Helper:
                     helped.leader, Claims(job, helped.epoch, (), 0, 0, installing=True)
                 )
 
-    async def _help(self, job: JobId, entry: Entry, helped: HelpedJob) -> None:
+    async def _help(
+        self,
+        job: JobId,
+        entry: Entry | None,
+        helped: HelpedJob,
+        serve: Callable[[], Awaitable[None]],
+    ) -> None:
         """Keep a workspace open until the job ends, and schedule a retry if the workspace fails."""
         try:
             with helped.scope:
-                await self._serve(job, entry, helped)
+                await serve()
         # An error in one job must not stop the peer. It is reported to the job's leader instead.
         except Exception as error:
             reason = in_one_line(error)
@@ -573,6 +627,8 @@ class Helper:
                 reason,
                 exc_info=not isinstance(cause_of(error), PeerError),
             )
+            if entry is None or helped in self.retired:
+                return
             if _is_transient(error):
                 self._refuse(job, entry, reason)
             else:
@@ -580,7 +636,8 @@ class Helper:
         finally:
             helped.ready.set()
             helped.closed.set()
-            self.jobs.pop(job, None)
+            if not self.retired.pop(helped, None):
+                del self.jobs[job]
             self._services.slots.fill()
 
     def _set_unfit(self, job: JobId, entry: Entry, error: Exception) -> None:
@@ -596,7 +653,7 @@ class Helper:
 
     def _report_unfit(self, job: JobId, entry: Entry) -> None:
         """Tell the job's leader why the job can't run here, unless this leader knows already."""
-        leadership = entry.leader, entry.announcement.branch.name, entry.announcement.epoch
+        leadership = Term.of(entry)
         if self.unfit[job].reported_to != leadership:
             self.unfit[job] = self.unfit[job]._replace(reported_to=leadership)
             self._refuse(job, entry, self.unfit[job].reason)
@@ -611,50 +668,10 @@ class Helper:
         """Open the job's workspace, connect it to the leader, and run it until `_watch` returns."""
         services = self._services
         require_room(services.store)
-
-        async def ask(blob: bytes, task: Task | None = None) -> Holders:
-            """Ask the leader which peers hold a blob."""
-            try:
-                answer = await self._request(helped.leader, FindBlob(job, blob, task))
-            except (TransportError, CodecError, trio.TooSlowError):
-                answer = None
-            return answer if isinstance(answer, Holders) else Holders((), again=True)
-
-        async def recover(task: Task | None, blob: bytes) -> None:
-            """Tell the leader that a task can't get a blob.
-
-            If the leader answers that the task should run again, hand the task back to the leader.
-            """
-            if task is not None and (await ask(blob, task)).again:
-                remote.give_back(task)
-
-        async def find(blob: bytes) -> list[PeerId]:
-            """Return the peers from which to try downloading a blob, the most likely ones first."""
-            found = [PeerId(peer) for peer in (await ask(blob)).peers]
-            known = self._board.get(job)
-            holders = known.holders[: limits.HOLDERS_MAX] if known is not None else ()
-            return [
-                peer
-                for peer in dict.fromkeys([*found, helped.leader, *holders])
-                if peer != services.me
-            ]
-
-        data = JobData(job, services.store, services.fetcher, find, services.count_slots, recover)
-        leader, branch, epoch = helped.leader, helped.branch, helped.epoch
-        verified = bool(entry.spec.options.verify)
-        remote = RemoteScheduler(
-            job,
-            epoch,
-            leader,
-            data,
-            self._identity,
-            services.me,
-            self._outgoing,
-            branch,
-            verified,
-            self._lacks,
-        )
-        inherited = await self._inherited(job, entry, leader)
+        find = partial(self._find, job, helped)
+        data = JobData(job, services.store, services.fetcher, find, services.count_slots)
+        remote = self._new_remote(helped, data)
+        inherited = await self._inherited(job, entry, helped.leader)
         async with (
             trio.open_nursery() as nursery,
             open_workspace(
@@ -663,7 +680,7 @@ class Helper:
                 services,
                 remote,
                 data,
-                epoch,
+                remote.epoch,
                 nursery,
                 key=helped.key,
                 inherited=inherited,
@@ -677,20 +694,61 @@ class Helper:
             remote.follow(helped.leader, helped.branch, helped.epoch)
             helped.remote = remote
             helped.ready.set()
-            try:
-                async with trio.open_nursery() as sending:
-                    sending.start_soon(remote.run)
-                    await self._watch(job, helped, remote)
-                    sending.cancel_scope.cancel()
-            except BaseException:
-                # The tasks of a lost ticket may be running elsewhere, so nothing more is sent.
-                if workspace.ticket is not None:
-                    helped.remote = None
-                raise
-            if helped.leaving.is_set():
-                workspace.runner.closed = True
-                helped.collected = [*remote.stored(), *await self._collect(remote)]
+            await self._report(helped, remote, workspace)
             nursery.cancel_scope.cancel()
+
+    def _new_remote(self, helped: HelpedJob, data: JobData) -> RemoteScheduler:
+        async def recover(task: Task | None, blob: bytes) -> None:
+            """Tell the leader that a task can't get a blob, and hand the task back if it asks."""
+            if task and (await self._holders(helped, FindBlob(data.job, blob, task))).again:
+                remote.give_back(task)
+
+        data.recover = recover
+        remote = RemoteScheduler(
+            data.job,
+            helped.epoch,
+            helped.leader,
+            data,
+            self._identity,
+            self._services.me,
+            self.loopback,
+            helped.branch,
+            bool(helped.spec.options.verify),
+            self._lacks,
+            partial(self.remotes, data.job),
+        )
+        return remote
+
+    async def _holders(self, helped: HelpedJob, request: FindBlob) -> Holders:
+        """Ask the leader which peers hold a blob."""
+        if helped.leader == self._services.me:
+            return await self.find_here(request)
+        try:
+            answer = await self._request(helped.leader, request)
+        except (TransportError, CodecError, trio.TooSlowError):
+            answer = None
+        return answer if isinstance(answer, Holders) else Holders((), again=True)
+
+    async def _find(self, job: JobId, helped: HelpedJob, blob: bytes) -> list[PeerId]:
+        """Return the peers from which to try downloading a blob, the most likely ones first."""
+        found = map(PeerId, (await self._holders(helped, FindBlob(job, blob, None))).peers)
+        known = self._board.get(job)
+        holders = known.holders[: limits.HOLDERS_MAX] if known is not None else ()
+        peers = dict.fromkeys([*found, helped.leader, *holders])
+        return [peer for peer in peers if peer != self._services.me]
+
+    async def _report(self, helped: HelpedJob, remote: RemoteScheduler, place: Workspace) -> None:
+        """Send the workspace's claims and results to the leader, until `_watch` returns."""
+        try:
+            async with trio.open_nursery() as sending:
+                sending.start_soon(remote.run)
+                await self._watch(remote.job, helped, remote)
+                sending.cancel_scope.cancel()
+        except BaseException:
+            # The tasks of a lost ticket may be running elsewhere, so nothing more is sent.
+            if place.ticket is not None:
+                helped.remote = None
+            raise
 
     async def _inherited(self, job: JobId, entry: Entry, leader: PeerId) -> Inherited | None:
         """Ask the leader for the files that the job has from earlier jobs, if it has any."""
@@ -706,30 +764,24 @@ class Helper:
         hello = self._mesh.hello(peer)
         return hello is not None and feature not in hello.features
 
-    async def _collect(self, remote: RemoteScheduler) -> list[Completed]:
-        """Return all unacknowledged results as signed batches."""
-        remote.forget_answers()
-        try:
-            return await remote.completions.collect()
-        # Collecting writes results to disk, which may be full. The results that can't be stored are
-        # lost, and their tasks run again.
-        except (PeerError, OSError) as error:
-            log.warning(
-                "finished results of job %s can't be kept: %s",
-                short_id(remote.job),
-                in_one_line(error),
-            )
-            return remote.completions.unacknowledged()
-
     async def _watch(self, job: JobId, helped: HelpedJob, remote: RemoteScheduler) -> None:
-        """Return when the job ends, is handed over, or has had no leader for too long."""
-        while not helped.leaving.is_set():
-            with trio.move_on_at(next_tick_s(limits.HEARTBEAT_S)):
-                await helped.leaving.wait()
-            entry = self._board.get(job)
-            if entry is None or not entry.live:
+        """Return when the workspace is not needed any more, or has had no leader for too long."""
+        while True:
+            await next_tick(limits.HEARTBEAT_S)
+            entry, is_retired = self._board.get(job), helped in self.retired
+            if is_retired:
+                remote.runner.end_workers(busy_too=False)
+                if not remote.held():
+                    return
+            elif entry is None:
                 return
-            if trio.current_time() - max(remote.heard_s, entry.heard_s) > limits.JOB_FORGET_S:
+            if entry is not None:
+                if not entry.live:
+                    return
+                remote.heard_s = max(remote.heard_s, entry.heard_s)
+            is_patient = is_retired and not helped.spec.options.strict
+            patience_s = LEADERLESS_S if is_patient else limits.JOB_FORGET_S
+            if trio.current_time() - remote.heard_s > patience_s:
                 self._stop_asking(job)
                 return
 

@@ -22,8 +22,9 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import compress
+from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -37,6 +38,7 @@ from grid.ipc.ranges import RangeSet, StageTasks, TaskRange
 from grid.protocol import features, limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.gossip.needs import in_words
+from grid.protocol.grant_chain import Link
 from grid.protocol.job import JobId
 from grid.protocol.messages import (
     Accepted,
@@ -59,11 +61,11 @@ from grid.protocol.messages import (
     TaskSaved,
 )
 from grid.protocol.reports import trace
-from grid.protocol.signed import TaskFailure, segment_name
+from grid.protocol.signed import GRANT_DOMAIN, Grant, TaskFailure, segment_name, sign
 from grid.storage.job_blobs import JobData, Task, relayed
 from grid.storage.needed import Needed
 from grid.storage.nested_calls import Relays
-from grid.storage.payload import Payload
+from grid.storage.payload import Payload, hash_of
 from grid.worker.room import NO_ROOM
 from grid.worker.runner import TaskRunner
 from grid.worker.stealing.completions import CompletionQueue
@@ -86,6 +88,9 @@ STORED_BLOBS_MAX: Final = 4_096
 are more, only the most recent ones are reported.
 """
 
+StoredBlob = tuple[bytes, int, Task, bool]
+"""A blob, its size, the task that has stored it, and whether it is an output file."""
+
 
 class RemoteScheduler:
     """Receives one job's task results on a helper. It implements the protocol `SchedulerLink`."""
@@ -106,8 +111,13 @@ class RemoteScheduler:
         branch: bytes = b"",
         verified: bool = False,
         lacks: Callable[[PeerId, str], bool] = lambda peer, feature: False,
+        family: Callable[[], Sequence[RemoteScheduler]] = tuple,
     ) -> None:
-        """`lacks` returns True if a peer's release is too old for a protocol feature."""
+        """`lacks` returns True if a peer's release is too old for a protocol feature.
+
+        `family` returns the objects of all of the job's workspaces on this machine.
+        """
+        self._family = family
         # With `--verify`, only the leader assigns tasks, so helpers don't steal from each other.
         self._verified = verified
         self.job = job
@@ -123,7 +133,7 @@ class RemoteScheduler:
         self._identity = identity
         self._me = me
         self._outgoing = outgoing
-        self._stored_blobs: deque[tuple[bytes, int, Task, bool]] = deque(maxlen=STORED_BLOBS_MAX)
+        self._stored_blobs: deque[StoredBlob] = deque(maxlen=STORED_BLOBS_MAX)
         self._prints: list[tuple[int, int, int, bytes]] = []
         self._print_bytes = 0
         self._print_dropped = 0
@@ -151,6 +161,29 @@ class RemoteScheduler:
         )
         runner.room.data = self._data
         runner.checkpoints.connect(self._data, self._about_checkpoint)
+
+    def inherit(self, functions: dict[int, bytes], stored: Iterable[StoredBlob]) -> None:
+        """Take over the tasks that this peer has begun as their leader.
+
+        It grants them to itself, which every release accepts from an earlier leader.
+        """
+        self.runner.scheduler, self.intake.functions = self, functions
+        table = self.held()
+        works = tuple((stage, *part) for stage, tasks in table.items() for part in tasks)
+        for stage, lo, hi in works:
+            if known := self.runner.store.stages.get(stage):
+                for held in (known.held[each.first] for each in known.segments.overlapping(lo, hi)):
+                    held.blob = held.digest or hash_of(held.body or b"")
+        grant = Grant(self.job, self.epoch, self._me, 0, works, ())
+        self.intake.chains.add([Link(self._me, grant, sign(grant, GRANT_DOMAIN, self._identity))])
+        self._stored_blobs.extend(stored)
+
+    @property
+    def _siblings(self) -> list[RemoteScheduler]:
+        """The other workspaces here that follow the same leader, which sees them as one helper."""
+        leadership = attrgetter("leader", "branch", "epoch")
+        others = (each for each in self._family() if each is not self)
+        return [each for each in others if leadership(each) == leadership(self)]
 
     @property
     def is_crowded(self) -> bool:
@@ -182,8 +215,19 @@ class RemoteScheduler:
         for message in (*self.intake.proofs(), *self.stored()):
             self._post(message)
         self._claim()
-        self.completions.renew(epoch)
+        self._renew_session()
+        self._ask_again()
         self.runner.slots.fill()
+
+    def _renew_session(self) -> None:
+        taken = [each.completions.session for each in self._siblings]
+        self.completions.renew(self.epoch, max(taken, default=0))
+
+    def _ask_again(self) -> None:
+        """Repeat the tasks' requests for features. A worker ignores a second answer."""
+        for worker in self.runner.workers:
+            for request in worker.only_asked:
+                self.relay(worker, request, b"")
 
     def forget_answers(self) -> None:
         """Drop everything that may rest on answers of actors. Call this when the leader changes.
@@ -203,7 +247,7 @@ class RemoteScheduler:
         """Return messages that list, for a new leader, the blobs that tasks have stored here."""
         return self._haves(list(self._stored_blobs))
 
-    def _haves(self, blobs: list[tuple[bytes, int, Task, bool]]) -> list[Have]:
+    def _haves(self, blobs: list[StoredBlob]) -> list[Have]:
         return [
             self._have(*blobs[at : at + limits.HAVE_MAX])
             for at in range(0, len(blobs), limits.HAVE_MAX)
@@ -213,14 +257,14 @@ class RemoteScheduler:
         self._stored_blobs.append((blob, size, task, is_file))
         self._post(self._have(self._stored_blobs[-1]))
 
-    def _have(self, *stored: tuple[bytes, int, Task, bool]) -> Have:
+    def _have(self, *stored: StoredBlob) -> Have:
         blobs, sizes, tasks, are_files = zip(*stored, strict=True)
         return Have(self.job, blobs, (), sizes, tasks, tuple(compress(blobs, are_files)))
 
     def reconnected(self) -> None:
         """Resend all unacknowledged messages. Call this after reconnecting to the leader."""
         if self.completions.has_failures:
-            self.completions.renew(self.epoch)
+            self._renew_session()
         # `Have` is never acknowledged, so it may be lost for any task whose result isn't either.
         # The leader would then take the result, and let the blob be deleted at a checkpoint.
         held = self.held()
@@ -232,13 +276,14 @@ class RemoteScheduler:
         haves = self._haves(blobs)
         for message in (*self.intake.proofs(), *haves, *self.completions.unacknowledged()):
             self._post(message)
+        self._ask_again()
 
     def disconnected(self) -> None:
         """Kill the workers whose tasks made nested calls. The connection to the leader has ended,
         so messages about those calls may have been lost.
         """
         for worker in list(self.runner.workers):
-            if worker.has_nested_calls:
+            if worker.depends_on_leader:
                 worker.end("dropped")
 
     # ---- receiving tasks ----
@@ -259,7 +304,7 @@ class RemoteScheduler:
         grant, works = await self.intake.accept(granter, give)
         self.granter.forget(works)
         # A new leader may grant tasks that this peer already holds. They must not be queued twice.
-        mine = by_stage(self.completions.offered(), self._unfinished())
+        mine = by_stage(self.completions.offered(), self._with_siblings(self._unfinished()))
         nothing = RangeSet()
         fresh = [
             TaskRange(each.stage, *part)
@@ -301,9 +346,10 @@ class RemoteScheduler:
 
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """Queue the results of the tasks [lo, hi) for sending to the leader."""
-        self.completions.result(
-            stage, self.intake.functions[stage], self._segment(stage, lo), lo, hi, body, elapsed_us
-        )
+        function, segment = self.intake.functions[stage], self._segment(stage, lo)
+        # A leader frees the arguments of settled tasks, so its successor couldn't check the result.
+        if segment or not self.runner.is_retired:
+            self.completions.result(stage, function, segment, lo, hi, body, elapsed_us)
 
     def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:
         """Queue a task's failure for sending to the leader, cut down to the protocol's limits."""
@@ -319,7 +365,8 @@ class RemoteScheduler:
             failure.elapsed_us,
             self._segment(stage, failure.index),
         )
-        self.completions.failure(report)
+        if report.segment or not self.runner.is_retired:
+            self.completions.failure(report)
 
     def _segment(self, stage: int, index: int) -> bytes:
         """Return the id of the segment that holds a task's arguments.
@@ -535,7 +582,7 @@ class RemoteScheduler:
         self._release(
             table, [TaskRange(stage, 0, limits.TASKS_MAX) for stage in self.runner.store.stages]
         )
-        held = tuple((stage, tuple(ranges)) for stage, ranges in table.items())
+        held = tuple((stage, tuple(ranges)) for stage, ranges in self._with_siblings(table).items())
         have, self._data.fetched = (
             self._data.fetched[: limits.HAVE_MAX],
             self._data.fetched[limits.HAVE_MAX :],
@@ -551,7 +598,9 @@ class RemoteScheduler:
                 tuple(have),
                 NO_ROOM if runner.room.is_short else "",
                 returned=tuple(returned),
-                running=tuple(runner.running()),
+                running=tuple(
+                    run for each in (self, *self._siblings) for run in each.runner.running()
+                ),
             )
         )
 
@@ -598,6 +647,13 @@ class RemoteScheduler:
     def held(self) -> StageTasks:
         """Return the tasks that this peer claims, including unacknowledged results, by stage."""
         return by_stage(self.completions.ranges(), self._unfinished())
+
+    def _with_siblings(self, table: StageTasks) -> StageTasks:
+        """Add the tasks of the job's other workspaces to `table`, and return it."""
+        for sibling in self._siblings:
+            for stage, tasks in sibling.held().items():
+                table.setdefault(stage, RangeSet()).update(tasks)
+        return table
 
     def _unfinished(self) -> StageTasks:
         return by_stage(self.granter.held(), self.runner.held())

@@ -621,7 +621,7 @@ async def test_peer_that_was_restarted_counts_its_batches_anew(make: Make, tmp_p
     report(thief, 5, 6)
     await send_batch(thief)
     await team.deliver()
-    late = Accepted(JOB, 1, thief.remote.completions._session)
+    late = Accepted(JOB, 1, thief.remote.completions.session)
     await trio.sleep(0.001)
     again = Helper(team, THIEF, tmp_path / "again", 0)
     team.thieves[0] = again

@@ -219,19 +219,6 @@ async def test_full_window_of_unacknowledged_batches_opens_for_the_next_leader(
     assert not job.thief.remote.completions.ready
 
 
-async def test_everything_is_collected_for_a_leadership_of_this_peer(job: Handover) -> None:
-    await job.page(5, 5)
-    job.report(5, 6)
-    await job.send()
-    job.report(6, 9)
-    collected = [opened(message) for message in await job.thief.remote.completions.collect()]
-    assert [(r.lo, r.hi) for completion in collected for r in completion.results] == [
-        (5, 6),
-        (6, 9),
-    ]
-    assert [completion.number for completion in collected] == [1, 2]
-
-
 # ---- what the restarted script has not declared yet ----
 
 
@@ -239,6 +226,7 @@ def pretend_replay(job: Handover) -> None:
     """Make the second leader keep early results and compare arguments, as in a job with a log."""
     job.second.scheduler.replayer = SimpleNamespace(
         expect_claim=lambda: None,
+        has_same_call=lambda *call: False,
         knows=lambda _: True,
         files=SimpleNamespace(excuses=lambda *_: False),
     )

@@ -342,9 +342,12 @@ class World:
         """Run one leader's term, and return True if all tasks have finished."""
         offers = []
         helper = self.peers.get(identity.id)
-        if helper is not None:  # as `Helping.hand_over` does it
+        if helper is not None:
             helper.place.runner.closed = True
-            offers = await helper.remote.completions.collect()
+            completions = helper.remote.completions
+            completions.renew(epoch)
+            while completions.ready:
+                offers.append((await completions.next())[0])
             self.scopes[identity.id].cancel()
             while identity.id in self.peers:
                 await trio.lowlevel.checkpoint()

@@ -1,0 +1,102 @@
+"""Keeps what a leader needs in order to offer its own machine's work to its successor.
+
+A helper has grants for its tasks, and keeps its results until they are committed. A leader's own
+tasks have neither, so that a call costs less. This module makes up for that when the term ends.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from grid.protocol.errors import NotLeadingError
+from grid.protocol.signed import segment_name
+from grid.storage import payload as payloads
+from grid.storage.payload import FileSlice, Payload
+from grid.worker.stealing.completions import Result
+from grid.worker.stealing.remote_scheduler import STORED_BLOBS_MAX, RemoteScheduler, StoredBlob
+
+if TYPE_CHECKING:
+    from grid.scheduler.tasks.dispatcher import Dispatcher
+    from grid.storage.job_blobs import JobData, Task
+    from grid.worker.worker_handle import WorkerHandle
+
+KEPT_S: Final = 1.0
+"""Results are kept for at least this long, because waiting for their commit would hurry the log."""
+
+
+class OwnWork:
+    """The uncommitted results of the leader's workers, and the blobs that they have stored."""
+
+    def __init__(self, scheduler: Dispatcher, data: JobData) -> None:
+        """Observe `data`, whose callbacks the run must have assigned."""
+        self._scheduler = scheduler
+        self._results: deque[Result] = deque()
+        self._stored: deque[StoredBlob] = deque(maxlen=STORED_BLOBS_MAX)
+        self._recovering: list[Task | None] = []
+        self._added = trio.lowlevel.ParkingLot()
+        self._record, data.stored = data.stored, self._note_stored
+        self._recover, data.recover = data.recover, self._note_recovery
+
+    def _note_stored(self, task: Task, blob: bytes, size: int, is_file: bool) -> None:
+        self._stored.append((blob, size, task, is_file))
+        self._record(task, blob, size, is_file)
+
+    async def _note_recovery(self, task: Task | None, blob: bytes) -> None:
+        self._recovering.append(task)
+        try:
+            await self._recover(task, blob)
+        finally:
+            self._recovering.remove(task)
+
+    def keep(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
+        """Keep a result whose tasks are about to be settled. The caller still owns `body`."""
+        known = self._scheduler.runner.store.stages[stage]
+        if (segment := known.segments.at(lo)) and (digest := known.held[segment.first].digest):
+            if isinstance(body, FileSlice):
+                body.file.owners += 1
+            call = self._scheduler.ledger.stage(stage).function, segment_name(segment.first, digest)
+            self._results.append(Result(stage, *call, lo, hi, body, elapsed_us))
+            self._added.unpark_all()
+
+    async def run(self) -> None:
+        """Release the results that are committed, until the leadership ends."""
+        with suppress(NotLeadingError):
+            while True:
+                if not self._results:
+                    await self._added.park()
+                await trio.sleep(KEPT_S)
+                count = len(self._results)
+                await self._scheduler.recorder.flushed()
+                for _ in range(min(count, len(self._results))):
+                    payloads.release(self._results.popleft().body)
+
+    def pass_to(self, remote: RemoteScheduler, has_actors: bool) -> None:
+        """Make `remote` responsible for the running tasks and the kept results."""
+        runner = self._scheduler.runner
+        for worker in runner.workers:
+            if not self._can_go_on(worker):
+                worker.disown()
+        # Results and checkpoints may rest on answers of actors that the log lacks.
+        if has_actors:
+            self._results.clear()
+            runner.checkpoints.discard()
+        while self._results:
+            result = self._results.popleft()
+            if isinstance(result.body, FileSlice):
+                # The file may be a link to a blob, so it must be copied and not moved.
+                result.body.file.owned = False
+            remote.completions.result(*result)
+        functions = {stage.index: stage.function for stage in self._scheduler.ledger.stages}
+        remote.inherit(functions, self._stored)
+
+    def _can_go_on(self, worker: WorkerHandle) -> bool:
+        """Return True if a worker depends neither on this scheduler nor on the script's process."""
+        if worker.depends_on_leader or worker.child.running() in self._recovering:
+            return False
+        # The script's shared memory can't be opened once the script is dead.
+        bundle, task = worker.child.position()
+        return all(number <= bundle and task >= 0 for number in worker.lent)

@@ -1,0 +1,37 @@
+"""Carries the messages between a leader and the retired workspaces on its own machine."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from grid.transport.outgoing import Item, OutgoingQueue
+
+if TYPE_CHECKING:
+    from dht.core.identity import PeerId
+    from dht.supervision import Nursery
+    from grid.protocol.messages import Message
+    from grid.transport.mesh import Mesh
+
+
+class Loopback(OutgoingQueue):
+    """A queue that passes the messages for `me` to `receive`, and all others to `outgoing`."""
+
+    def __init__(self, me: PeerId, outgoing: OutgoingQueue, mesh: Mesh, nursery: Nursery) -> None:
+        super().__init__(mesh, nursery, lost=lambda peer: None)
+        self.receive: Callable[[Message], None] = lambda message: None
+        """`JobMessages` assigns this, because it is built on both of the parties."""
+        self._me, self._outgoing, self.divert = me, outgoing, self._receive
+
+    def post(self, peer: PeerId, item: Item) -> None:
+        if peer == self._me:
+            super().post(peer, item)
+        else:
+            self._outgoing.post(peer, item)
+
+    def length(self, peer: bytes) -> int:
+        return super().length(peer) + self._outgoing.length(peer)
+
+    def _receive(self, peer: PeerId, message: Message) -> tuple[()]:
+        self.receive(message)
+        return ()

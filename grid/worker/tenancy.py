@@ -1,0 +1,118 @@
+"""Lets a workspace outlive the run that has opened it.
+
+A leader's run ends with its term, but its processes may have hours of work in them. The workspace
+therefore lives in a trio task of its own, and is used by one *tenant* at a time. To a tenant it
+behaves like `open_workspace`: an error in the workspace cancels the tenant's block and is raised
+there, and the processes are killed only after that block has ended.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import TYPE_CHECKING
+
+import trio
+
+from grid.protocol.errors import PeerError
+from grid.storage.job_blobs import FindHolders, JobData, no_holders
+
+if TYPE_CHECKING:
+    from grid.protocol.job import JobId
+    from grid.worker.workspace import Services, Workspace
+
+Opener = Callable[[JobData, trio.Nursery], AbstractAsyncContextManager["Workspace"]]
+
+
+class Tenancy:
+    """One workspace, which begins to open at once. Its first tenant must `enter` it."""
+
+    place: Workspace
+    nursery: trio.Nursery
+    """The nursery for work that lasts as long as the workspace."""
+
+    def __init__(self, job: JobId, services: Services, opener: Opener) -> None:
+        self.find: FindHolders = no_holders
+        """The way to find a blob's holders. Each tenant assigns its own."""
+        self.closed = trio.Event()
+        self._opened = trio.Event()
+        self._closing = trio.Event()
+        self._scope = trio.CancelScope()
+        self._tenant = trio.CancelScope()
+        self._vacated = trio.Event()
+        self._is_passed_on = False
+        self._error: Exception = PeerError("the job's workspace was closed")
+        data = JobData(
+            job,
+            services.store,
+            services.fetcher,
+            lambda blob: self.find(blob),
+            services.count_slots,
+        )
+        services.nursery.start_soon(self._hold, opener, data)
+
+    @property
+    def is_open(self) -> bool:
+        """True until the workspace begins to close."""
+        return not self._closing.is_set()
+
+    @asynccontextmanager
+    async def enter(self) -> AsyncIterator[None]:
+        """Use the workspace, and close it afterwards unless `pass_on` was called.
+
+        The block begins at once, and must wait for `opened` before it uses `place`.
+        """
+        self._vacated = trio.Event()
+        self._is_passed_on = False
+        try:
+            with trio.CancelScope() as self._tenant:
+                if not self.is_open:
+                    self._tenant.cancel()
+                yield
+        finally:
+            self._vacated.set()
+            if not self._is_passed_on:
+                await self.aclose()
+        if self._tenant.cancelled_caught:
+            raise self._error
+
+    async def opened(self) -> Workspace:
+        """Wait until the workspace is open, and return it."""
+        await self._opened.wait()
+        return self.place
+
+    def pass_on(self) -> None:
+        """Leave the workspace open after this tenant. Its heir must `enter` or `aclose` it."""
+        self._is_passed_on = True
+
+    async def aclose(self) -> None:
+        """Kill the processes and remove the folder, even if the caller is cancelled."""
+        self._closing.set()
+        if not self._opened.is_set():
+            self._scope.cancel()
+        with trio.CancelScope(shield=True):
+            await self.closed.wait()
+
+    async def _hold(self, opener: Opener, data: JobData) -> None:
+        try:
+            with self._scope:
+                async with trio.open_nursery() as self.nursery:
+                    async with opener(data, self.nursery) as self.place:
+                        self._opened.set()
+                        try:
+                            await self._closing.wait()
+                        finally:
+                            await self._evict()
+                    self._scope.cancel()
+        except Exception as error:
+            self._error = error
+        finally:
+            await self._evict()
+            self.closed.set()
+
+    async def _evict(self) -> None:
+        """End the tenant's block, which would otherwise take the kills for crashes."""
+        self._closing.set()
+        self._tenant.cancel()
+        with trio.CancelScope(shield=True):
+            await self._vacated.wait()
