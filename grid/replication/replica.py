@@ -198,6 +198,8 @@ class Replica:
         """If this peer has opened this branch after a restart or a suspension, this is the parent's
         `position`. The job may have failed while the machine was off.
         """
+        self.resigned_term = 0
+        """The latest term in which `resign` was called."""
         self.planned_term = 1
         """The leaders up to this term are no takeovers: they founded the group, or woke it."""
         self._takeovers = 0
@@ -435,6 +437,7 @@ class Replica:
         The successor is chosen from the voters in `among`, or from all other voters if `among` is
         empty. This does nothing if the replica is not the leader.
         """
+        self.resigned_term = self.term
         self.loop.push(fx.Resign(tuple(among)))
 
     def change(self, config: Config) -> None:

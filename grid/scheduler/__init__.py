@@ -10,6 +10,7 @@ This package executes tasks through `grid.worker` and writes the job's replicate
 - `job_run.py` takes a job from its specification to its outcome.
 - `extension.py` defines how a feature takes part in that, and `extension_list.py` lists them.
 - `driver.py` starts the script's process and reads its requests.
+- `script.py` holds that process, which may outlive its run if it has made no call.
 - `producer.py` turns the calls of the script, or of a task, into tasks, and sends the results back.
 - `delivery.py` orders those results and limits how many are in flight.
 - `scheduler.py` connects the job's tasks to the workers on this machine.

@@ -36,18 +36,14 @@ if TYPE_CHECKING:
     from grid.replication.replica import Replica
     from grid.scheduler.recorder import EventRecorder
     from grid.scheduler.scheduler import Scheduler
+    from grid.scheduler.script import Script
     from grid.storage.payload import Payload
     from grid.worker.processes.pool import Child
     from grid.worker.workspace import Workspace
 
-STORAGE_REQUESTS: Final = (
-    wire.Put,
-    wire.Fetch,
-    wire.OpenInput,
-    wire.ListInputs,
-    wire.CountSlots,
-    wire.Files,
-)
+WORKSPACE_REQUESTS: Final = wire.Put, wire.Fetch, wire.OpenInput, wire.ListInputs, wire.CountSlots
+"""The requests that leave no trace in the job's log."""
+STORAGE_REQUESTS: Final = *WORKSPACE_REQUESTS, wire.Files
 """The requests that the job's storage answers, unless an extension declares them."""
 
 
@@ -86,6 +82,7 @@ async def serve_driver(
     place: Workspace,
     nursery: trio.Nursery,
     extensions: Sequence[Extension],
+    script: Script | None = None,
 ) -> str:
     """Serve the script's process until it closes its channel.
 
@@ -113,6 +110,11 @@ async def serve_driver(
     is_clean = False
     try:
         async for message, data in driver.frames:
+            if script is not None and script.is_independent:
+                if isinstance(message, WORKSPACE_REQUESTS):
+                    script.tenancy.nursery.start_soon(place.data.serve, post, message, data)
+                    continue
+                script.is_independent = isinstance(message, wire.Ready | wire.Print | wire.Unlink)
             match message:
                 case wire.Page() if not message.path:
                     producer.handle(message, data)

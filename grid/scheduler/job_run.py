@@ -63,6 +63,7 @@ from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.reading import Recorded, read_record
 from grid.scheduler.replay.replayer import Replayer
 from grid.scheduler.scheduler import Scheduler
+from grid.scheduler.script import Script
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
 from grid.scheduler.tasks.own_work import OwnWork
 from grid.storage import payload as payloads
@@ -161,10 +162,16 @@ class Execution:
     extensions: Sequence[Extension] = ()
     lost_blobs: LostBlobs | None = None
     helpers: Helpers | None = None
-    driver: Child | None = None
+    tenancy: Tenancy | None = None
+    script: Script | None = None
     kept: KeptOutput | None = None
     spread: dict[bytes, None] = field(default_factory=dict)
     """The blobs of `kept` that go to two machines, and not to all replicas."""
+
+    @property
+    def driver(self) -> Child | None:
+        """The script's process."""
+        return self.script.driver if self.script else None
 
 
 class JobRun:
@@ -237,6 +244,11 @@ class JobRun:
     def place(self) -> Workspace | None:
         """The job's workspace on this machine, or None until it is open."""
         return self._execution.place
+
+    @property
+    def script(self) -> Script | None:
+        """The script that this run has started or adopted, if it has."""
+        return self._execution.script
 
     @property
     def helpers(self) -> Helpers | None:
@@ -496,7 +508,7 @@ class JobRun:
             try:
                 if spec.gpus:
                     await self.find_gpus()
-                tenancy = self._workspace(scheduler)
+                tenancy = self._execution.tenancy = self._workspace(scheduler)
                 tenancy.find = self.find
                 async with tenancy.enter():
                     try:
@@ -725,25 +737,28 @@ class JobRun:
         if spec.options.timeout_s:
             gone_s = max(0.0, time.time() - self.began_s) if self.epoch > 1 else 0.0
             nursery.start_soon(self._time_out, spec.options.timeout_s, gone_s)
-        for _ in range(min(2, self._services.slots.free)):
+        for _ in range(min(2, self._services.slots.free) - len(place.runner.workers)):
             place.runner.start_worker()
         if scheduler.replayer is not None:
             await scheduler.replayer.prepare(place.setup.replay)
         for extension in self.extensions:
             await extension.prepare()
-        driver, pipes = await start_driver(place, spec.stdin)
-        self._execution.driver = driver
-        recorder, written = self._recorder, self._execution.written
+        execution = self._execution
+        if (script := execution.script) is None:
+            assert execution.tenancy is not None
+            driver, pipes = await start_driver(place, spec.stdin)
+            script = execution.script = Script(execution.tenancy, driver, pipes)
+        driver, recorder, written = script.driver, self._recorder, execution.written
         assert recorder is not None
         assert written is not None
-        written.open(pipes)
+        script.write_to(written)
         nursery.start_soon(warn_of_limits, place, self._root(place), driver.exited, recorder.tell)
         async with trio.open_nursery() as output:
             for fd in (1, 2):
                 output.start_soon(written.copy, fd)
             for extension in self.extensions:
                 extension.script_started()
-            broken = await serve_driver(driver, scheduler, place, nursery, self.extensions)
+            broken = await serve_driver(driver, scheduler, place, nursery, self.extensions, script)
             await driver.exited.wait()
             self.output.advance(Event.SCRIPT_EXITED)
             if scheduler.replayer is not None and not broken:
@@ -795,20 +810,18 @@ class JobRun:
     async def _keep_files(self, place: Workspace) -> KeptOutput:
         """Stop the script, store the files that it has left, and begin to spread the large ones."""
         execution, recorder, store = self._execution, self._recorder, self._services.store
-        if execution.driver is None or recorder is None:
+        if (script := execution.script) is None or recorder is None:
             return KeptOutput()
-        execution.driver.kill("ended")
-        await execution.driver.exited.wait()
+        script.driver.kill("ended")
+        await script.driver.exited.wait()
         root = self._root(place)
 
         def postpone() -> None:
             self._final_scope.deadline = trio.current_time() + LEFT_S
 
-        # Storing moves the files, so it can't be repeated if the job is cancelled afterwards.
-        kept = execution.kept or await keep_output(
-            place, root, self._services, self._output_owner, postpone
+        kept = execution.kept = await script.store_once(
+            partial(keep_output, place, root, self._services, self._output_owner, postpone)
         )
-        execution.kept = kept
         written = {file.blob for file in recorder.files}
         own = {
             ref.id: ref.size

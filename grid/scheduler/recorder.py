@@ -568,12 +568,16 @@ class EventRecorder(Recorder):
         is_due = start // OUTPUT_CHECK_BYTES < end // OUTPUT_CHECK_BYTES
         if is_due and not has_room(self._store):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        self.add_output(fd, data)
+        if not self.lost:
+            await self._replica.room()
+
+    def add_output(self, fd: int, data: bytes) -> None:
+        """Record output that has already passed the checks of `output`."""
         for at in range(0, len(data), OUTPUT_BYTES_MAX):
             part = data[at : at + OUTPUT_BYTES_MAX]
             self._append(Output(fd, self.length[fd], part))
             self.length[fd] += len(part)
-        if not self.lost:
-            await self._replica.room()
 
     async def checkpoint(self, event: Checkpointed) -> None:
         """Record a checkpoint, wait until it is committed, and reset the budgets.

@@ -29,7 +29,9 @@ class Run:
         self.shown = JobOutput(folder)
         self.shown.write_at(1, 0, stdout)
         self.shown.write_at(2, 0, stderr)
-        self.state: Any = SimpleNamespace(output_length={1: len(stdout), 2: len(stderr)}, told={})
+        self.state: Any = SimpleNamespace(
+            output_length={1: len(stdout), 2: len(stderr)}, told={}, provisional=None
+        )
         self.added = {1: b"", 2: b""}
         self.errors: list[OSError] = []
         recorder: Any = self

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from grid.ipc import wire
+from grid.peer.takeover import kept_scripts
 from grid.protocol.job import JobId
 from grid.replication.raft.effects import Resign
 from simulations import programs
@@ -138,8 +139,8 @@ def test_busy_machines_take_turns_to_lead(monkeypatch, starts, options):
 @slow
 def test_submitted_calls_count_although_the_replay_groups_them_otherwise(monkeypatch, starts):
     async def program(script):
-        bursts = [[1], [2]] if starts else [[1, 2]]
-        script.say(str(await script.submit_all(Function("nap", 10.0), bursts)))
+        monkeypatch.setattr(children, "BURST_MAX", 1 if starts else 10**6)
+        script.say(str(await script.submit_all(Function("nap", 10.0), [[1, 2]])))
 
     async def plot(story, *hosts):
         await story.detach()
@@ -151,4 +152,70 @@ def test_submitted_calls_count_although_the_replay_groups_them_otherwise(monkeyp
 
     monkeypatch.setitem(programs.PROGRAMS, "regroups", program)
     monkeypatch.setattr(test_takeover, "JOB", Job("regroups", 2, 10.0))
+    play(plot, 3)
+
+
+# ---- scripts without calls ----
+
+
+@pytest.fixture
+def drivers(monkeypatch):
+    """Add a program without calls. Return the host and process of each start."""
+    found = []
+
+    async def program(script):
+        if isinstance(script, children._Driver):
+            found.append((here.get(), script._child))
+        for number in range(script.tasks):
+            script.say(f"step {number}")
+            await script.think(script.mean_s)
+        script.leave("model", b"weights")
+
+    monkeypatch.setitem(programs.PROGRAMS, "trains", program)
+    return found
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("steps", [2, pytest.param(16, marks=slow)])
+def test_a_script_without_calls_starts_once(monkeypatch, drivers, fault, steps):
+    async def plot(story, *hosts):
+        await story.detach()
+        await until(lambda: drivers)
+        await trio.sleep(0.9)
+        host, _ = drivers[0]
+        await fault(story, host)
+        assert await story.finishes(host) == host.name
+        assert await story.checks._file(story.job, host, "model") == b"weights"
+        assert len(drivers) == 1
+
+    monkeypatch.setattr(test_takeover, "JOB", Job("trains", steps, 1.0))
+    play(plot, 3)
+
+
+@slow
+@pytest.mark.parametrize("why", ["strict", "resigned", "no leader", "elsewhere", "cancelled"])
+def test_a_script_without_calls_is_killed(monkeypatch, drivers, why):
+    async def plot(story, *hosts):
+        await story.detach(**{"strict": True} if why == "strict" else {"alone-after": 100.0})
+        await until(lambda: drivers)
+        host, driver = drivers[0]
+        await trio.sleep(1)
+        run = run_on(story, host)
+        if why == "resigned":
+            run.replica.resign()
+        elif why == "cancelled":
+            await elect_another(story, host)
+            await story.ask(hosts[0], "cancel")
+        else:
+            story.network.isolate(host.name, is_isolated=True)
+        if why == "elsewhere":
+            await until(lambda: len(drivers) == 2)
+            story.network.isolate(host.name, is_isolated=False)
+        with trio.fail_after(30):
+            await driver.exited.wait()
+        assert driver.status == -9
+
+    if why == "no leader":
+        monkeypatch.setattr(kept_scripts, "LEADERLESS_S", 1.0)
+    monkeypatch.setattr(test_takeover, "JOB", Job("trains", 10, 100.0))
     play(plot, 3)

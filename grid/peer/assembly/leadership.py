@@ -147,6 +147,10 @@ class Leadership:
 
     async def _await_turn(self, run: ReplicatedRun) -> None:
         await self.steps.wait(run)
+        if kept := await self.led.kept.check(run.replica):
+            # The script has had its turn, and is still here.
+            run.began_s = kept.began_s
+            return
         # The queue chooses the leader of a job with a placement.
         if run.spec.placement is None or not self.job_queue.must_queue(run):
             await self.manners.scripts.elected(run)

@@ -27,6 +27,7 @@ from dht.supervision import Nursery
 from grid.ipc import wire
 from grid.peer.asking import request
 from grid.peer.home import parse_address
+from grid.peer.takeover.kept_scripts import KeptScripts
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.protocol import features
 from grid.protocol.gossip.announcements import sign_announcement
@@ -84,6 +85,7 @@ class LedJobs:
 
     def __post_init__(self) -> None:
         self.loopback = Loopback(self.identity.id, self.outgoing, self.mesh, self.nursery)
+        self.kept = KeptScripts(self.services, self.profile)
 
     def declare(self, wiring: Wiring) -> None:
         """Tell the runs of connections, and of changes of the policy."""
@@ -103,6 +105,7 @@ class LedJobs:
             self.candidates,
             self.await_turn,
             self.helper,
+            self.kept,
         )
         run.copies = self._copies(run, replica.voters)
         run.announce = lambda: self.announce(run, replica.info.signed)

@@ -4,7 +4,8 @@
 2. The machine that has granted the reservation shows that it can start the job.
 3. A detached job moves to that machine, whose own queue finds the reservation and starts the job.
    Any other job starts here, and that machine steals its first task.
-4. The reservation is kept until the job's tasks have taken its place, or the job has ended.
+4. The reservation is kept until the job's tasks have taken its place, or the job has ended. It
+   outlasts a change of leader if the script does (see `grid.peer.takeover.kept_scripts`).
 
 Each step may be given up, and the job then has its old place in the queue.
 """
@@ -202,8 +203,17 @@ class Starts:
     async def _keep_reservation(self, run: ReplicatedRun, machine: PeerId | None) -> None:
         """Return when the job no longer needs its reservation."""
         pause, is_script = _pauses(), kind_of(run.spec) is not JobKind.COMMANDS
-        while not _is_over(run) and run.search is None and not _has_slot(run):
-            if machine is not None and not self._may_go_on(run, machine):
+        while run.search is None and not _has_slot(run):
+            heir = self.dormancy.hosted.jobs.led.get(run.job)
+            if isinstance(heir, ReplicatedRun) and run.script and heir.script is run.script:
+                run = heir
+            if is_script and (script := run.script) and script.is_independent:
+                # The reservation brings the job back here after an election, even if the script
+                # has exited. But a provisional branch may wait minutes to record that.
+                is_withheld = run.is_concluding and run.replica.job_state.provisional is not None
+                if is_withheld or run.output.outcome or not script.tenancy.is_open:
+                    return
+            elif _is_over(run) or (machine is not None and not self._may_go_on(run, machine)):
                 return
             # The script's tasks may need another machine, whose own script waits for this one.
             if is_script and run.replica.job_state.next_stage:

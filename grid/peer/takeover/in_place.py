@@ -58,11 +58,13 @@ def always_starts_afresh(spec: JobSpec) -> bool:
     return spec.in_place is not None and kind_of(spec) is not JobKind.COMMANDS
 
 
-async def await_other_leaders(marker: Marker) -> None:
+async def await_other_leaders(marker: Marker, me: bytes = b"") -> None:
     """Wait for as long as another leader renews its ticket. Raises FolderError."""
     times: dict[str, int] = {}
     changed_s = trio.current_time()
-    while leaders := [each.name for each in await marker.holders() if each.leads]:
+    while leaders := [
+        each.name for each in await marker.holders() if each.leads and each.peer != me
+    ]:
         latest = {name: (await marker.read(name))[1] for name in leaders}
         if latest != times:
             times, changed_s = latest, trio.current_time()

@@ -39,20 +39,23 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Description, Reason
-from grid.peer.takeover import floor, in_place
+from grid.peer.takeover import floor, in_place, kept_scripts
 from grid.peer.takeover.detach_wait import DURABLE_S
+from grid.peer.takeover.kept_scripts import KeptScripts
 from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX, Readiness
 from grid.peer.takeover.successors import Candidates, Search
-from grid.protocol import queueing
+from grid.protocol import codec, queueing
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of
 from grid.protocol.features import QUEUE
-from grid.protocol.job import CANCELLED, FAILED, RUNNING, Outcome
+from grid.protocol.job import CANCELLED, FAILED, RUNNING, JobKind, Outcome, kind_of
 from grid.protocol.lifecycle import Event
 from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.messages import Claims, Completed, Message, Prepared
 from grid.replication import minority
 from grid.replication.state.events import JobEvent, Noted, Told
+from grid.replication.stop_reason import StopReason
 from grid.scheduler.job_run import Execution, JobRun, reason_for
+from grid.scheduler.script import Script
 from grid.scheduler.summary import logged_progress
 from grid.scheduler.waiting import PEERS_MAX, leaderless
 from grid.storage.blobs.blob import StoreFull
@@ -138,11 +141,12 @@ class ReplicatedRun(JobRun):
         candidates: Candidates,
         await_turn: Callable[[ReplicatedRun], Awaitable[None]],
         helper: Helper,
+        kept: KeptScripts,
     ) -> None:
         """`await_turn` waits for the job's dependencies and its queue, and may pass the job on."""
         super().__init__(replica.job, replica.spec, services, connect, term, replica, output)
         self.readiness, self.candidates, self._await_turn = readiness, candidates, await_turn
-        self._helper = helper
+        self._helper, self._kept = helper, kept
         self.term = Term(services.me, replica.branch.name, term)
 
     def advance(self, event: Event) -> None:
@@ -167,6 +171,8 @@ class ReplicatedRun(JobRun):
                 has_waited = queueing.read_note(self.replica.job_state.notes).counted_s > 0
                 if must_wait or has_waited or self.epoch > 1:
                     self._start_timer(nursery)
+                if must_wait:
+                    await self._kept.kill(self.job)
                 if must_wait and (outcome := await self._wait()) is None:
                     # The job has given up its reservation meanwhile.
                     await self._await_turn(self)
@@ -242,7 +248,10 @@ class ReplicatedRun(JobRun):
 
     async def _before_start(self) -> None:
         lines = await floor.raise_floor(self.replica, self.copies, self.candidates)
-        if events := self.notice("floor", lines):
+        events = self.notice("floor", lines)
+        if self._is_queued_script and self.script is None:
+            events.append(Noted(kept_scripts.NOTE, codec.encode(self.term)))
+        if events:
             await self.commit(events)
 
     def _replicas_have(self, feature: str) -> bool:
@@ -255,7 +264,7 @@ class ReplicatedRun(JobRun):
         if found is not None and minority.unmet(self.replica, self.replica.voters):
             self.held_up = in_place.OTHER_LEADER
             try:
-                await in_place.await_other_leaders(found)
+                await in_place.await_other_leaders(found, self._services.me)
             finally:
                 self.held_up = ""
 
@@ -329,17 +338,6 @@ class ReplicatedRun(JobRun):
                 while mesh.supports(peer, QUEUE) and peer not in claims.holders():  # noqa: ASYNC110
                     await trio.sleep(HEARTBEAT_S / 10)
 
-    def _bequeath(self, tenancy: Tenancy) -> None:
-        scheduler, driver = self.scheduler, self._execution.driver
-        if self.is_ending or self.output.outcome or self._services.refusal(self.spec):
-            return
-        if driver is None or scheduler is None or scheduler.own_work is None:
-            return
-        if scheduler.ledger.next_stage and not in_place.always_starts_afresh(self.spec):
-            remote = self._helper.inherit(self.spec, self.term, tenancy)
-            scheduler.own_work.pass_to(remote, scheduler.actors.exist)
-            driver.kill("ended")
-
     @property
     def _can_move(self) -> bool:
         """False in a throwaway grid, whose peers share one disk and whose user is waiting."""
@@ -364,6 +362,46 @@ class ReplicatedRun(JobRun):
             self.place.runner.fail(error)
         else:
             super()._exceeded(error)
+
+    # ---- processes that outlive a run ----
+
+    @property
+    def _is_queued_script(self) -> bool:
+        return self.spec.placement is not None and kind_of(self.spec) is JobKind.SCRIPT
+
+    def _workspace(self, scheduler: Scheduler) -> Tenancy:
+        if (kept := self._kept.by_job.pop(self.job, None)) is None:
+            return super()._workspace(scheduler)
+        self._execution.script = kept.script
+        kept.script.tenancy.place.runner.scheduler = scheduler
+        return kept.script.tenancy
+
+    def _bequeath(self, tenancy: Tenancy) -> None:
+        scheduler, script = self.scheduler, self.script
+        is_over = self.is_ending or self.output.outcome or self._services.refusal(self.spec)
+        if is_over or script is None or scheduler is None or tenancy.place.runner.closed:
+            return
+        tenancy.place.processes.on_exceeded = tenancy.place.runner.fail
+        if not scheduler.ledger.next_stage:
+            if self._may_keep(script):
+                self._kept.keep(self.replica, script, self.began_s)
+        elif scheduler.own_work and not in_place.always_starts_afresh(self.spec):
+            remote = self._helper.inherit(self.spec, self.term, tenancy)
+            scheduler.own_work.pass_to(remote, scheduler.actors.exist)
+            script.driver.kill("ended")
+
+    def _may_keep(self, script: Script) -> bool:
+        """Return True if the script may go on without a run. With `--strict` it never may, because
+        the majority could start it elsewhere meanwhile.
+        """
+        replica = self.replica
+        if self.spec.options.strict or replica.resigned_term == self.epoch:
+            return False
+        if replica.stuck or replica.fate in (StopReason.FAILED, StopReason.BROKEN):
+            return False
+        # A failure without the majority counts only in this history.
+        has_failed_alone = script.driver.status and minority.unmet(replica, ())
+        return self._is_queued_script and script.is_independent and not has_failed_alone
 
     # ---- failing without the majority ----
 

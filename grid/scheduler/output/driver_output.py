@@ -16,6 +16,7 @@ import math
 import os
 import time
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from datetime import UTC, tzinfo
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -45,6 +46,29 @@ FETCH_STALLED_S: Final = 10.0
 """The script waits for earlier output that this peer lacks until none has arrived for this long."""
 FINISH_S: Final = 5.0
 """The time that a comparison gets to finish when `copy` is cancelled. The rest is then shown."""
+UNSAFE_BYTES_MAX: Final = 16 << 20
+"""This much of each stream is kept for a later run. It is twice the log's uncommitted backlog."""
+
+
+@dataclass
+class _Tail:
+    """The end of a stream, which a later leader's log may lack."""
+
+    first: int
+    """The position of `data` among the script's own bytes in the log."""
+    data: bytearray = field(default_factory=bytearray)
+    has_ended: bool = False
+
+    def forget_before(self, at: int) -> None:
+        count = max(0, at - self.first, len(self.data) - UNSAFE_BYTES_MAX)
+        del self.data[:count]
+        self.first += count
+
+
+def _own_length(job_state: JobState, fd: int) -> int:
+    """Return the committed length of a stream, without the grid's notices."""
+    notices = job_state.told.values() if fd == 2 else ()
+    return job_state.output_length[fd] - sum(hi - lo for lo, hi in notices)
 
 
 class DriverOutput(Extension):
@@ -63,6 +87,7 @@ class DriverOutput(Extension):
         self._disk_failed = disk_failed
         self._pipes: dict[int, trio.lowlevel.FdStream] = {}
         self._replayed: dict[int, ReplayedOutput] = {}
+        self._tails: dict[int, _Tail] = {}
         self.last_stderr = b""
         """The end of this run's stderr, including the lines that were dropped as repetitions."""
         self.behind = False
@@ -92,22 +117,43 @@ class DriverOutput(Extension):
                     lacking, patience.deadline = missing, trio.current_time() + FETCH_STALLED_S
                 await shown.updated.park()
 
-    def open(self, pipes: list[int]) -> None:
-        """Take the reading ends of the script's stdout and stderr. Call this before `copy`."""
+    def open(self, pipes: list[int], earlier: DriverOutput | None = None) -> None:
+        """Take the reading ends of the script's stdout and stderr. Call this before `copy`.
+
+        `earlier` has read the same process for an earlier run, and `can_continue` in this log.
+        """
         for fd, pipe in enumerate(pipes, start=1):
             self._pipes[fd] = trio.lowlevel.FdStream(pipe)
             notices = self._job_state.told.values() if fd == 2 else ()
             length, read = self._job_state.output_length[fd], partial(self._read_shown, fd)
             self._replayed[fd] = ReplayedOutput(length, read, notices)
+            self._tails[fd] = _Tail(_own_length(self._job_state, fd))
+        if earlier is not None:
+            self._replayed, self._tails = earlier._replayed, earlier._tails
+            self.last_stderr = earlier.last_stderr
+            for fd, tail in self._tails.items():
+                lacking = tail.data[_own_length(self._job_state, fd) - tail.first :]
+                self._recorder.add_output(fd, bytes(lacking))
+
+    def can_continue(self, job_state: JobState) -> bool:
+        """Return True if all that this log lacks of the output so far is still at hand."""
+        return not self._has_failed and all(
+            0 <= _own_length(job_state, fd) - tail.first <= len(tail.data)
+            for fd, tail in self._tails.items()
+        )
 
     async def copy(self, fd: int) -> None:
         """Record stdout (if `fd` is 1) or stderr (if it is 2) until the pipe is closed."""
         replayed = self._replayed[fd]
         async with self._pipes[fd] as pipe:
             try:
+                if replayed.is_busy:
+                    await self._compare(fd, b"")
                 while data := await self._receive(fd, pipe):
                     await self._compare(fd, data)
-                await self._record(fd, replayed.end())
+                if not self._tails[fd].has_ended:
+                    self._tails[fd].has_ended = True
+                    await self._record(fd, replayed.end())
             except trio.Cancelled:
                 # A slow comparison may have kept the last output of an ended script in the pipe.
                 if replayed.differs and not self._recorder.lost:
@@ -194,6 +240,10 @@ class DriverOutput(Extension):
     async def _record(self, fd: int, data: bytes) -> None:
         if self._has_failed:
             return
+        tail, state = self._tails[fd], self._job_state
+        tail.data += data
+        # A provisional branch may yet lose even what it has committed.
+        tail.forget_before(0 if state.provisional else _own_length(state, fd))
         try:
             await self._recorder.output(fd, data)
         except OSError as error:

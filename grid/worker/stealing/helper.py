@@ -373,7 +373,6 @@ class Helper:
         remote = helped.remote = self._new_remote(helped, place.data)
         remote.attach(place.runner)
         place.runner.retire()
-        place.processes.on_exceeded = place.runner.fail
         if place.ticket is not None:
             place.ticket.step_down()
 

@@ -1,0 +1,108 @@
+"""Keeps a queued script that has made no call running while its job has no run on this peer.
+
+The problem. A replay saves nothing of such a script, which may have trained a model for hours. Its
+run ends whenever the job has an election, although nothing is wrong with its own machine.
+
+The approach. The process and its reservation stay. Another peer that wins the election finds the
+reservation, and moves the job back (see `grid.peer.queue`). The next run here adopts the process.
+
+The invariant. A process is adopted only if the new run's log shows no later start of the script,
+and has all of its output but the part that is still in memory. Otherwise the script starts again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import trio
+
+from grid.protocol.job import JobId, JobSpec, first_leader
+from grid.protocol.limits import HEARTBEAT_S
+from grid.scheduler.recorder import recorded_leaders
+from grid.worker.stealing.helper import LEADERLESS_S
+
+if TYPE_CHECKING:
+    from grid.peer.members.profile import Profile
+    from grid.protocol.grant_chain import Leadership
+    from grid.replication.replica import Replica
+    from grid.scheduler.script import Script
+    from grid.worker.workspace import Services
+
+NOTE: Final = "script"
+"""The key of the note that names the term in which the script's process was started."""
+
+
+class LastStart(NamedTuple):
+    """The evidence in a log of the script's latest start."""
+
+    note: bytes
+    others: frozenset[Leadership]
+    """The other peers that have run the script. Those of earlier releases write no note."""
+
+    @classmethod
+    def of(cls, replica: Replica) -> LastStart:
+        """Read the committed part of a log."""
+        leaders = recorded_leaders(replica, first_leader(replica.spec))
+        others = frozenset(each for each in leaders if each[0] != replica.node.peer)
+        return cls(replica.job_state.notes.get(NOTE, b""), others)
+
+
+class Kept(NamedTuple):
+    """A script that waits for a run."""
+
+    script: Script
+    start: LastStart
+    began_s: float
+    """The time from which `--timeout` counts."""
+
+
+@dataclass
+class KeptScripts:
+    """The scripts on this machine that are between two runs."""
+
+    services: Services
+    profile: Profile
+    by_job: dict[JobId, Kept] = field(default_factory=dict, init=False)
+
+    def keep(self, replica: Replica, script: Script, began_s: float) -> None:
+        """Take the script of an abandoned run, and kill it unless a later run adopts it."""
+        kept = self.by_job[replica.job] = Kept(script, LastStart.of(replica), began_s)
+        script.tenancy.pass_on()
+        self.services.nursery.start_soon(self._watch, replica.job, replica.spec, kept)
+
+    async def check(self, replica: Replica) -> Kept | None:
+        """Return the job's script if the leader's log can continue it. Otherwise kill it."""
+        if (kept := self.by_job.get(replica.job)) is None:
+            return None
+        state, written = replica.job_state, kept.script.written
+        start = LastStart.of(replica)
+        is_latest = start.note == kept.start.note and start.others <= kept.start.others
+        if is_latest and not state.next_stage and written and written.can_continue(state):
+            return kept
+        await self.kill(replica.job)
+        return None
+
+    async def kill(self, job: JobId) -> None:
+        """End the job's script if it is kept, and wait until it is gone."""
+        if kept := self.by_job.pop(job, None):
+            await kept.script.tenancy.aclose()
+
+    async def _watch(self, job: JobId, spec: JobSpec, kept: Kept) -> None:
+        deadline_s = trio.current_time() + LEADERLESS_S
+        while self.by_job.get(job) is kept:
+            must_go = self.profile.leaving or self.services.refusal(spec)
+            if must_go or self._is_useless(job, kept) or trio.current_time() > deadline_s:
+                await self.kill(job)
+            await trio.sleep(HEARTBEAT_S / 2)
+
+    def _is_useless(self, job: JobId, kept: Kept) -> bool:
+        """Return True if the job is ending, or has started on another machine."""
+        jobs = self.profile.jobs
+        run, entry = jobs.led.get(job), jobs.board.get(job)
+        if not kept.script.tenancy.is_open or jobs.has_ended(job):
+            return True
+        if run is not None or entry is None:
+            return run is not None and run.is_ending
+        leaders = {each for each in entry.announcement.leaders if each[0] != jobs.me}
+        return not leaders <= kept.start.others

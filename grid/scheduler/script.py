@@ -1,0 +1,69 @@
+"""The process of a job's script, with all that a later run needs in order to adopt it.
+
+A script is *independent* for as long as it has asked only for what its workspace answers by itself.
+Nothing in the job's log then concerns it, apart from its output, so it can outlive its run (see
+`grid.peer.takeover.kept_scripts`). A call, a checkpoint or a request to `grid://` ends that.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+import trio
+
+from grid.scheduler.output.output_files import KeptOutput
+
+if TYPE_CHECKING:
+    from grid.scheduler.output.driver_output import DriverOutput
+    from grid.worker.processes.pool import Child
+    from grid.worker.tenancy import Tenancy
+
+
+class Script:
+    """One start of a script. `pipes` are the reading ends of its stdout and stderr."""
+
+    def __init__(self, tenancy: Tenancy, driver: Child, pipes: list[int]) -> None:
+        self.tenancy = tenancy
+        self.driver = driver
+        self.is_independent = True
+        self.written: DriverOutput | None = None
+        """The object through which the latest run has recorded the output."""
+        self._pipes = pipes
+        self._stored: trio.Event | None = None
+        self._kept = KeptOutput((), "the script's output files were lost with its workspace")
+        tenancy.nursery.start_soon(self._hold_pipes)
+
+    async def _hold_pipes(self) -> None:
+        """Keep the pipes open between two runs. The script blocks if it fills one meanwhile."""
+        try:
+            await trio.sleep_forever()
+        finally:
+            while self._pipes:
+                os.close(self._pipes.pop())
+
+    def write_to(self, written: DriverOutput) -> None:
+        """Pass the script's output to a run, from the first byte that its log lacks."""
+        written.open([os.dup(pipe) for pipe in self._pipes], self.written)
+        self.written = written
+
+    async def store_once(self, store: Callable[[], Awaitable[KeptOutput]]) -> KeptOutput:
+        """Return the files that the script has left.
+
+        Storing moves them, so it can't be repeated, and goes on if this call is cancelled.
+        """
+
+        async def run(stored: trio.Event) -> None:
+            try:
+                self._kept = await store()
+            finally:
+                stored.set()
+
+        if self._stored is None:
+            self._stored = trio.Event()
+            self.tenancy.nursery.start_soon(run, self._stored)
+        await self._stored.wait()
+        # If the workspace has failed, its tenant is cancelled and must not take this for an answer.
+        await trio.lowlevel.checkpoint()
+        return self._kept
