@@ -91,7 +91,7 @@ FAULTS = [
 @pytest.mark.parametrize("task_s", [1.0, pytest.param(20.0, marks=slow)])
 def test_a_leader_is_deposed_just_after_its_task_has_begun(monkeypatch, starts, fault, task_s):
     async def plot(story, *hosts):
-        await story.detach()
+        await story.detach("any")
         await until(lambda: starts)
         await fault(story, starts[0])
         await story.finishes(starts[0])
@@ -109,7 +109,7 @@ def test_a_leader_is_deposed_just_after_its_task_has_begun(monkeypatch, starts, 
 @slow
 def test_a_result_that_the_deposed_leader_could_not_commit_counts(monkeypatch, starts):
     async def plot(story, *hosts):
-        await story.detach()
+        await story.detach("any")
         await until(lambda: starts)
         await trio.sleep(2)
         story.network.isolate(starts[0].name, is_isolated=True)
@@ -126,7 +126,7 @@ def test_a_result_that_the_deposed_leader_could_not_commit_counts(monkeypatch, s
 @pytest.mark.parametrize("options", [{}, {"strict": True}])
 def test_busy_machines_take_turns_to_lead(monkeypatch, starts, options):
     async def plot(story, *hosts):
-        await story.detach(**options)
+        await story.detach("any", **options)
         await until(lambda: len(set(starts)) == 3)
         await elect_each(story, None)
         await story.finishes(hosts[0])
@@ -143,7 +143,7 @@ def test_submitted_calls_count_although_the_replay_groups_them_otherwise(monkeyp
         script.say(str(await script.submit_all(Function("nap", 10.0), [[1, 2]])))
 
     async def plot(story, *hosts):
-        await story.detach()
+        await story.detach("any")
         await until(lambda: len(starts) == 2)
         await trio.sleep(1)
         await elect_another(story, leader_of(story))
@@ -179,7 +179,7 @@ def drivers(monkeypatch):
 @pytest.mark.parametrize("steps", [2, pytest.param(16, marks=slow)])
 def test_a_script_without_calls_starts_once(monkeypatch, drivers, fault, steps):
     async def plot(story, *hosts):
-        await story.detach()
+        await story.detach("any")
         await until(lambda: drivers)
         await trio.sleep(0.9)
         host, _ = drivers[0]
@@ -196,7 +196,7 @@ def test_a_script_without_calls_starts_once(monkeypatch, drivers, fault, steps):
 @pytest.mark.parametrize("why", ["strict", "resigned", "no leader", "elsewhere", "cancelled"])
 def test_a_script_without_calls_is_killed(monkeypatch, drivers, why):
     async def plot(story, *hosts):
-        await story.detach(**{"strict": True} if why == "strict" else {"alone-after": 100.0})
+        await story.detach("any", **{"strict": True} if why == "strict" else {"alone-after": 100.0})
         await until(lambda: drivers)
         host, driver = drivers[0]
         await trio.sleep(1)
