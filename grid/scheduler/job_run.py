@@ -737,7 +737,9 @@ class JobRun:
         if spec.options.timeout_s:
             gone_s = max(0.0, time.time() - self.began_s) if self.epoch > 1 else 0.0
             nursery.start_soon(self._time_out, spec.options.timeout_s, gone_s)
-        for _ in range(min(2, self._services.slots.free) - len(place.runner.workers)):
+        slots = self._services.slots
+        free_slots = slots.free + slots.reservations.held_by(self.job).cpus
+        for _ in range(min(2, free_slots) - len(place.runner.workers)):
             place.runner.start_worker()
         if scheduler.replayer is not None:
             await scheduler.replayer.prepare(place.setup.replay)

@@ -47,6 +47,7 @@ from grid.protocol.messages import Give, Steal
 from grid.protocol.signed import GRANT_DOMAIN, Declaration, Grant, SegmentRef, Signed, sign
 from grid.storage import payload as payloads
 from grid.worker.segments import Segment
+from grid.worker.sharing.turns import Demand
 
 if TYPE_CHECKING:
     from grid.storage.job_blobs import JobData
@@ -223,6 +224,10 @@ class Granter:
             if not offer.covers(known.needs) or known.function.body is None:
                 return None
             if trio.current_time() < known.stays_until_s:
+                return None
+            # The queue has chosen this machine for the job's first task.
+            is_reserved = runner.slots.reservations.is_owed(Demand(runner.party, known.needs, 1))
+            if is_reserved and runner.queue.total == 1 and runner.slots.open_to(runner.party):
                 return None
             # Resources are saved for a large task only while it stays in one queue. If the last one
             # went to every machine that frees a slot, it might never start.
