@@ -117,6 +117,7 @@ class Checks:
             job.spec.verify != "none"
             or any(host.failures for host in self._scene.hosts)
             or self._scene.scenario.is_drawn
+            or self._scene.scenario.machine
             or "full disks" in self._scene.counters
         )
         if job.expected.any_order if fd == 1 else has_notes:

@@ -8,10 +8,10 @@ from __future__ import annotations
 import multiprocessing
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor, as_completed
 from functools import partial
-from typing import Annotated
+from typing import Annotated, NoReturn
 
 import typer
 from rich.console import Console
@@ -20,6 +20,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from simulations import scenario, world
 from simulations.experiments import sabotage, scale, shares
 from simulations.model import spin
+from simulations.queues import queue_world, workloads
 
 app = typer.Typer(
     add_completion=False, no_args_is_help=True, help="Worlds of real peers in virtual time."
@@ -57,7 +58,19 @@ def run(
                 print(text, file=sys.stderr)
         print(scale.table(found))
         raise typer.Exit(0 if all(figures.report.ok for figures in found) else 1)
-    report = world.run(scenario.load(name), seed, print if trace else None)
+    _conclude(run_order((name, seed), print if trace else None))
+
+
+@app.command()
+def long_queue(jobs: int = 10_000, machines: int = 20, seed: int = 1) -> None:
+    """Queue many jobs at once, switch their laptop off, and check that each runs once."""
+    of = workloads.long_queue(jobs, machines, seed)
+    _conclude(world.run(of, seed, make=queue_world.LongQueue))
+
+
+def _conclude(report: world.Report) -> NoReturn:
+    """Print a world's report, and exit with its status."""
+    name, seed = report.scenario, report.seed
     for text in report.violations:
         print(text, file=sys.stderr)
     counters = " ".join(
@@ -78,7 +91,7 @@ def swarm(
 ) -> None:
     """Run many worlds, and list those that failed."""
     first, _, last = seeds.partition("..")
-    names = scenario.names(swarm=True) if name == "all" else [name]
+    names = [*scenario.names(swarm=True), workloads.NAME] if name == "all" else [name]
     orders = [(each, seed) for seed in range(int(first), int(last or first) + 1) for each in names]
     console = Console(stderr=True)
     bar = Progress(
@@ -186,10 +199,12 @@ def run_orders(orders: list[tuple[str, int]]) -> list[world.Report]:
     return [run_order(order) for order in orders]
 
 
-def run_order(order: tuple[str, int]) -> world.Report:
+def run_order(order: tuple[str, int], show: Callable[[str], None] | None = None) -> world.Report:
     """Run the world of one (scenario, seed) pair."""
     name, seed = order
-    return world.run(scenario.load(name), seed)
+    if name == workloads.NAME:
+        return queue_world.run(workloads.draw(seed), seed, show)
+    return world.run(scenario.load(name), seed, show)
 
 
 @app.command()
@@ -197,3 +212,4 @@ def scenarios() -> None:
     """List the scenarios."""
     for name in scenario.names():
         print(f"{name:12} {scenario.load(name).about}")
+    print(f"{workloads.NAME:12} {workloads.ABOUT}")

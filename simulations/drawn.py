@@ -35,7 +35,7 @@ def draw(template: Scenario, seed: int) -> Scenario:
     peers, is_racy = rng.choice((2, 2, 3, 3, 3, 4, 5)), rng.random() < 0.2
     jobs = tuple(_job(rng, is_racy, number) for number in range(rng.choice((1, 1, 1, 2))))
     after = (*rng.choices(LOSSES, k=rng.randint(0, min(3, peers - 1))), rng.choice(ENDINGS))
-    faults = _faults(rng, is_racy)
+    faults = draw_faults(rng, is_racy)
     if after[-1] in ("forget", "expire") and rng.random() < 0.7:
         faults.append(Fault("away", {"first": ["uniform", 0, 6]}))
     elif peers > 3 and all(job.replicas > 3 for job in jobs) and rng.random() < 0.3:
@@ -95,7 +95,9 @@ def _job(rng: random.Random, is_racy: bool, number: int) -> Job:
     )
 
 
-def _faults(rng: random.Random, is_racy: bool) -> list[Fault]:
+def draw_faults(rng: random.Random, is_racy: bool) -> list[Fault]:
+    """Return a random subset of the kinds of fault, with random rates."""
+
     def often() -> dict[str, Any]:
         return {"every": ["exp", rng.choice((5, 12, 30))], "who": rng.choice(("any", "leader"))}
 

@@ -157,7 +157,7 @@ def installed(scene: Scene, checks: Checks) -> Iterator[None]:
         (Scheduler, "sweep", checked_sweep),
         # Simulated inputs are small, but they stand for inputs that are large enough to be spread.
         (input_copies, "SMALL_INPUTS_BYTES_MAX", 0),
-        *_ledger(scene),
+        *(_ledger(scene) if scene.scenario.has_ledger else []),
         *_paths(scene, name_of),
         *(plain_links.replacements(scene) if scene.scenario.plain_links else []),
         *(SMALL if scene.scenario.small_batches else []),

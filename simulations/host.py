@@ -46,6 +46,7 @@ from simulations.doubles.disk import LifeDisk, MemoryDisk, Pace
 from simulations.doubles.network import MemoryHost
 from simulations.doubles.processes import SimPool
 from simulations.doubles.sources import EPOCH_S, Freezer, here, thread_waits
+from simulations.scenario import Size
 from simulations.setting import Setting
 
 PORT = 4743
@@ -130,6 +131,11 @@ class Host(Machine):
         self.slow = 1.0
         self.options: dict[str, Any] = {}
         """Further fields of `JoinOptions` for the peer's next life."""
+        of = setting.scenario
+        self.size = of.machine[number] if of.machine else Size(of.slots, gpus=of.gpus)
+        if of.machine:
+            self.options |= {"memory_bytes": self.size.memory_bytes, "tags": self.size.tags}
+            self.options["no_work"] = not self.size.slots
         self.observed = Activity()
         self.fails_at = ""
         """The step at which jobs fail to start on this machine (see `SimPool.before`), or ""."""
@@ -205,7 +211,7 @@ class Host(Machine):
         setting.count("gpu workers")
         parts = defaultdict[str, list[float]](list)
         for child in self.children:
-            if child.devices and not child.exited.is_set():
+            if child.role == "worker" and child.devices and not child.exited.is_set():
                 asked = setting.scenario.job[int(child.name.removeprefix("job"))].gpus
                 if len(set(child.devices)) != math.ceil(asked):
                     setting.violation(
@@ -288,7 +294,7 @@ class Host(Machine):
                 listen = f"[::]:{PORT}" if self.setting.scenario.site else f"{self.name}:{PORT}"
                 options = JoinOptions(
                     listen=listen,
-                    slots=self.setting.scenario.slots,
+                    slots=self.size.slots,
                     name=self.name,
                     discovery=False,
                     **self.options,
@@ -325,7 +331,7 @@ class Host(Machine):
     def _reported(self, report: dict[str, Any]) -> None:
         if report.get("event") == "ready":
             assert self.peer is not None
-            devices = map(str, range(self.setting.scenario.gpus))
+            devices = map(str, range(self.size.gpus))
             self.peer.services.slots.gpus.devices = tuple(devices)
             self.ready.set()
 

@@ -67,9 +67,9 @@ class Function:
 
     def seconds(self, argument: int) -> float:
         """Return a task's duration, which is exponentially distributed up to five times the
-        mean. Each task of the function "nap" takes exactly the mean.
+        mean. Each task of the functions "nap" and "once" takes exactly the mean.
         """
-        if self.name == "nap":
+        if self.name in ("nap", "once"):
             return self.mean_s
         chance = (self._hash(argument, "time") + 1) / (1 << 48)
         return min(-math.log(chance), 5.0) * self.mean_s
@@ -204,6 +204,19 @@ async def naps(script: Script) -> None:
     """A map of tasks that all take the same time."""
     values = script.map(Function("nap", script.mean_s), range(script.tasks))
     script.say(f"total {sum([value or 0 async for value in values])}")
+
+
+async def once(script: Script) -> None:
+    """Like `naps`, but with `pure=False`, so that no late task gets a second copy."""
+    values = script.map(Function("once", script.mean_s), range(script.tasks))
+    script.say(f"total {sum([value or 0 async for value in values])}")
+
+
+async def alone(script: Script) -> None:
+    """A script that makes no calls."""
+    script.say("begun")
+    await script.think(script.mean_s)
+    script.say("done")
 
 
 async def bulk(script: Script) -> None:
@@ -421,6 +434,8 @@ async def optimiser(script: Script) -> None:
 PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
     "sums": sums,
     "naps": naps,
+    "once": once,
+    "alone": alone,
     "bulk": bulk,
     "chain": chain,
     "arrivals": arrivals,

@@ -16,7 +16,8 @@ class Job(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One job. `submitter` is a host's number, or -1 for any host.
 
     `tasks` and `mean_s` are the number and the mean duration of the tasks in one run of `program`.
-    The job is submitted with `-d` if it `detaches`.
+    The job is submitted with `-d` if it `detaches`. Only `simulations.queues` uses `after`, which
+    has the numbers of earlier jobs, and `cancel_s`, the time from acceptance to cancellation.
     """
 
     program: str = "sums"
@@ -34,6 +35,21 @@ class Job(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tags: tuple[str, ...] = ()
     priority: int = 0
     detaches: bool = True
+    script_on: str = ""
+    is_command: bool = False
+    memory_bytes: int = 0
+    timeout_s: float = 0.0
+    after: tuple[int, ...] = ()
+    cancel_s: float = inf
+
+
+class Size(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The resources that one machine offers."""
+
+    slots: int
+    memory_bytes: int = 8 << 30
+    gpus: int = 0
+    tags: tuple[str, ...] = ()
 
 
 class Link(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -98,6 +114,8 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `site` puts hosts behind NATs, and `without_udp` has the numbers of hosts that can't use UDP.
       Both need `dht`, because the directory knows nothing of tunnels.
     - `gpus` is the number of GPUs that each machine offers.
+    - `machine` gives each machine its own resources, in place of `slots` and `gpus`.
+    - `has_ledger` enables the checks of `ledger.py`, which keep every replica in memory.
     - `expects` names counters of the report that must not stay zero. A world in which its faults
       never struck would otherwise pass without having tested anything.
     - `borrowed` has the numbers of the hosts that have joined with `--until`.
@@ -122,6 +140,8 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     small_volumes: bool = False
     plain_links: bool = False
     gpus: int = 0
+    machine: tuple[Size, ...] = ()
+    has_ledger: bool = True
     expects: tuple[str, ...] = ()
     is_drawn: bool = False
     borrowed: tuple[int, ...] = ()

@@ -31,6 +31,8 @@ import trio
 from blake3 import blake3
 
 from grid.ipc.control_client import ControlError
+from grid.protocol import features
+from grid.protocol.job import JobKind
 from grid.worker.processes.environment import python_minor
 from simulations import drawn, faults, hooks, outages, scenario
 from simulations.aftermath import Aftermath
@@ -181,8 +183,14 @@ class World(Scene):
     # ---- jobs ----
 
     async def _submit(self, number: int, spec: scenario.Job) -> None:
-        expected = serial(spec.program, spec.tasks, spec.mean_s)
         await trio.sleep(spec.at_s + self.rng.random() * 0.1)
+        job = await self.submit_job(number, spec)
+        for follower in self.followers if job.id else ():
+            self.nursery.start_soon(self._follow, job, follower)
+
+    async def submit_job(self, number: int, spec: scenario.Job, **options: Any) -> SimJob:
+        """Submit a job once its submitter is up. The result has no id if it was not accepted."""
+        expected = serial(spec.program, spec.tasks, spec.mean_s)
         host = self.hosts[spec.submitter] if spec.submitter >= 0 else self.rng.choice(self.hosts)
         await self.until(lambda: host.up and host.ready.is_set(), math.inf)
         job = SimJob(number, spec, expected, host)
@@ -206,8 +214,14 @@ class World(Scene):
                 "gpus": spec.gpus,
                 "tags": spec.tags,
                 "priority": spec.priority,
+                "memory": spec.memory_bytes,
+                "timeout": spec.timeout_s,
+                "script-on": spec.script_on,
+                **options,
             },
         }
+        if spec.is_command:
+            submission |= {"kind": JobKind.COMMANDS, "needs": [features.COMMANDS]}
         if spec.program == "files":
             submission |= _stage_inputs(self.folder / f"inputs{number}", spec.tasks)
 
@@ -233,9 +247,7 @@ class World(Scene):
         job.submitted_s = trio.current_time()
         self.checks.accepted(job)
         self.jobs.append(job)
-        if job.id:
-            for follower in self.followers:
-                self.nursery.start_soon(self._follow, job, follower)
+        return job
 
     async def _follow(self, job: SimJob, host: Host) -> None:
         """Follow the job to its end as a user of this machine, even if the peer fails meanwhile."""

@@ -280,7 +280,8 @@ class _Driver:
     async def map(
         self, function: Function, arguments: Iterable[int], ordered: bool = True
     ) -> AsyncGenerator[int | None, None]:
-        stage = self.session.open(function.dump(), function.name, ordered)
+        options = wire.Options(pure=False) if function.name == "once" else None
+        stage = self.session.open(function.dump(), function.name, ordered, options)
         listed = list(arguments)
         self._nursery.start_soon(self._feed, stage, function, listed)
         async with contextlib.aclosing(stage.values()) as values:

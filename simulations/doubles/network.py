@@ -201,6 +201,10 @@ class MemoryNetwork:
         self.changed.set()
         self.changed = trio.Event()
 
+    def has_cut(self, name: str) -> bool:
+        """Return True if a partition has cut any link from or to this host."""
+        return any(name in link for link in self._cut)
+
     def is_cut(self, a: str, b: str) -> bool:
         """Return whether traffic from `a` to `b` is currently blocked."""
         one, other = self.host(a), self.host(b)

@@ -266,6 +266,9 @@ class SimProcesses:
             self._pool.leased()
         return child
 
+    async def require(self, programs: object) -> None:
+        """Do nothing, because every simulated machine has the programs of all commands."""
+
     async def start_driver(
         self,
         setup: wire.Setup,
@@ -277,7 +280,9 @@ class SimProcesses:
         memory_bytes_max: int | None = None,
     ) -> SimChild:
         """See `JobProcesses.start_driver`."""
-        return await self._start("driver", setup, os.dup(stdout), os.dup(stderr))
+        child = await self._start("driver", setup, os.dup(stdout), os.dup(stderr))
+        child.devices = devices
+        return child
 
     async def _start(self, role: str, setup: wire.Setup, stdout: int, stderr: int) -> SimChild:
         pool = self._pool
