@@ -86,13 +86,21 @@ class Dormancy:
             held.output.advance(Event.WOKEN)
             self.hosted.nursery.start_soon(self.hosted.replicas.wake, held.job)
 
+    def keep_awake(self, held: HostedJob) -> None:
+        """Wake a job at the front of the queue. It may stay there for days, so it is no check."""
+        self._checks.pop(held.job, None)
+        self.wake(held)
+
     def check(self, held: HostedJob, *, is_urgent: bool) -> None:
         """Wake a job out of its turn, unless too many others are awake for such reasons."""
-        for job in list(self._checks):
+        now_s = trio.current_time()
+        for job, woken_s in list(self._checks.items()):
             other = self.hosted.jobs.hosted.get(job)
             if other is None or other.life.role is Role.DORMANT or other.life.phase not in WAITING:
                 del self._checks[job]
-        now_s = trio.current_time()
+            elif now_s > woken_s + CHECK_S and _follows_leader(other):
+                # The job may be at the front of that leader's queue.
+                del self._checks[job]
         since_s = now_s - CHECK_S if is_urgent else -math.inf
         if sum(woken_s > since_s for woken_s in self._checks.values()) < CHECKS_MAX:
             self._checks[held.job] = now_s
@@ -109,3 +117,10 @@ class Dormancy:
             is_plain = kind_of(spec) is JobKind.COMMANDS and not spec.after
             feature = features.DORMANT if is_plain else features.QUEUE
             self.hosted.replicas.put_to_sleep(run.replica, feature)
+
+
+def _follows_leader(held: HostedJob) -> bool:
+    replica = held.replica
+    if replica is None or held.life.role is not Role.FOLLOWER:
+        return False
+    return replica.loop.hears_leader() and replica.job_state.provisional is None
