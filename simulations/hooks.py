@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, get_args
@@ -11,11 +12,12 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc.ranges import TaskRange
+from grid.peer.jobs.gossip import Gossip
 from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.router import MessageRouter
 from grid.peer.takeover import input_copies
 from grid.protocol import branches, codec
-from grid.protocol.messages import AnyMessage
+from grid.protocol.messages import Announcement, AnyMessage
 from grid.protocol.signed import Completion, Signed
 from grid.replication.journal.journal import Journal
 from grid.replication.raft import base, log
@@ -157,7 +159,7 @@ def installed(scene: Scene, checks: Checks) -> Iterator[None]:
         (Scheduler, "sweep", checked_sweep),
         # Simulated inputs are small, but they stand for inputs that are large enough to be spread.
         (input_copies, "SMALL_INPUTS_BYTES_MAX", 0),
-        *(_ledger(scene) if scene.scenario.has_ledger else []),
+        *(_single_announcements() if scene.scenario.is_lean else _ledger(scene)),
         *_paths(scene, name_of),
         *(plain_links.replacements(scene) if scene.scenario.plain_links else []),
         *(SMALL if scene.scenario.small_batches else []),
@@ -183,6 +185,23 @@ def installed(scene: Scene, checks: Checks) -> Iterator[None]:
             logger.propagate = propagate
         for owner, name, value in before:
             setattr(owner, name, value)
+
+
+def _single_announcements() -> list[tuple[Any, str, Any]]:
+    """Return a patch that drops the copies of an announcement that each neighbour forwards."""
+    send = Gossip.send
+
+    @functools.lru_cache(maxsize=1024)
+    def recipients(signature: bytes, second: int) -> set[PeerId]:
+        return set()
+
+    def send_once(self: Gossip, peer: PeerId, announcement: Announcement) -> None:
+        served = recipients(announcement.signature, int(trio.current_time()))
+        if peer not in served:
+            served.add(peer)
+            send(self, peer, announcement)
+
+    return [(Gossip, "send", send_once)]
 
 
 def _ledger(scene: Scene) -> list[tuple[Any, str, Any]]:

@@ -115,7 +115,8 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
       Both need `dht`, because the directory knows nothing of tunnels.
     - `gpus` is the number of GPUs that each machine offers.
     - `machine` gives each machine its own resources, in place of `slots` and `gpus`.
-    - `has_ledger` enables the checks of `ledger.py`, which keep every replica in memory.
+    - `is_lean` is for thousands of jobs. It leaves out the checks of `ledger.py`, which keep every
+      replica in memory, and delivers each announcement to a peer only once.
     - `expects` names counters of the report that must not stay zero. A world in which its faults
       never struck would otherwise pass without having tested anything.
     - `borrowed` has the numbers of the hosts that have joined with `--until`.
@@ -141,7 +142,7 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     plain_links: bool = False
     gpus: int = 0
     machine: tuple[Size, ...] = ()
-    has_ledger: bool = True
+    is_lean: bool = False
     expects: tuple[str, ...] = ()
     is_drawn: bool = False
     borrowed: tuple[int, ...] = ()

@@ -24,7 +24,7 @@ from simulations.queues.watch import Watch, fits
 from simulations.scenario import Scenario
 from simulations.scene import SimJob
 
-AWAKE_JOBS: Final = 2
+AWAKE_JOBS: Final = 1
 """The product's limit is lowered to this in small worlds, so that their jobs sleep too."""
 SLOWING: Final = frozenset({"slow", "stall", "clock", "children"})
 """The kinds of fault that can use up a job's `--timeout` without troubling a machine."""

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from simulations.drawn import draw_faults
+from simulations.faults import FREEZES
 from simulations.scenario import Fault, Job, Link, Scenario, Size
 
 NAME: Final = "queues"
@@ -26,8 +27,11 @@ START_S: Final = 8.0
 def draw(seed: int) -> Scenario:
     """Return the small queue of one seed."""
     rng = random.Random(f"queue {seed}")
-    machines = [_machine(rng) for _ in range(rng.choice((1, 2, 2, 2, 3)))]
-    jobs = tuple(_job(rng, number, machines) for number in range(rng.randint(7, 11)))
+    machines = [_machine(rng) for _ in range(rng.choice((1, 1, 2, 2, 2, 2, 3)))]
+    jobs = tuple(_job(rng, number, machines) for number in range(rng.randint(7, 9)))
+    faults = tuple(_faults(rng))
+    # The first job keeps a machine busy for long enough that others fall asleep.
+    jobs = (replace(jobs[0], tasks=1, cpus=3, mean_s=8.0, timeout_s=0.0), *jobs[1:])
     return Scenario(
         NAME,
         ABOUT,
@@ -37,7 +41,8 @@ def draw(seed: int) -> Scenario:
         settle_s=400.0,
         link=Link(latency_s=rng.choice((0.001, 0.005, 0.03))),
         job=jobs,
-        fault=tuple(_faults(rng)),
+        fault=faults,
+        plain_links=not any(fault.kind in (*FREEZES, "partition") for fault in faults),
     )
 
 
@@ -106,7 +111,7 @@ def long_queue(jobs: int, machines: int, seed: int) -> Scenario:
         machine=(LAPTOP, *sizes),
         settle_s=120.0 + 20.0 * jobs / machines,
         plain_links=True,
-        has_ledger=False,
+        is_lean=True,
         link=Link(jitter_s=0.0),
         job=tuple(replace(job, mean_s=1.0) for job in drawn),
     )

@@ -16,10 +16,11 @@ import math
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
+from dht.core.identity import PeerId
 from dht.ticks import next_tick_s
 from grid.peer.queue.plan import Entry, in_order, make_plan
 from grid.peer.queue.starting import Starts, Waiter
@@ -44,8 +45,22 @@ SWEPT_MAX: Final = 128
 """The number of dormant jobs that are looked at in each `limits.HEARTBEAT_S`."""
 IDLE_S: Final = 4.0
 """The interval between two rounds while no job waits."""
-PAUSE_S_PER_JOB: Final = 50e-6
-"""A round takes about 2 µs for each queued job. This pause after it leaves the peer its time."""
+NEAR_JOBS: Final = 32
+"""Most rounds plan only for this many of the first jobs, and for those already requested."""
+PAUSE_S_PER_JOB: Final = 0.001
+"""The pause after a round for each job that it has planned for. Changes pile up meanwhile."""
+PLAN_S_PER_JOB: Final = 0.0003
+MATCH_S_PER_JOB: Final = 0.05
+"""The whole queue is planned for, and each job is matched with the machines again, at intervals
+that grow by this much with each job. A long queue then takes no more of the peer's time.
+"""
+
+
+class _Match(NamedTuple):
+    """The machines that fit a job, with the best one first, and the time of that finding."""
+
+    machines: tuple[PeerId, ...]
+    at_s: float
 
 
 class JobQueue:
@@ -57,9 +72,12 @@ class JobQueue:
         self._jobs, self._replicas = dormancy.hosted.jobs, dormancy.hosted.replicas
         self._entries: dict[JobId, Entry] = {}
         """The jobs that some machine could start. The others hold no place."""
+        self._near: dict[JobId, None] = {}
+        """The jobs for which every round plans. Some may have left the queue."""
+        self._matches: dict[JobId, _Match] = {}
         self._unswept: list[JobId] = []
         """The dormant jobs that have yet to be looked at, with the first of the queue last."""
-        self._swept_s = self._widened_s = -math.inf
+        self._swept_s = self._widened_s = self._planned_s = -math.inf
         self._changed = trio.Event()
 
     def declare(self, wiring: Wiring) -> None:
@@ -106,23 +124,24 @@ class JobQueue:
         while True:
             self._changed = trio.Event()
             is_busy = self._round()
-            await trio.sleep(PAUSE_S_PER_JOB * len(self._entries))
+            await trio.sleep(PAUSE_S_PER_JOB * len(self._near))
             with trio.move_on_at(next_tick_s(limits.HEARTBEAT_S if is_busy else IDLE_S)):
                 await self._changed.wait()
 
     def _round(self) -> bool:
         """Make one round, and return True if any job waits or starts."""
         hosted = self._jobs.hosted
-        looked_at = [*(replica.job for replica in self._replicas.all()), *self._sweep()]
+        looked_at = dict.fromkeys([*(each.job for each in self._replicas.all()), *self._sweep()])
         mine = [hosted[job] for job in looked_at if job in hosted and self._look_at(hosted[job])]
+        mine = [held for held in mine if not self._start_arrival(held)]
         if mine or self._entries:
             self._offers.refresh()
         for held in mine:
             self._match(held)
         self._take_grants()
-        front = self._request() if mine or self._entries or self._offers.has_requests else []
+        front = self._request()
         for job in front:
-            self._dormancy.wake(hosted[job])
+            self._dormancy.keep_awake(hosted[job])
         for run in list(self._jobs.led.values()):
             if isinstance(run, ReplicatedRun) and run.job not in front and self._is_idle(run):
                 self._dormancy.put_to_sleep(run)
@@ -153,8 +172,27 @@ class JobQueue:
                 self._dormancy.check(held, is_urgent=False)
         if is_mine and not has_dependencies and held.job not in self.starts.under_way:
             return True
-        self._entries.pop(held.job, None)
+        self._remove(held.job)
         return False
+
+    def _remove(self, job: JobId) -> None:
+        self._entries.pop(job, None)
+        self._matches.pop(job, None)
+
+    def _start_arrival(self, held: HostedJob) -> bool:
+        """Start a job that has moved to its reservation here, or return False for any other.
+
+        No other machine is asked, or each would soon be sending its offers to all the rest.
+        """
+        job, placer = held.job, self._placer
+        is_reserved = placer.services.slots.reservations.held_by(job).cpus > 0
+        if not is_reserved or job not in self.starts.waiters or job in self._entries:
+            return False
+        self._offers.renew(self._jobs.me)
+        if self._jobs.me not in placer.preferred(placer.fitting(held.spec), held.spec):
+            return False
+        self.starts.begin(held, self._jobs.me)
+        return True
 
     def _is_responsible(self, held: HostedJob) -> bool:
         if waiter := self.starts.waiters.get(held.job):
@@ -176,12 +214,13 @@ class JobQueue:
     def _match(self, held: HostedJob) -> None:
         """Enter a job into the queue with the machines that could start it, if there are any."""
         job, spec = held.job, held.spec
-        fitting = self._placer.fitting(spec)
-        machines = self._placer.preferred(fitting, spec)
-        if not self._offers.are_complete and (spec.placement or not machines):
+        fitting, machines = self._machines_for(held)
+        if (spec.placement or not machines) and not self._offers.are_complete:
             return
         if machines:
             rank, needs = queueing.rank_of(spec), queueing.needs_of(spec)
+            if job not in self._entries:
+                self._near[job] = None
             self._entries[job] = Entry(rank, job, spec.owner, needs, machines)
             if job not in self.starts.waiters:
                 self._decide(held, Phase.QUEUED)
@@ -192,32 +231,60 @@ class JobQueue:
         if job not in self.starts.under_way:
             self._decide(held, Phase.QUEUED if fitting else Phase.AWAITING_MACHINE)
 
+    def _machines_for(self, held: HostedJob) -> tuple[bool, tuple[PeerId, ...]]:
+        """Return whether any machine fits the job, and those that could start it."""
+        now_s, known = trio.current_time(), self._matches.pop(held.job, None)
+        stale_s = max(self._offers.resized_s, now_s - MATCH_S_PER_JOB * len(self._matches))
+        if known is None or known.at_s <= stale_s:
+            fitting = self._placer.fitting(held.spec)
+            known = _Match(self._placer.preferred(fitting, held.spec), now_s)
+            if len(known.machines) < len(fitting):
+                return True, known.machines  # The others are passed over only for a while.
+        self._matches[held.job] = known
+        return bool(known.machines), known.machines
+
     def _take_grants(self) -> None:
         """Start each job that has a reservation, on the best machine that has granted one."""
-        offers = self._offers.latest
-        for job in [job for job in self._entries if job not in self._jobs.hosted]:
-            del self._entries[job]
+        offers, hosted = self._offers.latest, self._jobs.hosted
         for job in [JobId(job) for offer in offers.values() for job in offer.granted]:
+            if job not in self._entries or job not in hosted or self.starts.budget <= 0:
+                continue
+            # The entry may be old, and the machine may have lost its right to the job since.
+            self._matches.pop(job, None)
+            self._match(hosted[job])
             machines = self._entries[job].machines if job in self._entries else ()
             granting = [peer for peer in machines if peer in offers and job in offers[peer].granted]
             if granting:
-                del self._entries[job]
+                self._remove(job)
                 # A job that has just moved here must not move on.
                 machine = self._jobs.me if self._jobs.me in granting else granting[0]
                 self.starts.begin(self._jobs.hosted[job], machine)
 
     def _request(self) -> list[JobId]:
         """Ask the machines for reservations, and return the jobs at the front of the queue."""
-        queue = in_order(self._entries.values())
+        queue = in_order(self._due_entries())
         plan = make_plan(queue, self._offers.latest, self.starts.budget)
         for job, start in self.starts.under_way.items():
             if start.machine is not None:
                 plan.requests[start.machine].insert(0, job)
         self._offers.request(plan.requests)
+        requested = (job for jobs in plan.requests.values() for job in jobs if job in self._entries)
+        self._near = dict.fromkeys([*(entry.job for entry in queue[:NEAR_JOBS]), *requested])
         for job in self.starts.waiters:
             if job in self._entries and job not in plan.placed:
                 self._decide(self._jobs.hosted[job], Phase.QUEUED)
         return [entry.job for entry in queue[:AWAKE_JOBS]]
+
+    def _due_entries(self) -> list[Entry]:
+        """Return the entries for which this round plans."""
+        now_s, jobs = trio.current_time(), self._near
+        is_running_out = len(jobs) < min(len(self._entries), NEAR_JOBS // 2)
+        if is_running_out or now_s >= self._planned_s + PLAN_S_PER_JOB * len(self._entries):
+            self._planned_s, jobs = now_s, dict.fromkeys([*self._entries, *self._matches])
+        for job in jobs:
+            if job not in self._jobs.hosted:
+                self._remove(job)
+        return [self._entries[job] for job in jobs if job in self._entries]
 
     def _decide(self, held: HostedJob, phase: Phase) -> None:
         """Record why a job waits, and end it if it has waited too long for a machine."""
@@ -245,7 +312,7 @@ class JobQueue:
         """Return the job's submitter if no other machine could run the job, and otherwise b""."""
         needs, submitter = queueing.needs_of(run.spec), first_leader(run.spec)
         offers = self._offers.latest
-        others = [offer for peer, offer in offers.items() if peer != submitter]
+        others = (offer for peer, offer in offers.items() if peer != submitter)
         if any(offer.slots and offer.total.covers(needs) for offer in others):
             return b""
         # A member that is absent for the moment may fit the job too.

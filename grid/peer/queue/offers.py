@@ -6,6 +6,7 @@ no reservations, so its offer is made up from the account that it gives for `gri
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -49,6 +50,8 @@ class Offers:
     """A function that sends a request to a peer, which may be this one."""
     on_change: Callable[[], None]
     latest: dict[PeerId, Offer] = field(default_factory=dict, init=False)
+    resized_s: float = field(default=-math.inf, init=False)
+    """The last time at which a machine came, went, or changed what it offers in total."""
     _asked: dict[PeerId, _Asked] = field(default_factory=dict, init=False)
     _refreshed_s: float = field(default=0.0, init=False)
     _heard: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot, init=False)
@@ -60,7 +63,9 @@ class Offers:
 
     def heard(self, peer: PeerId, offer: Offer) -> None:
         """Record a machine's offer, if this peer has asked for it."""
-        if peer in self._asked and self.latest.get(peer) != offer:
+        if peer in self._asked and (old := self.latest.get(peer)) != offer:
+            if old is None or (old.total, old.shares) != (offer.total, offer.shares):
+                self.resized_s = trio.current_time()
             self.latest[peer] = offer
             self._heard.unpark_all()
             self.on_change()
@@ -68,6 +73,7 @@ class Offers:
     def _forget(self, peer: PeerId) -> None:
         self._asked.pop(peer, None)
         self.latest.pop(peer, None)
+        self.resized_s = trio.current_time()
         self.on_change()
 
     def takes_reservations(self, peer: PeerId) -> bool:
@@ -77,6 +83,8 @@ class Offers:
     @property
     def are_complete(self) -> bool:
         """True if every machine that was asked has made an offer, or has had its time for that."""
+        if len(self.latest) == len(self._asked):
+            return True
         asked_s = [each.first_s for peer, each in self._asked.items() if peer not in self.latest]
         return all(each + ANSWER_S <= trio.current_time() for each in asked_s)
 
@@ -89,34 +97,36 @@ class Offers:
 
     def refresh(self) -> None:
         """Ask the machines that have not been asked lately, and keep asking all for a while."""
-        now_s = self._refreshed_s = trio.current_time()
+        self._refreshed_s = trio.current_time()
         for peer in (self.jobs.me, *self.mesh.connected()):
-            asked = self._asked.get(peer)
-            if asked is None or (not asked.message.jobs and now_s > asked.last_s + 2 * REPEAT_S):
-                self.latest.pop(peer, None)
-                self._ask(peer, _Asked(Reserve(), now_s, now_s))
+            self.renew(peer)
+
+    def renew(self, peer: PeerId) -> None:
+        """Ask one machine for its offer, unless it has been asked lately."""
+        now_s, asked = trio.current_time(), self._asked.get(peer)
+        if asked is None or (not asked.message.jobs and now_s > asked.last_s + 2 * REPEAT_S):
+            self.latest.pop(peer, None)
+            self._ask(peer, _Asked(Reserve(), now_s, now_s))
 
     def request(self, requests: Mapping[PeerId, Sequence[JobId]]) -> None:
         """Ask each machine for these reservations, and give up all others."""
         now_s, hosted = trio.current_time(), self.jobs.hosted
         for peer, asked in list(self._asked.items()):
-            offer = self.latest.get(peer, Offer())
-            known = {*offer.pending, *offer.granted, *offer.used}
             jobs = tuple(job for job in requests.get(peer, ()) if job in hosted)
+            if {*jobs} == {*asked.message.jobs} and not self._is_due(peer, asked, now_s):
+                continue
+            offer = self.latest.get(peer, Offer())
             # The offer may predate a request that has left a job out, and so ended its reservation.
-            known.intersection_update(asked.message.jobs)
+            known = {*offer.pending, *offer.granted, *offer.used}.intersection(asked.message.jobs)
             specs = tuple(hosted[job].signed for job in jobs if job not in known)
-            interval_s = REPEAT_S if self.takes_reservations(peer) else limits.HEARTBEAT_S
-            is_needed = jobs or self._refreshed_s > asked.last_s
-            if {*jobs} != {*asked.message.jobs} or (
-                is_needed and now_s >= asked.last_s + interval_s
-            ):
-                self._ask(peer, _Asked(Reserve(jobs, specs), asked.first_s, now_s))
+            self._ask(peer, _Asked(Reserve(jobs, specs), asked.first_s, now_s))
 
-    @property
-    def has_requests(self) -> bool:
-        """True while some machine is asked for a reservation."""
-        return any(asked.message.jobs for asked in self._asked.values())
+    def _is_due(self, peer: PeerId, asked: _Asked, now_s: float) -> bool:
+        """Return True if an unchanged request must be repeated."""
+        if not asked.message.jobs and self._refreshed_s <= asked.last_s:
+            return False
+        interval_s = REPEAT_S if self.takes_reservations(peer) else limits.HEARTBEAT_S
+        return now_s >= asked.last_s + interval_s
 
     def _ask(self, peer: PeerId, asked: _Asked) -> None:
         self._asked[peer] = asked

@@ -61,8 +61,9 @@ def make_plan(queue: Iterable[Entry], offers: Mapping[PeerId, Offer], starts_max
     hopeless: dict[Hashable, int] = {}
     for entry in queue:
         if len(planner.plan.placed) >= starts_max:
-            break
-        kind = entry.owner, entry.needs.cpus, entry.needs.gpus, entry.machines
+            planner.keep(entry)
+            continue
+        kind = entry.owner, entry.needs.cpus, entry.needs.gpus, frozenset(entry.machines)
         if entry.needs.memory_bytes < hopeless.get(kind, math.inf) and not planner.request(entry):
             hopeless[kind] = entry.needs.memory_bytes
     return planner.plan
@@ -75,6 +76,14 @@ class _Planner:
         self._rooms = {peer: offer.room for peer, offer in offers.items()}
         self._awaited: set[Hashable] = set()
         """Each item is a machine, an owner, and a resource for which a job of theirs waits."""
+        self._known = {job for each in offers.values() for job in (*each.pending, *each.granted)}
+
+    def keep(self, entry: Entry) -> None:
+        """Repeat a job's requests. A machine would otherwise forget how often it was overtaken."""
+        for peer in entry.machines if entry.job in self._known else ():
+            offer = self._offers.get(peer)
+            if offer is not None and entry.job in (*offer.pending, *offer.granted):
+                self.plan.requests[peer].append(entry.job)
 
     def request(self, entry: Entry) -> bool:
         """Add the requests for one job. Return False if earlier jobs leave it nothing to ask."""

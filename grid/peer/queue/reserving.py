@@ -2,7 +2,8 @@
 
 A request lists all that its sender wants here, and replaces the previous one. A reservation lasts
 for as long as any peer lists its job, so it survives the job's move to another leader. Each peer
-that has asked gets this machine's `Offer` again whenever that changes.
+that has asked gets this machine's `Offer` again when that changes: at once if the change matters
+to its jobs, and otherwise with the next heartbeat.
 """
 
 from __future__ import annotations
@@ -36,6 +37,13 @@ class _Request:
     jobs: tuple[bytes, ...]
     until_s: float
     answer: Offer | None = None
+
+    def is_urgent(self, offer: Offer) -> bool:
+        """Return True if the sender has no answer yet, or may be able to act on this one."""
+        old = self.answer
+        if old is None or (self.jobs and offer.free_slots > old.free_slots):
+            return True
+        return any((job in old.granted) != (job in offer.granted) for job in self.jobs)
 
 
 @dataclass
@@ -96,18 +104,19 @@ class Reserving:
             for peer, request in list(self._requests.items()):
                 if request.until_s < trio.current_time():
                     self._forget(peer)
-            self._report()
+            self._report(to_all=True)
 
     def _report_grants(self) -> None:
         reservations = self.services.slots.reservations.by_job
         if reservations and self._states != [each.state for each in reservations.values()]:
             self._report()
 
-    def _report(self) -> None:
+    def _report(self, *, to_all: bool = False) -> None:
         self._states = [each.state for each in self.services.slots.reservations.by_job.values()]
         offer = self._offer()
         for peer, request in self._requests.items():
-            if request.answer != offer:
+            is_due = to_all or peer == self.services.me or request.is_urgent(offer)
+            if is_due and request.answer != offer:
                 request.answer = offer
                 self.send(peer, offer)
 

@@ -38,6 +38,7 @@ from grid.peer.control import job_in
 from grid.protocol import codec, features
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL, JobId
+from grid.protocol.lifecycle import WAITING
 from grid.protocol.messages import TracePart, TraceWanted
 from grid.protocol.reports.trace import PACKED_BYTES_MAX, TRACE_BYTES_MAX, StoredTrace, Trace
 from grid.storage.disk import write_file
@@ -138,7 +139,9 @@ class Traces:
         while True:
             await next_tick(PULL_S)
             awake = [job for job, held in self._jobs.hosted.items() if held.dormant is None]
-            for job in dict.fromkeys((*self._jobs.led, *awake, *self._ending)):
+            for job in filter(
+                self._is_active, dict.fromkeys((*self._jobs.led, *awake, *self._ending))
+            ):
                 loaded = self._load(job)
                 age_s = trio.current_time() - loaded.since_s
                 interval_s = min(SAVE_S, age_s * PULL_AGE_SHARE)
@@ -254,15 +257,16 @@ class Traces:
             with suppress(OSError, CodecError):
                 data = folders.read(self._jobs.folder / job.hex() / folders.TRACE)
                 loaded.trace = Trace(codec.decode(data, StoredTrace))
+            idle = [each for each in self._loaded if not self._is_active(each)]
+            for each in idle[: 1 - LOADED_MAX]:
+                del self._loaded[each]
         self._loaded[job] = loaded
-        idle = [each for each in self._loaded if not self._is_active(each)]
-        for each in idle[:-LOADED_MAX]:
-            del self._loaded[each]
         return loaded
 
     def _is_active(self, job: JobId) -> bool:
         held = self._jobs.hosted.get(job)
-        return job in self._ending or (self._jobs.is_open(job) and not (held and held.dormant))
+        waits = held is not None and held.life.phase in WAITING
+        return job in self._ending or (self._jobs.is_open(job) and not waits)
 
     async def _save(self, job: JobId, trace: StoredTrace) -> None:
         if trace.lanes and self._jobs.get(job) is not None:

@@ -130,6 +130,7 @@ class JobBoard:
         self.listeners: list[Callable[[JobId], None]] = []
         self.needs = NeedTable()
         self._entries: dict[JobId, Entry] = {}
+        """The entries, with the one that has been silent longest first."""
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -185,6 +186,7 @@ class JobBoard:
         elif self.is_newer(job, announcement):
             fresh = True
             self._replace(known, announcement, now_s)
+            self._entries[job] = self._entries.pop(job)
         else:
             fresh = self.is_conflict(job, announcement)
             if fresh:
@@ -197,9 +199,10 @@ class JobBoard:
     def _add(self, job: JobId, entry: Entry) -> bool:
         self._entries[job] = entry
         while len(self._entries) > limits.JOBS_KNOWN_MAX:
-            live = dict(self.live(entry.heard_s))
-            oldest = min(self._entries, key=lambda j: (j in live, self._entries[j].heard_s))
-            del self._entries[oldest]
+            idle = (
+                j for j, each in self._entries.items() if not _may_have_work(each, entry.heard_s)
+            )
+            del self._entries[next(idle, None) or next(iter(self._entries))]
         return job in self._entries
 
     def _replace(self, known: Entry, announcement: Announcement, now_s: float) -> None:
@@ -238,10 +241,12 @@ class JobBoard:
         recently.
         """
         return [
-            (job, entry)
-            for job, entry in self._entries.items()
-            if entry.live and now_s - entry.heard_s <= limits.JOB_FORGET_S
+            (job, entry) for job, entry in self._entries.items() if _may_have_work(entry, now_s)
         ]
+
+
+def _may_have_work(entry: Entry, now_s: float) -> bool:
+    return entry.live and now_s - entry.heard_s <= limits.JOB_FORGET_S
 
 
 def _remember(entry: Entry, outcome: Announcement) -> None:
