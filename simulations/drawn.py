@@ -34,6 +34,9 @@ def draw(template: Scenario, seed: int) -> Scenario:
     rng = random.Random(f"drawn {seed}")
     peers, is_racy = rng.choice((2, 2, 3, 3, 3, 4, 5)), rng.random() < 0.2
     jobs = tuple(_job(rng, is_racy, number) for number in range(rng.choice((1, 1, 1, 2))))
+    # The first job starts on its submitter, at which some faults aim. A pair hands its job over.
+    if min(peers, jobs[0].replicas) > 2:
+        jobs = (replace(jobs[0], script_on="here"), *jobs[1:])
     after = (*rng.choices(LOSSES, k=rng.randint(0, min(3, peers - 1))), rng.choice(ENDINGS))
     faults = draw_faults(rng, is_racy)
     if after[-1] in ("forget", "expire") and rng.random() < 0.7:
