@@ -77,14 +77,12 @@ class JobQueue:
         self._matches: dict[JobId, _Match] = {}
         self._unswept: list[JobId] = []
         """The dormant jobs that have yet to be looked at, with the first of the queue last."""
-        self._swept_s = self._widened_s = self._planned_s = -math.inf
+        self._swept_s = self._sorted_s = self._widened_s = self._planned_s = -math.inf
         self._changed = trio.Event()
 
     def declare(self, wiring: Wiring) -> None:
         """Make rounds in the background."""
         wiring.task(self._run)
-        # The jobs of a peer that is gone may now be in this queue, and the first must come first.
-        wiring.on_down.append(lambda peer: self._unswept.clear())
 
     def poke(self) -> None:
         """Have a round made soon."""
@@ -134,7 +132,7 @@ class JobQueue:
         looked_at = dict.fromkeys([*(each.job for each in self._replicas.all()), *self._sweep()])
         mine = [hosted[job] for job in looked_at if job in hosted and self._look_at(hosted[job])]
         mine = [held for held in mine if not self._start_arrival(held)]
-        if mine or self._entries:
+        if mine or self._entries or self._matches:
             self._offers.refresh()
         for held in mine:
             self._match(held)
@@ -154,7 +152,9 @@ class JobQueue:
         if trio.current_time() < self._swept_s:
             return []
         self._swept_s = next_tick_s(limits.HEARTBEAT_S)
-        if not self._unswept:
+        # With other machines, other jobs may be in this queue, and the first must come first.
+        if not self._unswept or self._sorted_s <= self._offers.resized_s:
+            self._sorted_s = trio.current_time()
             self._unswept = [job for job, held in hosted.items() if held.dormant is not None]
             self._unswept.sort(key=lambda job: queueing.rank_of(hosted[job].spec), reverse=True)
         return [self._unswept.pop() for _ in range(min(SWEPT_MAX, len(self._unswept)))]
@@ -216,6 +216,7 @@ class JobQueue:
         job, spec = held.job, held.spec
         fitting, machines = self._machines_for(held)
         if (spec.placement or not machines) and not self._offers.are_complete:
+            self._unswept.clear()  # Later jobs must not enter before this one.
             return
         if machines:
             rank, needs = queueing.rank_of(spec), queueing.needs_of(spec)

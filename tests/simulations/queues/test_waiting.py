@@ -4,6 +4,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from grid.peer.queue import job_queue
 from simulations.scenario import Size
 from tests.simulations.queues.story import COMMAND, SCRIPT, tell
 
@@ -23,6 +24,21 @@ def test_jobs_keep_their_order_when_their_leader_dies():
 
     jobs = [SCRIPT, replace(SCRIPT, priority=-1), COMMAND, SCRIPT, replace(COMMAND, priority=1)]
     tell(plot, [Size(0), Size(1), Size(0)], [*jobs, COMMAND])
+
+
+def test_first_job_of_a_long_sleeping_queue_is_first_on_a_new_machine(monkeypatch):
+    monkeypatch.setattr(job_queue, "SWEPT_MAX", 1)
+
+    async def plot(world, laptop, spare, server):
+        await server.kill()
+        await world.submit()
+        await world.reach(lambda: world.sleeps(spare, 5))
+        await trio.sleep(1)
+        server.start(world.nursery)
+        await world.reach(lambda: world.order)
+        assert world.order == [0]
+
+    tell(plot, [Size(0), Size(0), Size(1)], [replace(COMMAND, replicas=2)] * 6, drains=False)
 
 
 def test_timeout_counts_time_without_a_machine_but_not_time_behind_others():
