@@ -153,7 +153,7 @@ class Host(Machine):
         self._synced_bytes: dict[str, int] = {}
         self.lives = 0
         self.up = False
-        self.killed = False
+        self.killed = self.is_leaving = False
         self.ready = trio.Event()
         self._pool: SimPool | None = None
         self._life_disk: LifeDisk | None = None
@@ -273,7 +273,7 @@ class Host(Machine):
         assert self._ended.is_set()
         self.setting.trace.add("start", self.name)
         self.lives += 1
-        self.up, self.killed = True, False
+        self.up, self.killed, self.is_leaving = True, False, False
         self.ready = trio.Event()
         self._ended, self._buried, self._dying = trio.Event(), trio.Event(), trio.Event()
         self._scope = trio.CancelScope()
@@ -415,6 +415,7 @@ class Host(Machine):
     async def leave(self, forget: bool = False) -> None:
         """Simulate `grid leave`, which drains the peer's work and then stops the peer."""
         self.setting.trace.add("leave", self.name)
+        self.is_leaving = True
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._limit_leaving, nursery.cancel_scope)
             await self._serves_or_ended()

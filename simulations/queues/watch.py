@@ -238,7 +238,7 @@ class Watch:
             return True
         has_bad_disk = host.write_errno or host.pace.stall or host.pace.failure
         is_new = self._peers.get(host, peer) is not peer
-        is_unable = host.fails_at or peer.services.slots.draining
+        is_unable = host.fails_at or host.is_leaving
         return bool(has_bad_disk or is_new or is_unable or self._scene.network.has_cut(host.name))
 
     def _limit(self, host: Host, name: str, finding: str, limit_s: float) -> None:
@@ -274,9 +274,11 @@ def _holds_back(peer: Peer, room: Resources, small: Job) -> bool:
     """Return True if a larger task or job has a claim to something that `small` would take."""
     slots = peer.services.slots
     claims = [demand.needs for runner in slots.runners for demand in runner.demands()]
-    for each in slots.reservations.in_state(State.PENDING):
-        if each.overtakes >= OVERTAKES_MAX or each.party.priority > small.priority:
-            claims.append(each.needs)
+    claims += [
+        each.needs
+        for each in slots.reservations.in_state(State.PENDING)
+        if each.overtakes >= OVERTAKES_MAX or each.party.priority > small.priority
+    ]
     return any(
         min(needs.cpus, slots.total) > room.cpus
         or (small.memory_bytes and needs.memory_bytes > room.memory_bytes)
