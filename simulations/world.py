@@ -226,11 +226,15 @@ class World(Scene):
             submission |= _stage_inputs(self.folder / f"inputs{number}", spec.tasks)
 
         def event(name: str, data: dict[str, Any], body: bytes) -> None:
-            if name == "accepted":
+            said[name] = data
+            if name == "preparing":
+                # The files are copied, so the job must end even if the command is cut short.
+                job.id = str(said["submitted"]["job"])
+            elif name == "accepted":
                 job.id, job.can_close = str(data["job"]), bool(data.get("can_close"))
                 accepted.set()
 
-        accepted = trio.Event()
+        accepted, said = trio.Event(), dict[str, Any]()
         try:
             if spec.detaches:
                 await host.ask("submit", {"submission": submission, "detach": True}, event)
