@@ -24,7 +24,7 @@ from dht.core.membership import Chain
 from grid.protocol import limits
 from grid.protocol.branches import LONE, Standing, wins
 from grid.protocol.gossip.needs import NeedTable
-from grid.protocol.job import FINAL, JobId, JobSpec, first_leader
+from grid.protocol.job import FINAL, PENDING, JobId, JobSpec, first_leader
 from grid.protocol.messages import Announcement, LoneFailure
 
 CONFLICTS_MAX: Final = 4
@@ -199,8 +199,11 @@ class JobBoard:
     def _add(self, job: JobId, entry: Entry) -> bool:
         self._entries[job] = entry
         while len(self._entries) > limits.JOBS_KNOWN_MAX:
+            # A helper drops the tasks of an evicted job, so queued jobs must not displace it.
             idle = (
-                j for j, each in self._entries.items() if not _may_have_work(each, entry.heard_s)
+                known
+                for known, each in self._entries.items()
+                if each.announcement.state == PENDING or not _may_have_work(each, entry.heard_s)
             )
             del self._entries[next(idle, None) or next(iter(self._entries))]
         return job in self._entries
