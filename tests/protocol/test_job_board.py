@@ -13,7 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from grid.protocol import limits
 from grid.protocol.branches import Branch, LeaderProof
 from grid.protocol.gossip.job_board import CONFLICTS_MAX, JobBoard
-from grid.protocol.job import CANCELLED, FINAL, FINISHED, RUNNING, JobId
+from grid.protocol.job import CANCELLED, FINAL, FINISHED, PENDING, RUNNING, JobId
 from grid.protocol.messages import Announcement
 from tests.doubles.material import LEADER, announcement, signed_spec, spec
 
@@ -272,3 +272,11 @@ def test_announcement_is_newer_only_until_it_has_been_heard() -> None:
     assert board.is_newer(job(1), first)
     board.hear(job(1), SPEC, first, 0.0)
     assert not board.is_newer(job(1), first)
+
+
+@pytest.mark.usefixtures("small")
+def test_burst_of_queued_jobs_evicts_no_running_one() -> None:
+    board = JobBoard()
+    for number in range(8):
+        hear(board, number, float(number), state=PENDING if number else RUNNING)
+    assert {known for known, _ in board.entries()} == {job(n) for n in (0, 5, 6, 7)}

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 SEEDS = 200
 FIRST = {
     "lets a lone failure end the job everywhere": (154,),
-    "survives only a few outages": (1291,),
+    "survives only a few outages": (841,),
     "keeps a removal from machines that were away": (25,),
 }
 """The revealing seeds of bugs that share their scenario with others."""

@@ -28,15 +28,15 @@ SEEDS = {
     "oneway": (2,),
     "overnet": (20008, 30004),
     # `test_planted.py` needs to know that these worlds are clean.
-    "actors": (8,),
-    "elections": (8,),
+    "actors": (5,),
+    "elections": (1, 4),
     "pipeline": (2,),
     # The first four worlds reveal planted bugs. The others have revealed faults of the product.
     "everything": (
         1,
         25,
         154,
-        1291,
+        841,
         132,
         178,
         438,
