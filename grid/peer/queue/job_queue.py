@@ -122,7 +122,7 @@ class JobQueue:
         while True:
             self._changed = trio.Event()
             is_busy = self._round()
-            await trio.sleep(PAUSE_S_PER_JOB * len(self._near))
+            await trio.sleep(PAUSE_S_PER_JOB * max(1, len(self._near)))
             with trio.move_on_at(next_tick_s(limits.HEARTBEAT_S if is_busy else IDLE_S)):
                 await self._changed.wait()
 
@@ -250,6 +250,9 @@ class JobQueue:
         for job in [JobId(job) for offer in offers.values() for job in offer.granted]:
             if job not in self._entries or job not in hosted or self.starts.budget <= 0:
                 continue
+            replica = hosted[job].replica
+            if replica and replica.leader != self._jobs.me and replica.loop.hears_leader():
+                continue  # The leader has only just gone, and the start would be given up at once.
             # The entry may be old, and the machine may have lost its right to the job since.
             self._matches.pop(job, None)
             self._match(hosted[job])
