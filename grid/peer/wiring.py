@@ -54,8 +54,6 @@ class Wiring:
         """
         self.on_policy: list[Callable[[], object]] = []
         """The listeners for a change of whose jobs this peer runs."""
-        self.on_peer_policy: list[Callable[[PeerId], object]] = []
-        """The listeners for a change of whose jobs a connected peer runs."""
         self._tasks: list[tuple[Callable[[], Awaitable[object]], bool]] = []
 
     def message(self, kind: type[M], handler: Callable[[PeerId, M], object]) -> None:

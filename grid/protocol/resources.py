@@ -66,3 +66,8 @@ class Resources(NamedTuple):
         """Return what remains of these free resources beside a task."""
         memory_bytes = self.memory_bytes - needs.memory_bytes
         return Resources(self.cpus - needs.cpus, memory_bytes, self.gpus - needs.gpus)
+
+    def plus(self, other: Resources) -> Resources:
+        """Return the sum of two amounts in use."""
+        memory_bytes = self.memory_bytes + other.memory_bytes
+        return Resources(self.cpus + other.cpus, memory_bytes, self.gpus + other.gpus)

@@ -276,7 +276,11 @@ class Slots:
         for runner in self.runners:
             if self.rests_because:
                 _guarded(runner, runner.end_workers, not self._lets_tasks_finish)
-            used = in_use[runner.party] = runner.in_use
+            used = runner.in_use
+            # After a change of leader, a job's old workspace may still be running tasks.
+            in_use[runner.party] = (
+                in_use[runner.party].plus(used) if runner.party in in_use else used
+            )
             free, room = free - used.cpus, room - used.memory_bytes
             for each_demand in () if self.draining else runner.demands():
                 queued[each_demand] = runner

@@ -156,13 +156,7 @@ class Access:
 
     def declare(self, wiring: Wiring) -> None:
         """Keep track of the connected peers' roles and policies, and tell them this peer's."""
-
-        def record_and_report(peer: PeerId, message: messages.PolicyChanged) -> None:
-            self.changed(peer, message)
-            for listener in wiring.on_peer_policy:
-                listener(peer)
-
-        wiring.message(messages.PolicyChanged, record_and_report)
+        wiring.message(messages.PolicyChanged, self.changed)
         wiring.on_up.append(self.up)
         wiring.on_down.append(lambda peer: self._peers.pop(peer, None))
         wiring.on_policy.append(self._announce)

@@ -23,13 +23,14 @@ import trio
 from dht.core.identity import PeerId
 from dht.ticks import next_tick_s
 from grid.peer.queue.plan import Entry, in_order, make_plan
+from grid.peer.queue.reserving import LEASE_S
 from grid.peer.queue.starting import Starts, Waiter
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.successors import WIDEN_S
 from grid.protocol import codec, limits, queueing
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.job import JobId, first_leader
-from grid.protocol.lifecycle import WAITING, Phase, Role
+from grid.protocol.lifecycle import BEGUN, WAITING, Phase, Role
 from grid.protocol.queueing import QueueNote
 from grid.replication.state.events import Noted
 
@@ -218,6 +219,8 @@ class JobQueue:
         if (spec.placement or not machines) and not self._offers.are_complete:
             self._unswept.clear()  # Later jobs must not enter before this one.
             return
+        if self._may_still_run(held):
+            return
         if machines:
             rank, needs = queueing.rank_of(spec), queueing.needs_of(spec)
             if job not in self._entries:
@@ -231,6 +234,16 @@ class JobQueue:
             self.starts.begin_unreserved(held)
         if job not in self.starts.under_way:
             self._decide(held, Phase.QUEUED if fitting else Phase.AWAITING_MACHINE)
+
+    def _may_still_run(self, held: HostedJob) -> bool:
+        """Return True while the connected machine on which the job has started is slow to offer.
+
+        Only its offer tells whether it still has the job's script.
+        """
+        if held.life.phase not in BEGUN or trio.current_time() > held.life.since_s + LEASE_S:
+            return False
+        machine = PeerId(queueing.read_note(held.notes).machine)
+        return self._offers.takes_reservations(machine) and machine not in self._offers.latest
 
     def _machines_for(self, held: HostedJob) -> tuple[bool, tuple[PeerId, ...]]:
         """Return whether any machine fits the job, and those that could start it."""

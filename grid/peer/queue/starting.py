@@ -12,6 +12,7 @@ Each step may be given up, and the job then has its old place in the queue.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -40,6 +41,8 @@ STARTING_S: Final = 10.0
 """A start that takes longer, as an installation of packages does, no longer delays others."""
 ELECTION_S: Final = 30.0
 """A reservation waits this long for its job's next leader, who may have to open a branch."""
+UNUSED_S: Final = 300.0
+"""A job of commands loses a reservation that none of them has used within this time."""
 UNRESERVED: Final = (
     "warning: no machine that has the resources for the job can start it, so its script runs on "
     "{} without them. See: grid explain"
@@ -124,7 +127,11 @@ class Starts:
                 await self._move(held, run, machine)
                 return
             waiter.admitted.set()
-            await self._keep_reservation(run, machine)
+            # An older peer holds nothing for the job, and must not seem to have room again.
+            is_real = machine is not None and self.placer.offers.takes_reservations(machine)
+            is_commands = kind_of(run.spec) is JobKind.COMMANDS
+            with trio.move_on_after(UNUSED_S if is_real and is_commands else math.inf):
+                await self._keep_reservation(run, machine)
         finally:
             del self.under_way[held.job]
             self.on_change()
