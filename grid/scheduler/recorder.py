@@ -35,7 +35,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
-from grid.ipc.segment_format import MAGIC, MANY, ONE
+from grid.ipc.segment_format import CALL, MAGIC, MANY, ONE
 from grid.protocol import codec, limits
 from grid.protocol.codec import BlobSizes
 from grid.protocol.errors import NotLeadingError
@@ -100,11 +100,16 @@ ARGUMENTS_KEPT_BYTES_MAX: Final = 64 << 20
 arguments with them. For further segments, only a hash is stored. If the hash of one of those
 segments differs in a replay, all tasks of that segment run again.
 """
+ARGUMENTS_COPIED_BYTES_MAX: Final = 16 << 20
+"""Within this many of those bytes, submitted calls are also copied to another machine. A replay may
+regroup such calls, and can then recognize them only by their bytes.
+"""
 LONE_BYTES_MAX: Final = 128 << 10
 """A job keeps this many bytes of segments with a single task, so that `--reuse` can compare their
 values. That is enough for the first task of each `map`, which is sent by itself.
 """
 _MAP_HEADS: Final = tuple(MAGIC + bytes([kind]) for kind in (ONE, MANY))
+_CALLS_HEAD: Final = MAGIC + bytes([CALL])
 KEY_BYTES_MAX: Final = 4096
 """The size limit of a stage's key, which leaves room for later releases."""
 COPY_BYTES_PER_S: Final = 100e6
@@ -412,9 +417,11 @@ class EventRecorder(Recorder):
             self._append(SegmentsCut(stage, first, short, where))
         else:
             self._argument_bytes += len(data)
+            may_copy = self._argument_bytes <= ARGUMENTS_COPIED_BYTES_MAX
+            made_s = math.inf if may_copy and data.startswith(_CALLS_HEAD) else 0.0
             self._append(
                 _Unstored(
-                    data, len(data), 0.0, lambda stored: SegmentsCut(stage, first, short, stored)
+                    data, len(data), made_s, lambda stored: SegmentsCut(stage, first, short, stored)
                 )
             )
 

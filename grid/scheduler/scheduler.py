@@ -247,6 +247,17 @@ class Scheduler(Dispatcher):
         """Take note of the tasks that are running on this machine."""
         self.reruns.running(self.runner.running())
 
+    def check_call(self, stage: int, task: int, name: bytes) -> None:
+        """Do what `check_segment` does, but accept a call that a replay has merely regrouped."""
+        try:
+            self.check_segment(stage, task, name)
+        except RefusedError:
+            replayer = self.replayer
+            if not (
+                replayer and stage in self.ledger and replayer.has_same_call(stage, task, name)
+            ):
+                raise
+
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """Take the results of tasks [lo, hi) from a worker on this machine."""
         self.recorder.exposed(self.me, stage, self.exposure())

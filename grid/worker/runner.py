@@ -158,7 +158,7 @@ class TaskRunner:
                     continue
                 if bundle is not running:
                     worker.post(wire.Revoke(bundle.number))
-                elif self._runs_long(stage) or self.runs_commands or self._has_outlasted(worker):
+                elif self.may_last(worker):
                     worker.end("dropped")
 
     def surrender(self) -> list[TaskRange]:
@@ -505,6 +505,12 @@ class TaskRunner:
         if work.hi - work.lo > 1 or len(worker.bundles) > 1:
             self.slots.batched.set()
         return 1
+
+    def may_last(self, worker: WorkerHandle) -> bool:
+        """Return True if the worker is running a task that is not known to be short."""
+        if (bundle := worker.running) is None:
+            return False
+        return self._runs_long(bundle.stage) or self.runs_commands or self._has_outlasted(worker)
 
     def _runs_long(self, stage: int) -> bool:
         """Return True unless a task of this stage is known to take at most `GRAIN_S`."""

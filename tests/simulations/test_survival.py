@@ -155,6 +155,45 @@ def test_submitted_calls_count_although_the_replay_groups_them_otherwise(monkeyp
     play(plot, 3)
 
 
+@slow
+def test_a_grant_of_regrouped_calls_kills_no_running_one(monkeypatch, starts):
+    async def program(script):
+        monkeypatch.setattr(children, "BURST_MAX", 10**6 if starts else 1)
+        script.say(str(await script.submit_all(Function("sum", 10.0), [list(range(40))])))
+
+    async def plot(story, *hosts):
+        await story.detach("any")
+        await until(lambda: len(set(starts)) == 3)
+        await trio.sleep(1)
+        await elect_another(story, leader_of(story))
+        await story.finishes(hosts[0])
+        assert len(starts) == 40
+
+    monkeypatch.setitem(programs.PROGRAMS, "regroups", program)
+    monkeypatch.setattr(test_takeover, "JOB", Job("regroups", 40, 10.0))
+    play(plot, 3)
+
+
+@slow
+def test_a_new_leader_with_free_slots_waits_for_late_claims(monkeypatch, starts):
+    async def plot(story, *hosts):
+        await story.detach("any")
+        await until(lambda: len(starts) == 5)
+        await trio.sleep(1)
+        heir, late = sorted((h for h in hosts if h is not leader_of(story)), key=starts.count)
+        with monkeypatch.context() as silence:
+            silence.setattr(late.peer._work.helper, "_wanted", lambda job: 0)
+            silence.setattr(late.peer._work.helper.loopback, "post", lambda peer, item: None)
+            await elect(story, heir)
+            await trio.sleep(2)
+        late.peer._work.helper.up(heir.identity.id)
+        await story.finishes(hosts[0])
+        assert len(starts) == 5
+
+    monkeypatch.setattr(test_takeover, "JOB", Job("naps", 5, 15.0))
+    play(plot, 3)
+
+
 # ---- scripts without calls ----
 
 

@@ -46,6 +46,10 @@ STALL_S = 0.1
 segment to fill could deadlock, because the input iterator may itself be waiting for that segment's
 results.
 """
+FIRST_STALL_S = 2.0
+"""After a takeover, a map's first stall may last this long. The input may merely be slow, and the
+results of running tasks count only if their segment is cut as before.
+"""
 PLAIN = frozenset({int, float, bool, str, bytes, type(None)})
 """Results arrive in batches. Results of these types may stay in memory until the caller has read
 the whole batch. For any other type, the stage drops its reference when it yields the result. The
@@ -140,6 +144,7 @@ class MapStage(Stage):
             # A replay ends a segment before it knows whether the input ends there too. Without
             # this delay, each small map would need a second page to say so.
             self._flushed_at = time.monotonic()
+        self._stall_s = STALL_S if session.judge else FIRST_STALL_S
         self._seen = (-1, 0.0)
         """The number of tasks at the last flush of a replay, and when that number last changed."""
         if session.callers is not None:
@@ -508,7 +513,9 @@ class MapStage(Stage):
             now, (seen, since) = time.monotonic(), self._seen
             if seen != self.sent:
                 self._seen = self.sent, now
-            stalled = seen == self.sent and now - since > STALL_S
+            stalled = seen == self.sent and now - since > self._stall_s
+            if stalled:
+                self._stall_s = STALL_S
             if self._segments or stalled:
                 self._send_page(cut=stalled)
 

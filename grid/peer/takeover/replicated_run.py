@@ -39,7 +39,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Description, Reason
-from grid.peer.takeover import floor, in_place, kept_scripts
+from grid.peer.takeover import floor, in_place, kept_scripts, late_claims
 from grid.peer.takeover.detach_wait import DURABLE_S
 from grid.peer.takeover.kept_scripts import KeptScripts
 from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX, Readiness
@@ -317,6 +317,9 @@ class ReplicatedRun(JobRun):
         await self._await_previous_leader(scheduler)
         if place.ticket is not None:
             await in_place.take_folder(self.replica, scheduler, place.ticket, nursery)
+        elif self.helpers is not None:
+            stages, voters = self.replica.job_state.stages, partial(self._other_voters, scheduler)
+            await late_claims.await_claims(stages.values(), self.helpers, voters)
         if not self._can_move:
             return await super()._drive(place, scheduler, nursery)
         place.runner.supervisor.blame_machine = partial(blame_disk, place.folder)
@@ -328,6 +331,12 @@ class ReplicatedRun(JobRun):
                 self._exit_code = outcome.exit_code
                 raise error
         return outcome
+
+    def _other_voters(self, scheduler: Scheduler) -> list[PeerId]:
+        """Return the connected voters, apart from the previous leader, which is probably gone."""
+        previous = [peer for peer, _ in scheduler.granted.leaders[-1:]]
+        connected = filter(self.candidates.mesh.hello, self.replica.voters)
+        return [peer for peer in connected if peer not in (scheduler.me, *previous)]
 
     async def _await_previous_leader(self, scheduler: Scheduler) -> None:
         if all(stage.opened.options.pure for stage in self.replica.job_state.stages.values()):

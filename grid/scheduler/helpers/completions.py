@@ -217,19 +217,16 @@ class Completions:
 
     def _check_arguments(self, result: ResultRange) -> None:
         """Raise RefusedError unless the result was computed from its tasks' present arguments."""
-        scheduler, replayer = self._scheduler, self._scheduler.replayer
+        scheduler = self._scheduler
         # The arguments of settled tasks are freed, so only an unsettled task can be checked. One is
         # enough, because all tasks of a result share a segment.
         awaited = scheduler.ledger.stage(result.stage).settled.gaps(result.lo, result.hi)
         task = awaited[0][0] if awaited else result.lo
-        try:
+        # A long task is reported by itself. A receipt of `--verify` holds only for its segment.
+        if result.hi - result.lo > 1 or result.receipt:
             scheduler.check_segment(result.stage, task, result.segment)
-        except RefusedError:
-            # A long task is reported by itself. A receipt of `--verify` holds only for its segment.
-            if replayer is None or result.hi - result.lo > 1 or result.receipt:
-                raise
-            if not replayer.has_same_call(result.stage, task, result.segment):
-                raise
+        else:
+            scheduler.check_call(result.stage, task, result.segment)
 
     def _may_be_declared(self, result: ResultRange) -> bool:
         """Return True if the result should be kept until its tasks are declared.
@@ -313,7 +310,7 @@ class Completions:
         )
         try:
             if failure.segment:
-                self._scheduler.check_segment(failure.stage, failure.index, failure.segment)
+                self._scheduler.check_call(failure.stage, failure.index, failure.segment)
             elif epoch != self._epoch:
                 raise RefusedError(
                     "a failure from an earlier epoch must identify its task's arguments"

@@ -213,6 +213,10 @@ class Helpers:
         """Return True if a peer's heartbeats show that it is set up to run the job's tasks."""
         return peer in self._known and peer not in self.reasons
 
+    def has_heard(self, peer: PeerId) -> bool:
+        """Return True if a connected peer has sent a heartbeat or asked for tasks."""
+        return peer in self._known or peer in self._placement.asked
+
     def has_no_room(self, peer: PeerId) -> bool:
         """Return True if a peer's last heartbeat says that all its tasks of the job are queued.
 

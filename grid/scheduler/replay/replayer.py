@@ -73,6 +73,8 @@ process may be too busy running the script to answer.
 """
 PREVIEW_BYTES_MAX: Final = 512 << 10
 """The limit on the arguments and results in one preview, which must fit into a frame's header."""
+REGROUPED_BYTES_MAX: Final = 2 * wire.INLINE_BYTES_MAX
+"""A larger segment is not searched for a regrouped call. Calls of half this size are sent alone."""
 QUIET_SWEEPS_MAX: Final = 2
 """The recorded order is abandoned after this many calls of `Replayer.sweep` without progress."""
 log = logging.getLogger(__name__)
@@ -239,7 +241,7 @@ class Replayer:
         """Return True if a call of the recorded segment `name` was submitted again in its place."""
         known = self._scheduler.runner.store.stages[stage]
         segment = known.segments.at(task)
-        if segment is None or segment.size > limits.SEGMENT_INLINE_BYTES:
+        if segment is None or segment.size > REGROUPED_BYTES_MAX:
             return False
         held = known.held[segment.first]
         data = payloads.read(held.body or b"")

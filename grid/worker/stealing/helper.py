@@ -36,6 +36,7 @@ Further rules:
 - When this peer begins or ceases to lead a job, the workspace that it has is *retired*: it finishes
   the tasks that its workers have, offers their results to whichever peer leads, even this one, and
   then closes. New tasks and the script get a new workspace, whose /tmp has no earlier run's files.
+  A workspace is also retired if a new leader's grant would kill a long task in it (`intake.py`).
 """
 
 from __future__ import annotations
@@ -86,6 +87,7 @@ from grid.worker.in_place.marker import FolderError, Interruption, Marker
 from grid.worker.processes.watch import LimitError
 from grid.worker.sharing.bids import Bid
 from grid.worker.sharing.turns import Party
+from grid.worker.stealing.intake import RegroupedError
 from grid.worker.stealing.loopback import Loopback
 from grid.worker.stealing.remote_scheduler import RemoteScheduler
 from grid.worker.stealing.steal_policy import Ask, StealPolicy
@@ -352,16 +354,20 @@ class Helper:
         """Take no tasks of a job until `resume`, and report to this peer's own run in `term`."""
         self._leading.add(job)
         self._stop_asking(job)
-        if helped := self.jobs.pop(job, None):
-            self.retired[helped] = job
-            if helped.remote is not None:
-                helped.remote.runner.retire()
-                helped.remote.granter.forget(helped.remote.granter.held())
+        if helped := self.jobs.get(job):
+            self._retire(job)
             if helped.remote is None or not helped.remote.held():
                 helped.scope.cancel()
                 await helped.closed.wait()
         for helped in self.workspaces(job):
             helped.follow(term)
+
+    def _retire(self, job: JobId) -> None:
+        helped = self.jobs.pop(job)
+        self.retired[helped] = job
+        if helped.remote is not None:
+            helped.remote.runner.retire()
+            helped.remote.granter.forget(helped.remote.granter.held())
 
     def inherit(self, spec: JobSpec, term: Term, tenancy: Tenancy) -> RemoteScheduler:
         """Retire the workspace in which this peer has led a job during `term`.
@@ -565,7 +571,9 @@ class Helper:
         # A helper can pass on tasks that it was granted, so each grant leads back to a leader. Even
         # an honest grant is refused if this peer has never heard of that leader. Declining the
         # grant lets its sender queue the tasks again at once.
-        except RefusedError:
+        except RefusedError as error:
+            if isinstance(error, RegroupedError) and self.jobs.get(ask.job) is helped:
+                self._retire(ask.job)
             self._decline(ask, answer, steal.epoch)
             raise
         helped.granted_s = trio.current_time()

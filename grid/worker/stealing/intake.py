@@ -12,7 +12,8 @@ grant to `GrantIntake.accept` before it queues the tasks.
   leader changes.
 - A new leader runs the script again, so it may declare a different function for a stage, or split
   the arguments into different segments. The conflicting tasks on this machine are then dropped, and
-  their workers killed, before the new data is stored.
+  their workers killed, before the new data is stored. The exception is a long task whose segment
+  was cut differently, because its call is probably unchanged (see `RegroupedError`).
 """
 
 from __future__ import annotations
@@ -56,6 +57,13 @@ normally exit within milliseconds.
 """
 
 
+class RegroupedError(RefusedError):
+    """A grant needs another workspace, because storing its segments here would kill a long task.
+
+    Only the leader can tell whether that task's call has changed. It does so from the result.
+    """
+
+
 class GrantIntake:
     """The receiving side of one job's grants, with the declarations received so far."""
 
@@ -67,8 +75,13 @@ class GrantIntake:
         data: JobData,
         leader: PeerId,
         epoch: int,
+        verified: bool = False,
     ) -> None:
-        """Prepare to accept grants in `epoch`, during which `leader` leads the job."""
+        """Prepare to accept grants in `epoch`, during which `leader` leads the job.
+
+        In a `verified` job, a result counts only for the very segment from which it was computed.
+        """
+        self._verified = verified
         self.declarations: dict[int, Signed] = {}
         self.functions: dict[int, bytes] = {}
         """The hash that identifies each stage's function. A new leader that declares the same
@@ -217,7 +230,8 @@ class GrantIntake:
     async def _make_room(self, refs: tuple[SegmentRef, ...]) -> None:
         """Drop the segments from previous leaders that conflict with the segments in `refs`.
 
-        Raises RefusedError if a conflicting segment belongs to the current epoch.
+        Raises RefusedError if a conflicting segment belongs to the current epoch, and
+        RegroupedError if it must stay. Nothing is dropped in either case.
         """
         epoch = self._epoch
         others: list[tuple[int, Segment]] = []
@@ -229,10 +243,18 @@ class GrantIntake:
                     continue
                 if (ref.stage, known.first) not in self._inherited:
                     raise RefusedError(f"a segment of stage {ref.stage} overlaps another segment")
+                if not same_cut and not self._verified and self._has_long_task(ref.stage, known):
+                    raise RegroupedError(f"a task of {known} in stage {ref.stage} is still running")
                 others.append((ref.stage, known))
         for index, segment in others:
             await self._replace(index, segment.first, segment.end)
         self._check_epoch(epoch)
+
+    def _has_long_task(self, stage: int, segment: Segment) -> bool:
+        return any(
+            _runs(worker, stage, segment.first, segment.end) and self._runner.may_last(worker)
+            for worker in self._runner.workers
+        )
 
     def _check_epoch(self, epoch: int) -> None:
         """Raise FencedError if `epoch` has ended, which can happen during any `await`."""

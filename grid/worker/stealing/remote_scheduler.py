@@ -147,7 +147,7 @@ class RemoteScheduler:
         """Connect this object to its runner. Call this before any other method."""
         self.runner = runner
         self.intake = intake = GrantIntake(
-            self.job, self._me, runner, self._data, self.leader, self.epoch
+            self.job, self._me, runner, self._data, self.leader, self.epoch, self._verified
         )
         declared = intake.declarations.__contains__
         self.granter = Granter(
@@ -510,6 +510,9 @@ class RemoteScheduler:
         self.intake.remove(
             [stage for stage in store.stages if stage < message.next_stage and stage not in granted]
         )
+        if self.runner.is_retired or self._siblings:
+            # The job's workspaces share their pins, and this one can't tell what the others need.
+            return
         # Keep all blobs if this peer holds a stage that was created after the checkpoint. That
         # stage's tasks may have stored blobs that are missing from the leader's list of needed
         # blobs.

@@ -35,6 +35,7 @@ from grid.protocol.messages import (
     Printed,
     Relay,
     RelayClosed,
+    Release,
     Steal,
 )
 from grid.protocol.signed import (
@@ -887,6 +888,19 @@ async def test_lost_leader_ends_workers_that_wait_for_it(make: Make) -> None:
         thief.runner.workers.append(worker)
     thief.remote.disconnected()
     assert [child.why for child in children] == ["", "dropped"]
+
+
+@pytest.mark.parametrize("is_retired", [False, True])
+async def test_retired_workspace_releases_no_blobs_at_a_checkpoint(
+    make: Make, monkeypatch: pytest.MonkeyPatch, is_retired: bool
+) -> None:
+    team = make()
+    thief, released = team.thieves[0], list[object]()
+    monkeypatch.setattr(thief.remote._data, "release", released.append, raising=False)
+    if is_retired:
+        thief.runner.retire()
+    thief.remote.handle(team.id, Release(JOB, 1, b""))
+    assert bool(released) != is_retired
 
 
 async def test_stages_known_are_bounded(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -34,7 +34,9 @@ from grid.protocol.messages import (
     Steal,
 )
 from grid.protocol.signed import COMPLETION_DOMAIN, Completion, open_signed, segment_name
+from grid.worker.runner import TaskRunner
 from grid.worker.stealing.completions import UNACKNOWLEDGED_MAX
+from grid.worker.stealing.intake import RegroupedError
 from grid.worker.worker_handle import WorkerHandle
 from tests.doubles.fakes import DIGEST, JOB, FakeChild, result_bytes, segment_bytes, settle
 from tests.doubles.material import LEADER, OTHER
@@ -478,6 +480,22 @@ async def running(job: Handover) -> FakeChild:
     return child
 
 
+@pytest.fixture
+def short_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TaskRunner, "may_last", lambda runner, worker: False)
+
+
+async def test_segment_cut_otherwise_kills_no_long_task(job: Handover) -> None:
+    await job.page(5, 5)
+    child = await running(job)
+    job.over()
+    job.second.page(10)
+    with pytest.raises(RegroupedError):
+        await job.second.steal(job.thief)
+    assert not child.why
+
+
+@pytest.mark.usefixtures("short_tasks")
 async def test_segment_cut_otherwise_replaces_what_is_here_of_it(job: Handover) -> None:
     await job.page(5, 5, 5, 5)
     assert job.queued() == [TaskRange(0, 10, 20)]
@@ -494,6 +512,7 @@ async def test_segment_cut_otherwise_replaces_what_is_here_of_it(job: Handover) 
     assert lo >= 10
 
 
+@pytest.mark.usefixtures("short_tasks")
 async def test_result_of_arguments_that_were_replaced_names_those(job: Handover) -> None:
     await job.page(5, 5)
     child = await running(job)
@@ -541,6 +560,7 @@ async def test_segment_cut_otherwise_in_the_same_epoch_is_refused(job: Handover)
     assert not job.thief.outgoing.take(GrantTaken)
 
 
+@pytest.mark.usefixtures("short_tasks")
 async def test_worker_that_does_not_end_refuses_the_grant_for_now(
     autojump_clock: trio.testing.MockClock, job: Handover, monkeypatch: pytest.MonkeyPatch
 ) -> None:

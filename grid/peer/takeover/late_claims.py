@@ -1,0 +1,61 @@
+"""Makes a new leader wait for slow machines that may still be running the job's long tasks.
+
+A replay starts the tasks that nobody has claimed within a fraction of a second. That suits short
+tasks. For a long one, a second run costs far more than a few seconds of waiting.
+
+The log doesn't say where a task runs. The leader therefore waits until all long tasks are claimed,
+or until each machine has spoken. One that has neither tasks nor free slots stays silent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from grid.ipc.ranges import RangeSet
+from grid.protocol.limits import HEARTBEAT_S, LEASE_S
+
+if TYPE_CHECKING:
+    from dht.core.identity import PeerId
+    from grid.replication.state.records import StageRecord
+    from grid.scheduler.helpers.helpers import Helpers
+    from grid.scheduler.tasks.claims import ClaimTable
+
+LONG_US: Final = 1_000_000
+"""A stage of pure tasks is not worth the wait if its first result took less than this."""
+
+
+async def await_claims(
+    stages: Iterable[StageRecord], helpers: Helpers, machines: Callable[[], Iterable[PeerId]]
+) -> None:
+    """Wait for the claims of `machines`, at most for as long as any helper may be silent."""
+    awaited = list(filter(_is_worth_waiting, stages))
+    with trio.move_on_after(LEASE_S):
+        while not all(map(helpers.has_heard, machines())):
+            if all(_is_claimed(stage, helpers.scheduler.claims) for stage in awaited):
+                return
+            await trio.sleep(HEARTBEAT_S / 10)
+
+
+def _is_worth_waiting(stage: StageRecord) -> bool:
+    # Nested calls end with their parents' workers.
+    if stage.parent is not None or not _unfinished(stage):
+        return False
+    first = next(iter(stage.results.all()), None)
+    return not stage.opened.options.pure or first is None or first.elapsed_us >= LONG_US
+
+
+def _unfinished(stage: StageRecord) -> int:
+    return stage.declared.count - stage.done - stage.failed.count - stage.cancelled_ranges.count
+
+
+def _is_claimed(stage: StageRecord, claims: ClaimTable) -> bool:
+    unclaimed = stage.declared.copy()
+    held = (claims.held(peer, stage.index) for peer in claims.holders())
+    done = RangeSet((each.lo, each.hi) for each in stage.results.all())
+    for tasks in (done, stage.failed, stage.cancelled_ranges, *held):
+        for lo, hi in tasks:
+            unclaimed.remove(lo, hi)
+    return not unclaimed
