@@ -48,6 +48,14 @@ CLOCKS = {
     },
 }
 """For each clock, the names in the product and the values that stop it."""
+PARTS = {
+    "claims": {
+        "grid.protocol.limits:LEASE_HEARTBEATS": int(2 * SILENCE_S),
+        "grid.peer.takeover.late_claims:LEASE_S": SILENCE_S,
+        "grid.peer.takeover.replicated_run:CLAIMS_S": SILENCE_S,
+    },
+}
+"""A test that needs elections can still stop these, by adding them to `Grid.stopped_clocks`."""
 
 stopped = frozenset(filter(None, os.environ.get(VARIABLE, "").split(",")))
 """The clocks that are stopped in the current test. `tests/conftest.py` sets this, and a program
@@ -69,7 +77,7 @@ def stop(is_peer: bool) -> None:
     Raises AttributeError if the product no longer has one of the names in `CLOCKS`.
     """
     for clock in sorted(stopped):
-        for target, value in CLOCKS[clock].items():
+        for target, value in (CLOCKS | PARTS)[clock].items():
             module, _, path = target.partition(":")
             if module.startswith("grid.") and not is_peer:
                 continue

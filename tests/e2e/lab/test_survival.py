@@ -135,6 +135,7 @@ def test_regrouped_calls_start_once_when_the_laptop_is_killed(grid, tmp_path, wa
     def started():
         return [int(line) for line in (tmp_path / "starts").read_text().split()]
 
+    grid.stopped_clocks |= {"claims"}
     (tmp_path / "starts").touch()
     offer, need = (("--gpus", "0"), ("--gpus", "1")) if way == "gpu" else ((), ())
     desk = grid.home().start(*offer, slots=slots)
