@@ -56,7 +56,7 @@ RECOVERED = "yes: the job continued although most machines with a copy of it wer
 
 
 def jobs(json: bool = JSON) -> None:
-    """List the grid's jobs, with running jobs first and then the newest."""
+    """List the grid's jobs, with unfinished jobs first and then the newest."""
     home, client = open_client()
     with client:
         stream = client.stream("jobs", older=True)
@@ -247,15 +247,20 @@ def start(
     """
     home, client = open_client()
     with client:
-        for full in [resolve_job(home, client, text, own=True) for text in job]:
-            found, id_ = client.ask(Started, "start", job=full), short(full)
+        for text in job:
+            full = resolve_job(home, client, text, own=True)
+            found = client.ask(Started, "start", job=full)
             if json:
                 console.record(found)
             elif found.was_held:
-                console.say(f"job {id_} will start here when there is room for it")
+                console.say(
+                    f"{text} is in this machine's queue again. Without its other machines, its "
+                    f"output is held back for a while. See: grid status {short(full)}"
+                )
             else:
                 console.say(
-                    f"job {id_} doesn't wait for its other machines. See: grid status {id_}"
+                    f"nothing has changed, because {text} was not waiting to hear from its other "
+                    f"machines. See: grid status {short(full)}"
                 )
 
 

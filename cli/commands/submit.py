@@ -308,7 +308,7 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
             elif name == "accepted":
                 accepted = typed(Accepted, data)
                 home.remember_job(accepted.job)
-                job.notes.extend(accepted.notes or ())
+                job.notes[:0] = accepted.notes or ()
                 _report_detached(job, accepted, warning)
                 # A pipeline's script must not go on as if this step had been queued.
                 return GRID_FAILED if accepted.failure and (job.in_place or job.after) else 0
@@ -356,8 +356,7 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
     if failure := accepted.failure:
         console.say(f"{job.called} has failed ({short(id_)}): {failure}", "red")
     elif accepted.state == "failed" and accepted.status:
-        what, _, why = accepted.status.partition(": ")
-        console.say(f"{job.called} {what} ({short(id_)}): {why}", "red")
+        console.say(f"{job.called} ({short(id_)}) {accepted.status}", "red")
     elif for_people or close:
         # A peer before 0.12.0 gives no status. If it reports neither copies nor a warning, the job
         # has already ended.
@@ -365,7 +364,7 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
         console.say_line(
             [
                 (
-                    f"{job.called} {state} ({short(id_)}).",
+                    f"{job.called} ({short(id_)}) {state}.",
                     "cyan" if accepted.state == "pending" else "green",
                 ),
                 (close, "yellow" if warning else ""),

@@ -296,6 +296,8 @@ def _left(job: JobRow) -> Cell:
 
 
 def _where(job: JobRow, call: str) -> str:
+    if job.phase in ("awaiting-machine", "interrupted"):
+        return f"no machine can run it: grid status {call}"
     checked = job.verify.checked if job.verify else UNSET
     remarks = [] if checked is UNSET else [f"{checked:,} checked"]
     if job.state in LIVE_STATES:
@@ -317,8 +319,8 @@ def _place(job: JobRow, call: str) -> str:
     machines = ", ".join(job.machines or ())
     if state in LIVE_STATES and job.waits_for:
         return f"waits for {', '.join(map(clean, job.waits_for))}"
-    if job.phase in ("awaiting-machine", "interrupted"):
-        return f"no machine can run it: grid status {call}"
+    if job.phase == "queued":
+        return "in the queue"
     if state in LIVE_STATES:
         return machines + (f" ({plural(job.failed, 'task')} failed)" if job.failed else "")
     if state == "removed":

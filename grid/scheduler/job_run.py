@@ -871,9 +871,10 @@ class JobRun:
 
     def time_out(self) -> None:
         """End the job, because it has used up its `--timeout`."""
-        why = f"the job ran longer than its time limit of {self.spec.options.timeout_s:g} s"
+        limit = f"its time limit of {self.spec.options.timeout_s:g} s"
+        why = f"the job ran longer than {limit}"
         if self.output.life.phase is Phase.AWAITING_MACHINE:
-            why += ", while it waited for a machine that can run it"
+            why = f"the job waited for a machine that can run it for longer than {limit}"
         self.end(FAILED, EXIT_TIMEOUT, why, "timeout")
 
     # ---- status ----

@@ -56,7 +56,7 @@ def test_id_alone_is_on_stdout_and_what_it_is_worth_on_stderr(
     ]
     assert detached(job, home, iter(events)) == 0
     out, err = capfd.readouterr()
-    assert (out, err) == (f"{JOB}\n", f"job.py is running ({JOB[:8]}). L{warning[1:]}.\n")
+    assert (out, err) == (f"{JOB}\n", f"job.py ({JOB[:8]}) is running. L{warning[1:]}.\n")
     assert home.remembered[-1] == JOB
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Reason
 from grid.ipc.phrases import plural
 from grid.protocol import queueing
@@ -24,12 +25,21 @@ def why_queued(held: HostedJob, jobs: JobRegistry, machines: Machines) -> list[R
         texts = [f"the job waits for {step.label} to end" for step in held.pending_dependencies()]
         return [Reason("dependency", text) for text in texts]
     needs = queueing.needs_of(held.spec)
-    slots = "a free slot" if needs.cpus == 1 else f"{needs.cpus} free slots"
     wanted = in_words(needs)
     if not (suitable := machines.suitable(needs)):
         text = f"the job waits for a machine with {wanted or 'slots'}"
         return [Reason("no-machine", text), *machines.why_none(needs)]
-    text = f"the job waits for {slots}" + (f" with {wanted}" if wanted else "")
+    home = PeerId(held.spec.placement.on) if held.spec.placement else None
+    if home in suitable:
+        suitable = [home]
+    # A job that asks for more cores than a machine has takes all of them.
+    accounts = filter(None, map(machines.accounts.get, suitable))
+    cpus = needs.within(max(account.slots for account in accounts)).cpus
+    text = "the job waits for " + ("a free slot" if cpus == 1 else f"{cpus} free slots")
+    if wanted:
+        text += f" with {wanted}"
+    if home in suitable:
+        text += f" on {machines.name(home)}"
     if ahead := jobs.count_ahead(held):
         text += f", behind {plural(ahead, 'job')}"
     return [Reason("busy", text), *machines.why_taken(suitable)]

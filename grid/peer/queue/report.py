@@ -97,17 +97,20 @@ def _ending(held: HostedJob, outcome: Outcome) -> str:
 def _placement_notes(placer: Placer, spec: JobSpec, script_on: str, *, waits: bool) -> list[str]:
     """Return the lines that tell a detached script's user where it can't run, and why."""
     if kind_of(spec) is not JobKind.SCRIPT:
-        return []
+        text = "warning: --script-on doesn't say where commands run. To choose a machine, use --tag"
+        return [text] if script_on == "here" else []
     anywhere = replace(spec, placement=Placement())
     elsewhere = [] if script_on or spec.options.replicas == 1 else placer.fitting(anywhere)
     if spec.placement is None:
         wanted = in_words(queueing.needs_of(spec)) or "a working slot"
         text = (
-            f"warning: no machine that may run the script has {wanted}, so it starts at once "
-            "without that. Its tasks wait for a machine that fits them"
+            f"warning: no machine that may run the script has {wanted}, so the script doesn't "
+            "queue and gets no reservation. Only its tasks wait for a machine that fits them"
         )
         has_choice = any(peer != first_leader(spec) for peer in elsewhere)
         return [f"{text}. {ANYWHERE}" if has_choice else text]
+    if script_on == "here" and len(spec.replicas) > 1:
+        return ["if you close this machine, the script starts again on another one"]
     if not waits or len(elsewhere) <= len(placer.fitting(spec)):
         return []
     if spec.placement.on:
