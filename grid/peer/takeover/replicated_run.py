@@ -47,7 +47,7 @@ from grid.peer.takeover.successors import Candidates, Search
 from grid.protocol import codec, queueing
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of
 from grid.protocol.features import QUEUE
-from grid.protocol.job import CANCELLED, FAILED, RUNNING, JobKind, Outcome, kind_of
+from grid.protocol.job import CANCELLED, FAILED, RUNNING, JobKind, Outcome, first_leader, kind_of
 from grid.protocol.lifecycle import Event
 from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.messages import Claims, Completed, Message, Prepared
@@ -58,7 +58,7 @@ from grid.scheduler.job_run import Execution, JobRun, reason_for
 from grid.scheduler.script import Script
 from grid.scheduler.summary import logged_progress
 from grid.scheduler.waiting import PEERS_MAX, leaderless
-from grid.storage.blobs.blob import StoreFull
+from grid.storage.blobs.blob import BlobId, StoreFull
 from grid.storage.disk_health import DiskError, blame_disk, has_room
 from grid.worker.in_place import marker
 from grid.worker.processes.fork_server import WorkerStartError
@@ -513,6 +513,12 @@ class ReplicatedRun(JobRun):
         answers = [self._own, *(self.search.answers.values() if self.search else ())]
         reasons = [answer.reason for answer in answers if answer]
         if any(marker.SILENT in reason for reason in reasons):
+            return False
+        # A queued job may lose its submitter before it has either started or been copied.
+        submitter, store = first_leader(self.spec), self._services.store
+        is_away = submitter != me and mesh.hello(submitter) is None
+        has_files = all(store.has(BlobId(blob)) for blob, _ in self.replica.info.blobs)
+        if queueing.queues(self.spec) and is_away and not (has_files or self._is_startable):
             return False
         if not self._is_startable or any(reason.endswith(marker.REMOVED) for reason in reasons):
             # The machines that are missing may be the only ones with the job's files. They may also

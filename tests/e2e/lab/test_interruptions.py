@@ -71,7 +71,8 @@ def test_a_machine_with_an_old_log_repeats_only_the_command_that_is_in_doubt(gri
     script = 'echo "$1" >> journal; until [ -e "gate$1" ]; do sleep 0.05; done; echo "item $1"'
     script += '; [ "$1" != 2 ] || [ "$TMPDIR" != /grid-tmp ] || echo kept > /tmp/scratch'
     options = "--in-place", "--alone-after", "1s", "-j", "1", "--array", "1-4"
-    job = queue(first, *options, "--", "sh", "-c", script, "_")
+    # The first command must not be on the machine that goes early, or it would be in doubt too.
+    job = queue(first, *options, *first.known_leader, "--", "sh", "-c", script, "_")
     until(lambda: len(first.show(job)["replicas"]) == 3 and journal.read_text(), "the job runs")
     early.kill()
     for item in (1, 2):

@@ -90,7 +90,7 @@ def test_scripts_take_turns_on_one_gpu_by_priority_and_count_as_usage(grid, swee
         runs(desk("result", job), f"{seed} '0'\n")
     assert sweep.started(3) == [0, 2, 1]
     (owner,) = desk("usage", "--json").json["owners"]
-    assert owner["gpu_hours"] > 0
+    assert owner["used"]["gpu_hours"] > 0
 
 
 def test_library_of_a_script_gets_the_only_slot_and_gpu_for_its_calls(grid):
