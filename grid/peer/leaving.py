@@ -62,6 +62,17 @@ class Leaving:
         `note` shows progress to the user. If `forget` is true, the membership is deleted too.
         """
         self.profile.leaving = True
+        try:
+            await self._hand_over_work(note)
+        except BaseException:
+            # The peer goes on if the command is interrupted, so it must take jobs again.
+            self.profile.leaving = self.repair.holdings.is_leaving = False
+            self.profile.slots.draining = bool(self.profile.slots.rests_because)
+            raise
+        if forget:
+            forget_grid(self.home)
+
+    async def _hand_over_work(self, note: SendNote) -> None:
         with trio.move_on_after(HAND_OVER_S):
             for run in list(self.hosted.jobs.led.values()):
                 if (
@@ -85,5 +96,3 @@ class Leaving:
         for job_id in [*helper.jobs, *helper.retired.values()]:
             helper.over(job_id)
         await self.accounts.send()
-        if forget:
-            forget_grid(self.home)

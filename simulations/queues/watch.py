@@ -131,16 +131,16 @@ class Watch:
         what = f"the script of job {job}" if task == SCRIPT else f"task {task} of job {job}"
         self._scene.trace.add("begins", host.name, what)
         is_work = task != SCRIPT or spec.program == "alone"
+        holds = is_work and (task != SCRIPT or not self._is_unreserved(child, host))
         if earlier := self.runs[job, task]:
             self._scene.count("second starts")
             self._note_troubles()
-            if not (self._may_repeat(earlier, run) if is_work else self.troubled_s):
+            if not (self._may_repeat(earlier, run) if holds else self.troubled_s):
                 before = f"{earlier[-1].host.name} at {earlier[-1].began_s:.1f} s"
                 self._scene.violation(f"{what} starts again on {host.name}, after {before}")
         earlier.append(run)
         if not all(self._has_completed(each) for each in spec.after):
             self._scene.violation(f"{what} starts before the jobs {spec.after} have succeeded")
-        holds = is_work and (task != SCRIPT or not self._is_unreserved(child, host))
         if is_work:
             self.waiting.pop(job, None)
         if holds:

@@ -9,10 +9,10 @@ from simulations.queues import queue_world, workloads
 from tests.simulations.test_planted import UntilViolation
 
 QUICK = 15
-SLOW = (3, 14, 17, 21, 29, 42, 46, 198)
+SLOW = (3, 14, 17, 21, 29, 42, 46, 198, 375)
 """In 42, the only other replica dies while a script without calls runs. In 46, a reservation is
 granted while the job's replica still believes in a dead leader. In 198, the submitter dies before
-a job's files are copied.
+a job's files are copied. In 375, `grid leave` is interrupted on the only machine with a GPU.
 """
 
 
