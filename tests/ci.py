@@ -28,9 +28,9 @@ FIXED = (
     "tests/upgrade/jobs/test_upgrade_from_5e7b858f.py",
 )
 """Every run of CI has the files whose paths begin with one of these."""
-SHARE_S = 2450
+SHARE_S = 2650
 """Further files join a share until it has this duration."""
-SHARE_S_MAX = 2600
+SHARE_S_MAX = 2800
 """Changed files may lengthen a share to this duration, beyond which CI would exceed 25 minutes."""
 UNMEASURED_S = 10
 RECENT_COMMITS = 20
