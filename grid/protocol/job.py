@@ -154,6 +154,11 @@ class JobOptions(msgspec.Struct, array_like=True, frozen=True):
     verify: Annotated[str, msgspec.Meta(max_length=32)] = ""
     """The value of `--verify`, which `grid.ipc.verification.parse_mode` parses."""
 
+    @property
+    def distrusts_leaders(self) -> bool:
+        """True if these options show that the user doesn't trust every machine with the script."""
+        return bool(self.verify) or self.replicas == 1
+
 
 class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """Everything that a peer must know to run a job."""

@@ -247,6 +247,11 @@ class Scheduler(Dispatcher):
         """Take note of the tasks that are running on this machine."""
         self.reruns.running(self.runner.running())
 
+    @property
+    def results_outlast_term(self) -> bool:
+        """False if results and checkpoints may rest on answers of actors that the log lacks."""
+        return not self.actors.exist
+
     def check_call(self, stage: int, task: int, name: bytes) -> None:
         """Do what `check_segment` does, but accept a call that a replay has merely regrouped."""
         try:

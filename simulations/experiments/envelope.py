@@ -43,13 +43,15 @@ class _Busy(world.World):
             host.crash()
 
     async def _sample(self) -> None:
+        submitted_s = trio.current_time() + self.scenario.job[0].at_s
         while not (self.jobs and self.jobs[0].final_s):
             await trio.sleep(SAMPLE_S)
             running = [sum(child.cell[0] >= 0 for child in host.children) for host in self.hosts]
             if sum(running) > self.counters.get("running", 0):
                 self.counters["running"] = sum(running)
                 self.counters["machines"] = sum(map(bool, running))
-                self.counters["after_s"] = trio.current_time() - self.jobs[0].submitted_s
+                # Tasks may begin before `grid submit -d` has returned.
+                self.counters["after_s"] = trio.current_time() - submitted_s
 
 
 def busy(peers: int, slots: int, seed: int) -> world.Report:

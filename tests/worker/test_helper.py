@@ -223,8 +223,13 @@ async def test_job_is_kept_while_any_leader_of_it_is_heard(
 
 
 async def test_leadership_gets_what_no_leader_acknowledged(
-    autojump_clock: Clock, world: World
+    autojump_clock: Clock, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    async def at_once(function, *arguments, **options):
+        return function(*arguments)
+
+    # The virtual clock would not wait for the thread that stores the large result.
+    monkeypatch.setattr(trio.to_thread, "run_sync", at_once)
     await world.help()
     world.report(5, 6)
     await trio.sleep(1.0)  # it was sent

@@ -168,6 +168,8 @@ class Commands:
             await call.note(warning)
         copies = [] if warning else [self.presence.name(peer) for peer in self.hosted.copies(job)]
         notes = [*reasons, *self.submissions.notes(spec)]
+        if copies and where == "here":
+            notes.append("if you close this machine, the script starts again on another one")
         shown = self.hosted.jobs.describe(job)
         failure = shown.error if shown.state == FAILED else ""
         accepted = Accepted(job.hex(), copies, notes, not warning, failure)

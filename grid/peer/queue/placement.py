@@ -56,7 +56,7 @@ class Placer:
             return spec
         await self.offers.survey()
         if kind_of(spec) is JobKind.COMMANDS:
-            stays = _must_stay(spec) or script_on == "here"
+            stays = spec.options.distrusts_leaders or script_on == "here"
             return spec if stays else replace(spec, placement=Placement())
         placed = replace(spec, placement=self._placement(spec, script_on))
         if not self._could_hold(placed):
@@ -75,7 +75,7 @@ class Placer:
             return Placement(services.me)
         if script_on == "any":
             return Placement()
-        if _must_stay(spec) or not self.neighbours.profile.trust.policy.sandbox:
+        if spec.options.distrusts_leaders or not self.neighbours.profile.trust.policy.sandbox:
             # In a group of two, the other machine takes a job over when its user detaches.
             other = PeerId(spec.replicas[-1])
             is_pair = len(spec.replicas) == 2 and not spec.options.strict
@@ -140,11 +140,6 @@ class Placer:
             return self.neighbours.profile.membership.owner == spec.owner
         hello = self.candidates.mesh.hello(peer)
         return hello is not None and hello.chain[-1].owner == spec.owner
-
-
-def _must_stay(spec: JobSpec) -> bool:
-    """Return True if the job's options say that its user doesn't trust every leader."""
-    return bool(spec.options.verify) or spec.options.replicas == 1
 
 
 def _meets(peer: PeerId, offer: Offer, placement: Placement) -> bool:

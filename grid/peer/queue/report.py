@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from dht.core.identity import PeerId
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import plural, series
+from grid.peer.queue.placement import Placer
 from grid.protocol import queueing
 from grid.protocol.job import (
     CANCELLED,
@@ -28,7 +29,6 @@ from grid.scheduler.obstacles import in_words
 if TYPE_CHECKING:
     from grid.peer.job_registry import HostedJob
     from grid.peer.jobs.queries import JobQueries
-    from grid.peer.queue.placement import Placer
 
 START_S: Final = 5.0
 """The command waits this long for a job that is starting. Installing packages may take longer."""
@@ -109,12 +109,14 @@ def _placement_notes(placer: Placer, spec: JobSpec, script_on: str, *, waits: bo
         )
         has_choice = any(peer != first_leader(spec) for peer in elsewhere)
         return [f"{text}. {ANYWHERE}" if has_choice else text]
-    if script_on == "here" and len(spec.replicas) > 1:
-        return ["if you close this machine, the script starts again on another one"]
     if not waits or len(elsewhere) <= len(placer.fitting(spec)):
         return []
     if spec.placement.on:
-        why = "the job has --verify" if spec.options.verify else "this machine has no sandbox"
+        why = (
+            "the job has --verify"
+            if spec.options.distrusts_leaders
+            else "this machine has no sandbox"
+        )
         where = f"{placer.services.name_of(PeerId(spec.placement.on))}, because {why}"
     else:
         where = "a machine that has this one's shared folders and secrets"

@@ -396,7 +396,7 @@ class ReplicatedRun(JobRun):
                 self._kept.keep(self.replica, script, self.began_s)
         elif scheduler.own_work and not in_place.always_starts_afresh(self.spec):
             remote = self._helper.inherit(self.spec, self.term, tenancy)
-            scheduler.own_work.pass_to(remote, scheduler.actors.exist)
+            scheduler.own_work.pass_to(remote, scheduler.results_outlast_term)
             script.driver.kill("ended")
 
     def _may_keep(self, script: Script) -> bool:

@@ -74,14 +74,13 @@ class OwnWork:
                 for _ in range(min(count, len(self._results))):
                     payloads.release(self._results.popleft().body)
 
-    def pass_to(self, remote: RemoteScheduler, has_actors: bool) -> None:
+    def pass_to(self, remote: RemoteScheduler, with_results: bool) -> None:
         """Make `remote` responsible for the running tasks and the kept results."""
         runner = self._scheduler.runner
         for worker in runner.workers:
             if not self._can_go_on(worker):
                 worker.disown()
-        # Results and checkpoints may rest on answers of actors that the log lacks.
-        if has_actors:
+        if not with_results:
             self._results.clear()
             runner.checkpoints.discard()
         while self._results:
