@@ -47,10 +47,10 @@ class Channel:
         """Return the socket's file descriptor, for use with `select`."""
         return self._socket.fileno()
 
-    def defer(self, message: Any) -> None:
+    def defer(self, message: Any, *buffers: frames.Buffer) -> None:
         """Send `message` together with the next one, so that the other end wakes only once."""
         with self._send_lock:
-            self._deferred += frames.encode(message)
+            self._deferred += b"".join([frames.encode(message, frames.size_of(buffers)), *buffers])
 
     def send(self, message: Any, *buffers: frames.Buffer) -> None:
         """Send `message` with the concatenation of `buffers` as its body. Raises ChannelClosed."""

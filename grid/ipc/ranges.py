@@ -179,6 +179,8 @@ class RangeSet:
     def intersect(self, lo: int, hi: int) -> list[Range]:
         """Return the parts of [lo, hi) that are in the set, in order."""
         first, last = self._overlapping(lo, hi)
+        if first >= last:
+            return []
         return [(max(lo, self._lows[i]), min(hi, self._highs[i])) for i in range(first, last)]
 
     @property

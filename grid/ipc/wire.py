@@ -399,6 +399,10 @@ class Run(ToChild, tag=3, frozen=True):
     """
     seed: int = 0
     """If not 0, the tasks' seeds are derived from this number instead of from `stage`."""
+    expected_us: int = 0
+    """The estimated run time of the bundle, for which the worker may hold its results back."""
+    slow_us: int = 0
+    """The trace has no use for a description of a task that succeeds in less than this time."""
 
 
 class Result(ToChild, tag=4, frozen=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import itertools
 import pickle
+import random
 import shutil
 import threading
 from collections.abc import Callable
@@ -498,3 +499,28 @@ async def test_shared_arguments_may_live_on_in_what_a_task_forked(tasks: Tasks, 
             signal.pause()
 
     assert not await lend(tasks, page, task)
+
+
+@pytest.mark.parametrize("share", [0.05, 0.5, 1.0])
+async def test_quick_failures_and_results_are_each_reported_once_and_in_order(tasks, share) -> None:
+    def work(item: tuple[int, bool]) -> list[int]:
+        if item[1]:
+            raise ValueError(item[0])
+        return [item[0]]
+
+    rng = random.Random(1)
+    items = [(index, rng.random() < share) for index in range(500)]
+    assert await tasks.run(work, items) == {index: [index] for index, bad in items if not bad}
+    errors = {index: error.args for index, (_, error) in tasks.failures.items()}
+    assert errors == {index: (index,) for index, bad in items if bad}
+    reported = []
+    for frame in tasks.frames:
+        reported += range(frame.lo, frame.hi) if isinstance(frame, wire.Done) else [frame.index]
+    assert reported == [*range(500)]
+
+
+async def test_quick_failures_do_not_wait_for_a_task_that_never_ends(tasks: Tasks) -> None:
+    await tasks.define(lambda index: 1 / 0 if index < 5 else threading.Event().wait())
+    await tasks.start(range(6))
+    await tasks.until(lambda message, body: len(tasks.failures) == 5)
+    assert [*tasks.failures] == [0, 1, 2, 3, 4]

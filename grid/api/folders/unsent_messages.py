@@ -106,11 +106,13 @@ def explain(error: BaseException, setup: wire.Setup) -> None:
     for found in _chain(error):
         notes = getattr(found, "__notes__", ())
         for note in (_note(found, setup), sandbox_messages.note(found, setup, is_session(setup))):
+            if not note:
+                continue
             # The process that raised the error may already have added a more precise version of
             # this note. To avoid a duplicate, we skip the note if an existing one begins with the
             # same words.
             what = re.split(" on peer |; if|(?<=^the sandbox)", note)[0]
-            if note and not any(each.startswith(what) for each in notes):
+            if not any(each.startswith(what) for each in notes):
                 # `add_note` fails on a frozen exception.
                 vars(found)["__notes__"] = [*getattr(found, "__notes__", ()), note]
 

@@ -316,6 +316,9 @@ def _settle(error: BaseException, state: Any) -> None:
     set_attribute(error, "__traceback__", _load_traceback(trace))
 
 
+IMPORTABLE = (_make, _settle, Place)
+"""The functions and classes that the pickle of every exception names."""
+
 # ---- raising ----
 
 

@@ -62,8 +62,16 @@ objects of these types, the pickler doesn't search `__main__` for a name.
 _BUILTIN = frozenset(
     {*cloudpickle._BUILTIN_TYPE_NAMES, type(None), type(...), type(NotImplemented)}
 )
-_HOOKS = frozenset({main_module.define, main_module.settle_function, cloudpickle._make_function})
-"""Helper functions that are called during unpickling. They are always pickled by name."""
+_HOOKS = (
+    main_module.define,
+    main_module.settle_function,
+    cloudpickle._make_function,
+    paths.resolve,
+)
+_BY_NAME = frozenset(map(id, (*_HOOKS, *exceptions.IMPORTABLE)))
+"""The ids of common functions and classes that every process can import. Finding that out again
+would take most of the time of pickling an exception.
+"""
 
 
 def _make_values_portable(values: main_module.Namespace) -> None:
@@ -199,6 +207,10 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         """
 
     def reducer_override(self, obj: Any) -> Any:
+        if id(obj) in _BY_NAME:
+            return NotImplemented
+        if type(obj) is exceptions.Place or type(obj) is paths.PortablePath:
+            return obj.__reduce_ex__(5)
         if type(obj) in _NAMELESS:
             if (
                 self._table is None
@@ -216,9 +228,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(obj, foreign.KINDS):
             return foreign.reduce_object(obj)
         if not isinstance(obj, type):
-            if isinstance(obj, types.FunctionType) and (
-                obj in _HOOKS or cloudpickle._should_pickle_by_reference(obj)
-            ):
+            if isinstance(obj, types.FunctionType) and cloudpickle._should_pickle_by_reference(obj):
                 return NotImplemented
             return self.arrays.reduce(obj) or self._reduce_named(obj)
         if obj in foreign.NAMELESS_TYPES:

@@ -18,6 +18,7 @@ Running tasks in a worker:
 
 - `tasks.py` is the loop over tasks, and `loading.py` unpickles their functions and arguments.
 - `results.py` reports results and failures, and `prints.py` captures output.
+- `error_text.py` formats a failure's message and traceback.
 - `task_warnings.py` collects a task's warnings for a caller that intercepts them.
 - `kept_caches.py` keeps the results of cached functions from one task function to the next.
 - `stopwatch.py` times single tasks for the trace, and `argument_text.py` describes their arguments.

@@ -2,11 +2,13 @@
 
 A worker receives tasks in bundles (`wire.Run` messages). A message per task would be too slow. The
 results of consecutive tasks are therefore pickled together into a segment and sent in one
-`wire.Done`. A failure is sent alone, in a `wire.Failed`. Files that a task wrote and text that it
+`wire.Done`. Each failure has its own `wire.Failed`. Files that a task wrote and text that it
 printed are attached to its result. Large files stay on this machine, and are only named there.
 
 - Each task is reported exactly once, in order. The bundle's last message is marked `final`.
 - Results are sent when `FLUSH_NS` has passed or `FLUSH_BYTES` have accumulated.
+- A bundle's first failure is sent at once. The reports after it wait as results do, because the
+  check for interruptions and the peer's wake-up cost more than a quick task that raises.
 - The worker's background thread (the clock thread) sends them too, so that a long task does not
   delay earlier results. All state is therefore guarded by a lock, with one exception for speed: the
   main thread appends to `Reporter.scalars` without it.
@@ -23,10 +25,8 @@ import pickle
 import shutil
 import threading
 import time
-import traceback
 from collections.abc import Callable, Iterable
 from functools import partial
-from pathlib import Path
 from types import TracebackType
 from typing import Any, Final
 
@@ -45,12 +45,13 @@ from grid.api.session.session import Session
 from grid.ipc import file_use, wire
 from grid.ipc.segment_format import IN_BLOB
 from grid.platform.processes import OwnUsage
+from grid.worker.child.error_text import TEXT_MAX, format_traceback, message_of
 from grid.worker.child.prints import Prints
 from grid.worker.child.stopwatch import Stopwatch
 
 FLUSH_NS: Final = 150_000_000
-"""The longest time that results are collected before they are sent. It exceeds the time that a
-bundle should take (see `grid.worker.pace`), so that a bundle's results normally share one message.
+"""The longest time that results are collected before they are sent, beyond the time that
+their bundle should take (see `grid.worker.pace`). A bundle's results thus normally share a message.
 """
 FLUSH_BYTES: Final = 48 << 10
 """The size at which collected results are sent.
@@ -83,15 +84,15 @@ integers.
 """
 FAILED_BYTES_MAX: Final = serialize.EXCEPTION_BYTES_MAX // 2
 """The size limit for a failed task's files, which are sent in one message with its exception."""
-TEXT_MAX: Final = 64 << 10
-"""The maximum number of characters in a traceback or an error message."""
+HELD_MAX: Final = 32
+"""The most reports that wait to be sent together. The peer keeps twice as many descriptions."""
+QUICK_US: Final = 5_000
+"""The failure of a task that has taken longer than this is sent at once."""
 NAME_CHARS_MAX: Final = 1_000
 SCALAR_TYPES: Final = frozenset({int, float, bool, type(None)})
 """The types of results that are small and immutable. Such results are pickled later, in bulk."""
 assert FLUSH_BYTES <= OUT_OF_BAND_BYTES
 assert FLUSH_BYTES < INLINE_BYTES_MAX <= wire.INLINE_BYTES_MAX
-
-_OWN_CODE = str(Path(__file__).parents[2])
 
 
 class Reporter:
@@ -134,6 +135,10 @@ class Reporter:
         self._since_ns = 0
         """The start of the time that the next report charges to its tasks."""
         self._writer = serialize.ResultWriter()
+        self._held: list[tuple[wire.Done | wire.Failed, list[wire.Buffer]]] = []
+        """The reports that are complete, but not sent yet."""
+        self._has_failed = False
+        """True once a task of this bundle has failed."""
         self._usage = OwnUsage()
         self._folder = folder
         self._effects: dict[int, TaskEffects] = {}
@@ -155,8 +160,9 @@ class Reporter:
             self._first_unreported = self.taken_until = run.lo
             self._bundle_end = run.hi
             self._sent_reads.clear()
+            self._has_failed = False
             self._since_ns = time.monotonic_ns()
-            self.flush_at_ns = self._since_ns + FLUSH_NS
+            self.flush_at_ns = self._since_ns + FLUSH_NS + 1000 * run.expected_us
 
     def probing(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
         """Return `call` unchanged.
@@ -177,6 +183,7 @@ class Reporter:
         """End the bundle before task `first`, and return the remaining tasks to the peer."""
         with self._lock:
             if first < self._bundle_end:
+                self._send_held()
                 self.taken_until, self._bundle_end = min(self.taken_until, first), first
                 self._session.channel.send(wire.Returned(self._run.bundle, first))
 
@@ -332,6 +339,22 @@ class Reporter:
         object, other tasks' results may be wrong. The worker then exits instead of sending them.
         """
         with self._lock:
+            self.flush_at_ns = self._report_results(printed) + FLUSH_NS
+            self._send_held()
+
+    def _send_held(self) -> None:
+        if not self._held:
+            return
+        interruptions.exit_if_interrupted(self._session)
+        *earlier, (last, last_parts) = self._held
+        self._held = []
+        for report, parts in earlier:
+            self._session.channel.defer(report, *parts)
+        self._session.channel.send(last, *last_parts)
+
+    def _report_results(self, printed: bool) -> int:
+        """Add the report of the collected results to the held ones, and return the time."""
+        with self._lock:
             self._prints.flush()
             if self.scalars:
                 self._pickle_scalars()
@@ -345,21 +368,20 @@ class Reporter:
                 now_ns = time.monotonic_ns()
                 self._since_ns = min(now_ns, self._since_ns + int(cache.overhead_s * 1e9))
                 cache.overhead_s = 0.0
-            self.flush_at_ns = now_ns + FLUSH_NS
             if not count:
-                return
+                return now_ns
             # C code may have written to stdout. We can't tell during which task, so attach that
             # output to the first unreported task.
             if printed and not self._prints.noted:
                 self.take_prints(self._first_unreported)
             try:
-                self._send(count, now_ns)
+                self._make_done(count, now_ns)
             finally:
                 self._writer = serialize.ResultWriter()
+            return now_ns
 
-    def _send(self, count: int, now_ns: int) -> None:
-        """Send the `count` pickled results and their tasks' effects in one `wire.Done`."""
-        interruptions.exit_if_interrupted(self._session)
+    def _make_done(self, count: int, now_ns: int) -> None:
+        """Put the `count` pickled results and their tasks' effects into one `wire.Done`."""
         if self._temporary is not None and (reports := self._temporary.new()):
             self._attach_reads(
                 self._first_unreported, [Read(Reading.TEMPORARY, each) for each in reports]
@@ -383,15 +405,20 @@ class Reporter:
                 path, parts = self._session.requests.spool(parts), []
             except GridError as error:
                 for index in range(lo, lo + count):
-                    self._send_failure(
+                    self._make_failed(
                         index, "failed", "GridError", str(error), "", b"", elapsed_us // count
                     )
                 return
         final = lo + count == self._bundle_end
         used = self._usage.take()
-        self._session.channel.send(
-            wire.Done(self._run.bundle, lo, lo + count, elapsed_us, final, path, *used), *parts
-        )
+        done = wire.Done(self._run.bundle, lo, lo + count, elapsed_us, final, path, *used)
+        self._hold(done, parts, size)
+
+    def _hold(self, report: wire.Done | wire.Failed, parts: list[wire.Buffer], size: int) -> None:
+        """Queue a report. A large one is sent at once, since it may refer to a task's buffers."""
+        self._held.append((report, parts))
+        if report.final or size >= FLUSH_BYTES or len(self._held) >= HELD_MAX:
+            self._send_held()
 
     def _seal(self) -> bytes | None:
         """Return the trailer that says which files the tasks have used (see `Touches.seal`).
@@ -407,6 +434,7 @@ class Reporter:
         Nothing is sent if the finished tasks may have written files that are not attached yet.
         """
         with self._lock:
+            self._send_held()
             # A flush would check the objects from `grid.put` for changes, which is unsafe while a
             # task uses those objects.
             if time.monotonic_ns() < self.flush_at_ns or cache.needs_verifying:
@@ -427,14 +455,14 @@ class Reporter:
             index,
             "raised",
             type(error).__qualname__,
-            _message_of(error),
-            _format_traceback(error, trace),
+            message_of(error),
+            format_traceback(error, trace),
             error,
         )
 
     def fail_all(self, kind: str, error: BaseException, message: str) -> None:
         """Report every task of the bundle as failed, because the bundle could not be loaded."""
-        text = _format_traceback(error, error.__traceback__)
+        text = format_traceback(error, error.__traceback__)
         for index in range(self._run.lo, self._bundle_end):
             self._report_failure(
                 index,
@@ -454,10 +482,9 @@ class Reporter:
         trace: str,
         error: BaseException | None = None,
     ) -> None:
-        """Send the earlier results, and then the failure of task `index` with its effects."""
+        """Report the earlier results, and then the failure of task `index` with its effects."""
         with self._lock:
-            self.flush()
-            interruptions.exit_if_interrupted(self._session)
+            self._report_results(printed=True)
             found = TaskEffects()
             for each in self._pop_effects(index + 1).values():
                 found.extend(each)
@@ -472,9 +499,12 @@ class Reporter:
             elapsed_us = (now_ns - self._since_ns) // 1000
             self._since_ns = now_ns
             self._first_unreported = index + 1
-            self._send_failure(
+            self._make_failed(
                 index, kind, type_name[:NAME_CHARS_MAX], message[:TEXT_MAX], trace, body, elapsed_us
             )
+            if not self._has_failed or elapsed_us > QUICK_US:
+                self._has_failed = True
+                self._send_held()
 
     def _store_text(self, text: Any) -> tuple[str, int]:
         """Store a failed task's printed text as a blob, and return its hash and size."""
@@ -493,7 +523,7 @@ class Reporter:
         found.files = stored
         found.leftovers = [each._replace(data=b"") for each in found.leftovers]
 
-    def _send_failure(
+    def _make_failed(
         self,
         index: int,
         kind: str,
@@ -508,30 +538,10 @@ class Reporter:
         failed = wire.Failed(
             self._run.bundle, index, kind, type_name, message, trace, elapsed_us, final, *used
         )
-        self._session.channel.send(failed, body)
+        self._hold(failed, [body], len(body))
 
     def _pickle_scalars(self) -> None:
         """Pickle the results in `scalars`. Values that are appended meanwhile stay in the list."""
         values = self.scalars[:]
         self._writer.add_batch(values)
         del self.scalars[: len(values)]
-
-
-def _message_of(error: BaseException) -> str:
-    try:
-        return str(error)
-    except Exception:
-        return f"<{type(error).__name__} whose str() fails>"
-
-
-def _format_traceback(error: BaseException, trace: TracebackType | None) -> str:
-    """Format a traceback, starting at the first frame of the user's code."""
-    while trace is not None and trace.tb_frame.f_code.co_filename.startswith(_OWN_CODE):
-        trace = trace.tb_next
-    try:
-        text = "".join(traceback.TracebackException(type(error), error, trace).format())
-    except Exception:
-        text = f"{type(error).__qualname__}: (its traceback can't be formatted)\n"
-    if len(text) > TEXT_MAX:
-        text = f"{text[: TEXT_MAX // 2]}\n[...]\n{text[-TEXT_MAX // 2 :]}"
-    return text

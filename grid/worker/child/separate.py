@@ -70,10 +70,10 @@ class SeparateReporter(Reporter):
             if alone or self._writer.size >= FLUSH_BYTES or self._writer.count >= BATCH_TASKS_MAX:
                 self.flush()
 
-    def flush(self, printed: bool = True) -> None:
+    def _report_results(self, printed: bool) -> int:
         # Never collect printed output here, because the timing of a flush must not affect the bytes
         # of a result.
-        super().flush(printed=False)
+        return super()._report_results(printed=False)
 
     def _take_outside(self, index: int) -> TaskEffects:
         found = super()._take_outside(index)
