@@ -14,6 +14,7 @@ Other systems have only POSIX's nice value, which is enough there.
 
 from __future__ import annotations
 
+import functools
 import math
 import os
 from contextlib import suppress
@@ -68,10 +69,16 @@ def lower(pid: int) -> bool:
     return True
 
 
+@functools.cache
+def _session_nice() -> int:
+    # Counting the cores reads several files, and `lower` is called for every worker repeatedly.
+    return min(NICE_MAX, round(math.log(capacity.cpus() / SESSIONS_WEIGHT, NICE_STEP)))
+
+
 def _lower_autogroup(path: str) -> None:
     # The file reads "/autogroup-25 nice 0". It is empty or missing if there is no autogroup.
     if words := read_kernel_file(path).split():
-        nice = min(NICE_MAX, round(math.log(capacity.cpus() / SESSIONS_WEIGHT, NICE_STEP)))
+        nice = _session_nice()
         if int(words[-1]) < nice:
             with open(path, "wb", buffering=0) as file:
                 # `file.write` would hide EAGAIN, by returning None.

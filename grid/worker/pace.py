@@ -8,7 +8,8 @@ Each stage has a `Pace` that estimates the duration of its tasks.
   runs the same code as an earlier stage. Its bundles are sized from the earlier stage's
   estimate. They aim at `EXPECTED_S` seconds of work, which is less than `GRAIN_S`.
 - Once there are measurements, bundles grow by at most a factor of `GROWTH` at a time.
-- While much work remains, bundles aim at up to `LONG_S` seconds, to save messages.
+- While much work remains, bundles aim at up to `LONG_S` seconds, to save messages. On a machine
+  with many slots they are longer still, so that the peer's work doesn't grow with its slots.
 - Near the end of a stage, bundles shrink so that every worker gets a share, unless a share would be
   too small to be worth its messages.
 
@@ -49,6 +50,15 @@ LONG_SHARE: Final = 0.2
 
 Each bundle costs the peer and the script about a millisecond of processor time, which they take
 from the workers. Long bundles can't unbalance the end of a stage, because they end well before it.
+"""
+BUNDLES_PER_S: Final = 40
+LONGEST_S: Final = 0.8
+"""Bundles grow beyond `LONG_S`, up to `LONGEST_S`, if the machine's workers would otherwise finish
+more than `BUNDLES_PER_S` of them. Results still arrive, and slots still become free for other jobs,
+as often as on a machine with four slots. `LONGEST_S` is below the time after which a leader copies
+the tasks of a machine that has finished none.
+
+This applies only to tasks that may be repeated, since a crash loses a bundle's unreported results.
 """
 DECAY: Final = 0.7
 """The factor by which older measurements fade with each `GRAIN_S` of newly measured work."""
@@ -110,7 +120,7 @@ class Pace:
             return None
         return max(self._seconds / self._tasks, 1e-8)
 
-    def grain(self, remaining: int, workers: int) -> int:
+    def grain(self, remaining: int, workers: int, is_repeatable: bool = False) -> int:
         """Return the size of the next bundle, when `workers` workers share `remaining` tasks."""
         assert remaining > 0, f"a bundle was requested, but {remaining} tasks remain"
         per_task_s = self.per_task_s
@@ -120,6 +130,8 @@ class Pace:
             return 1
         share = remaining / max(workers, 1)
         aim_s = min(LONG_S, max(limits.GRAIN_S, LONG_SHARE * share * per_task_s))
+        if is_repeatable and workers > BUNDLES_PER_S * LONG_S:
+            aim_s = min(LONGEST_S, workers / BUNDLES_PER_S)
         wanted = (
             min(aim_s / per_task_s, self.largest * GROWTH) if known else EXPECTED_S / per_task_s
         )

@@ -9,7 +9,7 @@ algorithm. Each side first writes its intention, and then reads that of the othe
 
 - Before a bundle and before each task, the worker writes that bundle's or task's number. It then
   reads the recall. If the bundle is recalled, it returns the remaining tasks without running them.
-- When a bundle has run for `INTERVAL_S`, the peer writes the recall. One interval later it reads
+- When a bundle is overdue, the peer writes the recall. One interval later it reads
   where the worker is, and queues all later tasks again. The pause stands in for a memory barrier,
   which Python lacks.
 
@@ -31,14 +31,17 @@ import trio
 from grid.worker.worker_handle import Bundle, WorkerHandle
 
 INTERVAL_S: Final = 0.25
-"""The interval between checks of the workers, and the age at which a bundle is overdue. Bundles are
-sized to take a fraction of this time.
-"""
+"""The interval between checks of the workers, and the least age at which a bundle is overdue."""
+OVERDUE_FACTOR: Final = 1.5
+"""A long bundle is overdue after this multiple of its estimated run time."""
 
 
 def is_overdue(worker: WorkerHandle) -> bool:
-    """Return True if a busy worker has been at its oldest bundle for longer than `INTERVAL_S`."""
-    return trio.current_time() - max(worker.busy_since_s, worker.idle_since_s) > INTERVAL_S
+    """Return True if a busy worker has been at its oldest bundle for longer than expected."""
+    age_s = trio.current_time() - max(worker.busy_since_s, worker.idle_since_s)
+    if age_s <= INTERVAL_S or (bundle := worker.running) is None:
+        return False
+    return age_s > OVERDUE_FACTOR * bundle.expected_s
 
 
 def has_waiting_tasks(worker: WorkerHandle) -> bool:

@@ -38,6 +38,7 @@ from grid.storage.payload import Spool
 from grid.worker import recall
 from grid.worker.checkpoints import CheckpointCourier
 from grid.worker.fetches import Fetches
+from grid.worker.pace import LONG_S
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.room import OutputRoom
 from grid.worker.sandbox.visible import asks_for_gpu
@@ -398,7 +399,7 @@ class TaskRunner:
 
     def _idle_worker(self, kind: WorkerKind) -> WorkerHandle | None:
         for worker in self.workers:
-            if worker.kind == kind and worker.idle:
+            if not worker.bundles and worker.kind == kind and worker.idle:
                 if not self._is_evicted(worker):
                     return worker
                 worker.end("idle")
@@ -427,6 +428,8 @@ class TaskRunner:
 
         `Slots` calls this method if only this job's tasks with these needs are waiting.
         """
+        if all(map(self._runs_long, self.queue.stages())):
+            return
         for worker in self.workers:
             if not self.queue or self.closed:
                 return
@@ -434,6 +437,8 @@ class TaskRunner:
                 worker.blocked or worker.has_nested_calls or worker.gone or self._is_evicted(worker)
             ):
                 last = next(reversed(worker.bundles.values()))
+                if last.expected_s > LONG_S:
+                    continue
                 is_short = not self._runs_long(last.stage) and not recall.is_overdue(worker)
                 if is_short and self.store.stages[last.stage].needs == needs:
                     self._assign(worker, needs, ahead=True)
@@ -453,7 +458,9 @@ class TaskRunner:
                 return 0
             if not self.room.admits(stage, sum(map(bool, map(_BUNDLES, self.workers)))):
                 return 0
-            return known.pace.grain(self.queue.count(stage), self.slots.total)
+            return known.pace.grain(
+                self.queue.count(stage), self.slots.total, self._may_repeat(known)
+            )
 
         given = 0
         while not given and len(self.fetches) < limits.PREFETCH_SEGMENTS:
@@ -490,8 +497,12 @@ class TaskRunner:
             return 0
         self._last_bundle += 1
         bundle = Bundle(self._last_bundle, work.stage, work.lo, work.hi, work.lo, held.arrived_s)
+        if work.hi - work.lo > 1:
+            bundle.expected_s = work.size * (stage.pace.per_task_s or 0.0)
         if stage.options.task_timeout_s:
             self.slots.timed.set()
+        elif stage.pace.largest > 1 and self._may_repeat(stage):
+            bundle.slow_us = self.tracer.lane.slow_us
         cpus = min(stage.needs.cpus, self.slots.total)
         # A worker's tasks share the objects that were stored with `grid.put`, and the worker checks
         # that no task has modified one. If the worker postpones that check and then finds a change,
@@ -505,6 +516,9 @@ class TaskRunner:
         if work.hi - work.lo > 1 or len(worker.bundles) > 1:
             self.slots.batched.set()
         return 1
+
+    def _may_repeat(self, stage: HeldStage) -> bool:
+        return stage.options.pure and not self.is_exclusive
 
     def may_last(self, worker: WorkerHandle) -> bool:
         """Return True if the worker is running a task that is not known to be short."""

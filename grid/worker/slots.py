@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from functools import reduce
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, ParamSpec, Protocol, TypeAlias
 
@@ -313,7 +314,7 @@ class Slots:
             elif _guarded(source, source.feed, demand):
                 self.runners.remove(source)
                 self.runners.append(source)
-                in_use[source.party] = source.in_use
+                in_use[source.party] = self._in_use_by(source.party)
                 needs_room |= demand.needs.memory_bytes > 0
                 if self.reservations.by_job and source.busy:
                     self.reservations.note_running(source.party)
@@ -345,6 +346,9 @@ class Slots:
             and not isinstance(runner_ahead, Reservations)
         ):
             _guarded(runner_ahead, runner_ahead.feed_ahead, waiting[0].needs)
+
+    def _in_use_by(self, party: Party) -> Resources:
+        return reduce(Resources.plus, [each.in_use for each in self.runners if each.party == party])
 
     def _add_reservations(self, queued: _Queued, in_use: dict[Party, Resources]) -> tuple[int, int]:
         """Add the granted reservations to `in_use`, and the pending ones to `queued`.

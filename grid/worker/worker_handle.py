@@ -55,6 +55,10 @@ class Bundle(msgspec.Struct):
     """The number of earlier runs of each of the tasks."""
     began_s: float | None = None
     """The time at which the bundle was sent, if its worker was idle."""
+    expected_s: float = 0.0
+    """The estimated run time of a bundle of several tasks, or 0."""
+    slow_us: int = 0
+    """The value for `wire.Run.slow_us`."""
 
 
 class WorkerKind(NamedTuple):
@@ -241,6 +245,8 @@ class WorkerHandle:
                 checks_late=checks_late,
                 stores_results=stores_results,
                 seed=options.seed,
+                expected_us=int(bundle.expected_s * 1e6),
+                slow_us=bundle.slow_us,
             ),
             data,
         )

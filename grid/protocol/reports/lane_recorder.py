@@ -168,6 +168,11 @@ class LaneRecorder:
 
     # ---- single tasks ----
 
+    @property
+    def slow_us(self) -> int:
+        """The time that a finished task must have taken to be kept."""
+        return self._slowest[0][0] if len(self._slowest) == SLOWEST_MAX else 0
+
     def add_task(self, task: Task) -> None:
         """Keep a task that has ended, if it is among the slowest or among the first failures."""
         self._changes += 1

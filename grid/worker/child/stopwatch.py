@@ -25,7 +25,11 @@ from grid.ipc import wire
 from grid.platform.processes import own_cpu_us
 
 SLOW_NS: Final = 20_000_000
-"""A task is slow if it takes this long."""
+SLOW_NS_MAX: Final = 500_000_000
+"""A task is slow if it takes `SLOW_NS`. The trace keeps only the slowest tasks, so once it is full,
+the peer raises that threshold (`wire.Run.slow_us`), at most to `SLOW_NS_MAX`. It does so only for
+short tasks that would run again after a crash, so those need no announcements either.
+"""
 ANNOUNCE_NS: Final = 200_000_000
 """The average interval between announcements of fast tasks, which keeps their cost near 0.1 %. It
 is `SLOW_NS` for tasks with a time limit, since those don't run again after they were killed.
@@ -63,8 +67,9 @@ class Stopwatch:
         self._read_ns = self._read_cpu_us = 0
         """The time of the last sample or other reading of the CPU time, and its result."""
         self._announce_at_ns = 0
-        self._was_slow = False
-        """True if the last task that was timed was slow, so that the next probably is too."""
+        self._slow_ns = SLOW_NS
+        self._was_slow = True
+        """True at first, and if the last timed task was slow, so that the next probably is too."""
 
     def open(self, run: wire.Run, describe: Callable[[int], str]) -> None:
         """Begin a bundle. `describe` returns the text of the arguments of one of its tasks."""
@@ -72,6 +77,7 @@ class Stopwatch:
         if run.timed and run.stage != self._run.stage:
             self._announce_at_ns = 0
         self._run, self._describe = run, describe
+        self._slow_ns = min(max(SLOW_NS, 1000 * run.slow_us), SLOW_NS_MAX)
 
     def close(self) -> None:
         """End the bundle, and drop all references to its arguments."""
@@ -84,7 +90,8 @@ class Stopwatch:
             now_ns, self._group = time.monotonic_ns(), range(first, first + count)
             if count == 1:
                 self._task = first
-                if self._was_slow or self._run.attempt or now_ns >= self._announce_at_ns:
+                is_due = now_ns >= self._announce_at_ns and not self._run.slow_us
+                if self._was_slow or self._run.attempt or is_due:
                     now_ns = self._announce(now_ns)
             elif not self._needs_samples.is_set():
                 self._needs_samples.set()
@@ -154,7 +161,7 @@ class Stopwatch:
                 # The peer reads the running task's age from the cell.
                 self._task, self._cell[1] = index, self._since_ns
             self._read_ns, self._read_cpu_us = now_ns, own_cpu_us()
-            if self._arguments is None and now_ns - self._since_ns >= SLOW_NS:
+            if self._arguments is None and now_ns - self._since_ns >= self._slow_ns:
                 self._tell(now_ns - self._since_ns)
 
     def _stop(self, end_ns: int, cpu_us: int = 0, error: str | None = None) -> None:
@@ -163,7 +170,7 @@ class Stopwatch:
         `error` is None unless the task has failed, and empty if the task's report will say why.
         """
         elapsed_ns = end_ns - self._since_ns
-        self._was_slow = elapsed_ns >= SLOW_NS
+        self._was_slow = elapsed_ns >= self._slow_ns
         if error is not None or self._was_slow:
             cpu_us = cpu_us or own_cpu_us()
             self._tell(

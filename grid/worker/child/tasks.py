@@ -117,13 +117,18 @@ class TaskLoop:
         warning_hooks.forward = self._warnings.add
         secrets = [setup.env[name] for name in setup.sealed]
         self._text = ArgumentText(secrets, setup.workdir if setup.code else "")
-        self.stopwatch = Stopwatch(cell, channel.send if setup.traces else None)
+        self.stopwatch = Stopwatch(cell, self._describe_task if setup.traces else None)
         self.session.trace_failure = self.stopwatch.fails
         self.reporter = _reporter_for(setup)(self.session, self.prints, self._files, self.stopwatch)
         self._tidy = Tidy(self.prints, touched)
         cache.reuses, cache.running_task = True, lambda: (cell[2], cell[0])
         SETUPS.running_task = lambda: self.session.task
         self._seeder.watch(lambda: self._seeder.of(self.session.seed_stage, self.session.task[1]))
+
+    def _describe_task(self, message: wire.Slow) -> None:
+        # The peer needs the description of an ended task only together with the task's report.
+        channel = self.session.channel
+        (channel.defer if message.has_ended else channel.send)(message)
 
     def claim(self, bundle: int) -> bool:
         """Show the peer that a bundle begins here. Return False if it has been recalled."""

@@ -47,9 +47,8 @@ RESULTS_MAX: Final = 4_096
 """The maximum number of ranges of results in one batch."""
 FAILURES_MAX: Final = 64
 """The most failed tasks in one batch. The limit is low because each may include a traceback."""
-COLLECTED_MAX: Final = 16
 COLLECTED_BYTES_MAX: Final = 4 << 10
-"""With this many ranges of results, or with one of this size, a batch's own bytes hardly count."""
+"""Beside a range of results of this size, a batch's own bytes hardly count."""
 TRACED_BYTES_MIN: Final = 16 << 10
 """Smaller batches are left out of the job's trace, since their time says nothing about the link."""
 
@@ -158,7 +157,7 @@ class CompletionQueue:
     @property
     def is_full(self) -> bool:
         """True if the next batch should not wait for further results."""
-        if self._failures or self._to_resend or len(self._results) >= COLLECTED_MAX:
+        if self._to_resend or len(self._failures) >= FAILURES_MAX:
             return True
         return any(payloads.size_of(each.body) > COLLECTED_BYTES_MAX for each in self._results)
 

@@ -80,8 +80,10 @@ if TYPE_CHECKING:
 RESENT_MAX: Final = 4
 """The most batches of results that are resent at once to a silent leader, oldest first."""
 COLLECTING_SHARE: Final = 0.25
-"""Among many helpers, results are collected for this share of the interval between heartbeats. That
-interval grows with the number of helpers, so the number of the leader's batches stays level.
+QUEUED_S_MAX: Final = 1.0
+"""Results are collected for `COLLECTING_SHARE` of the time that the queued tasks will take, up to
+`QUEUED_S_MAX`. Among many helpers, the interval between heartbeats takes the place of that time.
+It grows with their number, so the number of the leader's batches stays level.
 """
 STORED_BLOBS_MAX: Final = 4_096
 """The maximum number of blobs, stored here by tasks, that are reported to a new leader. If there
@@ -633,15 +635,20 @@ class RemoteScheduler:
             self._send_prints()
             self._post(batch)
             await trio.sleep(limits.COMPLETION_DELAY_S)
-            if self.is_crowded:
-                await self._collect_results()
+            await self._collect_results()
 
     async def _collect_results(self) -> None:
         """Let more results gather while tasks are queued here, so that they share a signature.
 
-        The stage can't end before those tasks, so the pause does not delay its end.
+        The stage can't end before those tasks, so the pause does not delay its end. A script may
+        wait for results before it makes more calls, so the pause is also short beside the queued
+        work, unless the leader has many helpers.
         """
-        with trio.move_on_after(COLLECTING_SHARE * self._interval_s):
+        pause_s = self._interval_s
+        if not self.is_crowded:
+            queued_s = self.runner.remaining_s() / max(1, self.runner.slots.total)
+            pause_s = min(QUEUED_S_MAX, queued_s)
+        with trio.move_on_after(COLLECTING_SHARE * pause_s):
             while self.runner.queue and self.runner.slots.working and not self.completions.is_full:
                 await self.completions.filled.park()
 

@@ -87,3 +87,10 @@ def test_announcements_are_limited_except_for_retries_and_after_slow_tasks(bench
     bench.alone(7, 0)
     bench.alone(8, 0)
     assert [each.index for each in bench.sent[-2:]] == [7, 8]
+
+
+def test_tasks_that_a_full_trace_would_drop_cost_no_message(bench: Bench) -> None:
+    bench.watch.open(wire.Run(1, 0, 0, 0, 0, 9999, slow_us=150_000), "({})".format)
+    for index, ms in enumerate([100] * 50 + [150]):
+        bench.alone(index, ms)
+    assert [(each.index, each.has_ended) for each in bench.sent] == [(0, False), (50, True)]
