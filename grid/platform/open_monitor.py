@@ -13,7 +13,8 @@
   in the numbers is the only trace of that. A process learns of it when it asks, with a call of its
   own, which also reveals a gap at the end (see `open_filter.was_interrupted`).
 
-The fork server serves all of a job's processes on this machine, so nothing here may block.
+The fork server serves all of a job's processes on this machine, so nothing here may wait for the
+peer or for the job's code.
 """
 
 from __future__ import annotations
@@ -82,6 +83,23 @@ class OpenMonitor:
         else:
             return False
         return True
+
+    def fork(self) -> int:
+        """Do what `os.fork` does, but return only when the child has closed the listeners.
+
+        The kernel refuses a process's wide filter while any copy of its narrow filter's listener
+        is open. Closing that listener here must therefore close the last copy.
+        """
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            pid = os.fork()
+            if pid == 0:
+                for listener in self._listeners:
+                    os.close(listener)
+            elif self._listeners:
+                theirs.close()
+                ours.recv(1)
+        return pid
 
     def filled(self, number: int) -> None:
         """Look again at the call for which the peer was asked under this number."""

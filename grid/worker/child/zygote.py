@@ -124,6 +124,8 @@ class Zygote:
                     with contextlib.suppress(BlockingIOError):
                         wake_read.recv(4096)
                     self._reap()
+                # An event may also be for a listener that was closed earlier in this round.
+                if fd != self._control.fileno():
                     continue
                 orders = self._orders.read()
                 if orders is None:
@@ -182,7 +184,7 @@ class Zygote:
                 _kill(pid)
             return None
         try:
-            pid = os.fork()
+            pid = self._opens.fork()
         except OSError as error:
             self._report(control.Forked(order.child, 0, f"can't fork: {error.strerror}"))
             pid = -1
