@@ -16,6 +16,7 @@ PROGRAMS = {
     "start": "benchmarks.start",
     "files": "benchmarks.files",
     "many-files": "benchmarks.many_files",
+    "many-slots": "benchmarks.many_slots.program",
     "limits": "benchmarks.limits",
     "scale": "benchmarks.scale",
     "shapes": "benchmarks.shapes",

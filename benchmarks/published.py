@@ -29,6 +29,7 @@ COMMANDS = {
     "tpch": "benchmarks data tpch --engines duckdb datafusion grid stages",
     "terasort": "benchmarks data terasort --gb 1 --engines grid sort",
     "commands": "benchmarks commands --only wc gzip",
+    "many-slots": "benchmarks many-slots --rounds 1",
     "new-values": "benchmarks new-values",
     "pool": "benchmarks pool",
     "sandbox": "benchmarks sandbox --rounds 3",

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from benchmarks.limits import main as limits
+from benchmarks.many_slots.program import main as many_slots
 from benchmarks.rivals.program import main as rivals
 from benchmarks.rivals.session import Failed, Session
 from benchmarks.shapes import main as shapes
@@ -86,3 +87,11 @@ def test_work_of_some_shape(tmp_path: Path) -> None:
     assert 0 < found["efficiency"] <= 1
     # The terms are the warm-up tasks, the tasks that call `map`, and their subtasks.
     assert sum(found["peers"].values()) == 40 + 20 + 400
+
+
+def test_many_slots(capsys: pytest.CaptureFixture[str]) -> None:
+    sizes = ["--helpers", "1", "--slots", "2", "--seconds", "1", "--failures", "20"]
+    many_slots([*sizes, "--rounds", "1", "--no-rivals"])
+    rows = [line.split() for line in capsys.readouterr().out.splitlines()[1:]]
+    assert [row[0] for row in rows] == ["sleep", "commands", "raise"]
+    assert all(0 < float(row[2].rstrip("%")) <= 100 for row in rows[:2])

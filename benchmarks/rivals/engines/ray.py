@@ -20,6 +20,17 @@ ADDRESS = "127.0.0.2"
 """A loopback address. Ray would replace 127.0.0.1 with the address of a network interface."""
 
 
+def import_ray() -> Any:
+    """Return the module `ray`, set up to send no statistics."""
+    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
+    # Otherwise Ray builds an environment when the benchmark was started with `uv run`.
+    os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
+    os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
+    import ray
+
+    return ray
+
+
 class Ray(Engine):
     """A local Ray cluster without a dashboard."""
 
@@ -60,12 +71,7 @@ class Ray(Engine):
         ray.init(address=self.nodes.address, log_to_driver=False, logging_level="ERROR")
 
     def _import(self) -> Any:
-        os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-        # Otherwise Ray builds an environment when the benchmark was started with `uv run`.
-        os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
-        os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
-        import ray
-
+        ray = import_ray()
         self.ray: Any = ray
         self.functions: dict[Any, Any] = {}
         self._pool: Any = None
