@@ -77,6 +77,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="run real peers with all the timeouts, second copies and progress lines that users have",
     )
+    parser.addoption(
+        "--slots", type=int, help="the slots of each real peer whose test names no number"
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if slots := config.getoption("slots"):
+        from tests.e2e import grids
+
+        grids.default_slots = slots
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -24,7 +24,7 @@ jobs:
       matrix:
         parts:
           - checks readme
-          - oldest fallbacks
+          - oldest fallbacks slots
           - training
           - lowest highest conda
           - tests:1/6

@@ -12,7 +12,6 @@ import errno
 import gc
 import logging
 import os
-import resource
 import signal
 import sys
 import time
@@ -30,13 +29,9 @@ from dht.supervision import contained
 from grid.ipc.answers.status import Ready, Status
 from grid.ipc.control_client import Client, ControlError, typed
 from grid.peer.home import NEVER, Home, JoinOptions
-from grid.platform import capacity
+from grid.platform import capacity, descriptors
 from grid.storage import trees
 
-DESCRIPTORS = 8192
-"""The limit on open files that the peer asks for. It leaves room for the largest allowed number of
-connections to other peers, and for several descriptors for each child process.
-"""
 YOUNG_OBJECTS_MAX = 7_000
 """The garbage collector runs after this many new objects, ten times Python's default. A job's
 records live as long as the job. Frequent collections would therefore free none of them, and would
@@ -128,7 +123,7 @@ def run_peer(home: Home, options: JoinOptions) -> None:
     handler = LogHandler(report)
     logger.addHandler(handler)
     logger.setLevel(handler.level)
-    raise_descriptor_limit()
+    descriptors.raise_limit()
     cores = capacity.allowed_cores()
     try:
         successor = _serve(home, options, report, None)
@@ -179,14 +174,6 @@ def _serve(
         return replace(fallback, failed_change=(why.code, why.message, why.hint)), None
     earlier = JoinOptions(until_s=options.until_s, invites=NEVER)
     return None if change is None else (change, earlier)
-
-
-def raise_descriptor_limit() -> None:
-    """Raise the soft limit on open files. The usual 1,024 is too low for a job on many machines."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(DESCRIPTORS, hard)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 async def _run(

@@ -29,6 +29,7 @@ import signal
 import socket
 import sys
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +40,7 @@ from dht.core.identity import PeerId
 from grid.ipc import script_header, wire
 from grid.ipc.errors import PackError
 from grid.ipc.temporary import TemporaryFolder
-from grid.platform import capacity, resources
+from grid.platform import capacity, descriptors, resources
 from grid.protocol import features
 from grid.protocol.job import JobId
 from grid.protocol.signed import StageOptions
@@ -117,6 +118,7 @@ async def _serve(
     folder: Path,
     nursery: trio.Nursery,
 ) -> None:
+    scripts_limit = descriptors.raise_limit()
     job = JobId(secrets.token_bytes(32))
     store = BlobStore(folder / "blobs", int(shutil.disk_usage(folder).free * STORE_SHARE))
     slots = await _start_slots(nursery)
@@ -146,6 +148,7 @@ async def _serve(
     environment = Environment.caller(
         origin["python"], origin["path"], origin["prefix"], origin["flags"], origin["started_with"]
     )
+    environment = replace(environment, open_files_max=scripts_limit)
     try:
         processes = await slots.pool.open_job(
             setup=setup, environment=environment, gpu_variables=gpu_variables
@@ -178,7 +181,7 @@ async def _serve(
     nursery.start_soon(scheduler.watch)
     broken = await serve_driver(driver, scheduler, place, nursery, extensions)
     if broken:
-        print(f"grid: {broken}", file=sys.stderr)
+        _tell(broken)
     runner.closed = True
     await processes.aclose()
 
@@ -188,7 +191,7 @@ async def _start_slots(nursery: trio.Nursery) -> Slots:
     pool = WorkerPool(keeps_spares=False)
     slots = Slots(
         pool,
-        int(os.environ.get("GRID_SLOTS") or capacity.cpus()),
+        descriptors.fit_slots(int(os.environ.get("GRID_SLOTS") or capacity.cpus()), _tell),
         memory_bytes=resources.machine_bytes()[0],
     )
     slots.tags = EveryTag()
@@ -235,17 +238,18 @@ def _defaults(options: dict[str, Any]) -> StageOptions:
 async def _offer_gpus_on_demand(scheduler: Scheduler, slots: Slots, nursery: trio.Nursery) -> None:
     """Offer this machine's GPUs as soon as the script's header or one of its calls asks for one."""
 
-    def tell(text: str) -> None:
-        print(f"grid: {text}", file=sys.stderr)
-
     async def answer(request: wire.Need, post: Post) -> None:
         if request.feature == features.GPUS:
-            await offer_local_gpus(scheduler, slots, tell)
+            await offer_local_gpus(scheduler, slots, _tell)
         allow_feature(request, post)
 
     scheduler.hooks = HelperHooks(need=lambda *request: nursery.start_soon(answer, *request))
     if scheduler.defaults.gpus:
-        await offer_local_gpus(scheduler, slots, tell)
+        await offer_local_gpus(scheduler, slots, _tell)
+
+
+def _tell(text: str) -> None:
+    print(f"grid: {text}", file=sys.stderr)
 
 
 def _print(terminal: bool, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:

@@ -9,6 +9,7 @@ without them. The callers are users' processes, the command line and the peer.
 - `features.py` detects the facilities, and has the switch that forces every fallback. Start here.
 - `activity.py` finds out whether a person is using the machine, and whether it is on battery.
 - `capacity.py` finds the cores and memory that this process may use.
+- `descriptors.py` raises the limit on open files, and fits the number of workers to it.
 - `executables.py` tells which machines can execute a compiled program.
 - `files.py` has operations on files and descriptors.
 - `firewall.py` finds the command that would open a port in this machine's firewall.

@@ -14,11 +14,11 @@ import trio
 from msgspec.structs import replace
 
 from cli.main import main
-from cli.peer_process.foreground import raise_descriptor_limit
 from dht.core.invite import Invite
 from dht.network import RealNetwork
 from grid.peer.home import Home
 from grid.peer.members.membership import enrol, identity_of
+from grid.platform import descriptors
 from tests import PATIENCE_S
 from tests.cli.conftest import Grid, error_line
 from tests.cli.test_submit import eventually, processes_of
@@ -195,13 +195,13 @@ def test_peer_may_have_more_files_open_than_usual() -> None:
     before = soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 256), hard))
-        raise_descriptor_limit()
+        descriptors.raise_limit()
         assert resource.getrlimit(resource.RLIMIT_NOFILE) == (
             hard if 0 <= hard < 8192 else 8192,
             hard,
         )
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-        raise_descriptor_limit()
+        descriptors.raise_limit()
         assert resource.getrlimit(resource.RLIMIT_NOFILE) == (hard, hard)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)

@@ -17,6 +17,7 @@ from typing import Literal
 import pytest
 
 from tests import PATIENCE_S
+from tests.e2e import grids
 from tests.e2e.cables import Cables
 from tests.e2e.cases import outcome  # noqa: F401 - the fixture `done`
 from tests.e2e.grids import Done, Grid, Peer, Run, until
@@ -128,7 +129,7 @@ def run(request: pytest.FixtureRequest, three: list[Peer]) -> Run:
             errors="surrogateescape",
             timeout=PATIENCE_S,
             check=False,
-            env=peer.environment(GRID_SLOTS="1"),
+            env=peer.environment(GRID_SLOTS=str(grids.default_slots)),
             cwd=peer.folder,
         )
         return Done(done.returncode, done.stdout, done.stderr)

@@ -33,6 +33,8 @@ PROGRESS = re.compile(
 """Matches the three kinds of lines that `cli.display.progress` prints only when time has passed: a
 running stage's bar, a slow stage's summary, and the reason why a job waits.
 """
+default_slots = 1
+"""The slots of a machine whose test names no number. `pytest --slots` sets it."""
 
 
 @dataclass(frozen=True)
@@ -103,11 +105,12 @@ class Peer:
 
     # ---- life ----
 
-    def start(self, *words: str, slots: int = 1, listen: str = "127.0.0.1:0") -> Peer:
+    def start(self, *words: str, slots: int | None = None, listen: str = "127.0.0.1:0") -> Peer:
         """Run `grid join`, and wait until the peer is ready.
 
         An empty `listen` leaves the address to the peer. Use that only in a network namespace.
         """
+        slots = default_slots if slots is None else slots
         command = [*self.wrapper, *PROGRAM, "join", "--json"]
         command += ["--listen", listen] if listen else []
         command += ["--slots", str(slots), "--name", self.home.name, *self._grid.options, *words]
@@ -274,11 +277,11 @@ class Grid:
         self.peers.append(peer)
         return peer
 
-    def found(self, *, slots: int = 1) -> Peer:
+    def found(self, *, slots: int | None = None) -> Peer:
         """Start a grid's first peer."""
         return self.home().start(slots=slots)
 
-    def join(self, through: Peer, *words: str, slots: int = 1) -> Peer:
+    def join(self, through: Peer, *words: str, slots: int | None = None) -> Peer:
         """Start another peer with an invite from the peer `through`."""
         return self.home().start(*words, through.invite, slots=slots)
 

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests import PATIENCE_S
+from tests.e2e import grids
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, until
 from tests.examples.harness import INSTALL_S, share_environments
@@ -185,7 +186,8 @@ def write_corpus(folder: Path, files: int, words: int) -> str:
 @pytest.mark.slow
 @pytest.mark.journey
 def test_word_count_over_shipped_files(three: list[Peer], gate: Gate) -> None:
-    expected = write_corpus(three[0].folder, files=40, words=1_000)
+    # The third peer is needed only if the files outnumber the slots.
+    expected = write_corpus(three[0].folder, files=36 + 4 * grids.default_slots, words=1_000)
     job = three[0].detached(WORDS, "--file", "corpus", *gate.options)
     work(gate, three[2])
     gate.open()

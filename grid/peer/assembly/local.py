@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 import random
 import shutil
 from collections.abc import Callable, Iterable
@@ -23,7 +24,7 @@ from grid.peer.offered import slots_of
 from grid.peer.owners import Owners
 from grid.peer.policy.trust import TrustList
 from grid.peer.wiring import Wiring
-from grid.platform import resources
+from grid.platform import descriptors, resources
 from grid.protocol.gossip.job_board import JobBoard
 from grid.storage.blobs.store import BlobStore
 from grid.worker.slots import Slots
@@ -31,6 +32,8 @@ from grid.worker.slots import Slots
 STORE_SHARE: Final = 0.5
 """The fraction of the disk's free space, measured at the start, that the blob store may use."""
 STORE_BYTES_MIN: Final = 1 << 30
+
+log = logging.getLogger(__name__)
 
 
 class Local:
@@ -57,7 +60,7 @@ class Local:
         self.names = Names(me, name, self.directory.machines)
         quota = max(STORE_BYTES_MIN, int(shutil.disk_usage(home.blobs).free * STORE_SHARE))
         self.store = BlobStore(home.blobs, quota)
-        total = slots_of(options)
+        total = descriptors.fit_slots(slots_of(options), log.warning)
         self.slots = Slots(
             machine.pool(keeps_spares=total > 0),
             total,

@@ -7,6 +7,7 @@ limits of processes that are already running are raised, but not lowered.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
@@ -18,7 +19,7 @@ from grid.ipc.answers.machines import Offer
 from grid.ipc.secrets import tags as own_tags
 from grid.peer.home import Home, JoinOptions
 from grid.peer.offered import Change, describe, slots_of, worker_bytes_of
-from grid.platform import resources
+from grid.platform import descriptors, resources
 from grid.worker.gpu_devices import parse_gpus
 
 if TYPE_CHECKING:
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
     from grid.peer.wiring import Wiring
     from grid.worker.stealing.helper import Helper
     from grid.worker.workspace import Services
+
+log = logging.getLogger(__name__)
 
 
 @dataclass
@@ -82,6 +85,7 @@ class Settings:
         slots.pool.reconfigure(memory_bytes, services.worker_bytes_max, keeps_spares=total > 0)
         slots.given_tags, slots.gpus.devices = frozenset(options.tags or ()), devices
         await self.secrets_changed()
+        total = descriptors.fit_slots(total, log.warning)
         slots.resize(total, memory_bytes or resources.machine_bytes()[0])
         self.tell_others()
         self.helper.offer_changed()

@@ -35,7 +35,7 @@ from typing import NoReturn
 
 from grid.ipc import frames
 from grid.ipc.wire import RESERVED_BYTES
-from grid.platform import files, open_filter, processes
+from grid.platform import descriptors, files, open_filter, processes
 from grid.platform.host import BOOT_CLOCK
 from grid.platform.open_monitor import OpenMonitor
 from grid.worker.child import orders as control
@@ -260,6 +260,8 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
     processes.set_mark(os.getpid())
     if order.memory_bytes_max:
         processes.limit_allocations(order.memory_bytes_max + RESERVED_BYTES)
+    if order.open_files_max:
+        descriptors.set_limit(order.open_files_max)
     open_filter.connect(kept["opens"])
     gc.enable()
     if order.role == "driver":

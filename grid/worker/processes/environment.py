@@ -127,6 +127,8 @@ class Environment:
     """
     conda: Prefix | None = None
     """The job's conda packages, whose programs come first on PATH."""
+    open_files_max: int = 0
+    """The soft limit on open files in the job's processes, or 0 if they inherit the peer's."""
 
     @property
     def is_conda(self) -> bool:

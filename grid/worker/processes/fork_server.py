@@ -82,12 +82,14 @@ class ForkServer:
         stderr: int,
         sandbox_spec: SandboxSpec | None,
         sandbox_info: wire.SandboxInfo | None,
+        open_files_max: int = 0,
     ) -> None:
         connection.setblocking(False)  # noqa: FBT003
         self._process = process
         self._socket = connection
         self._stderr = stderr
         self._stderr_output = b""
+        self._open_files_max = open_files_max
         self._last = 0
         self._forks: dict[int, tuple[trio.Event, list[orders.Forked]]] = {}
         self._on_exit: dict[int, Callable[[int | None], None]] = {}
@@ -119,6 +121,8 @@ class ForkServer:
     def start(cls, environment: Environment, sandbox_spec: SandboxSpec | None = None) -> ForkServer:
         """Start a zygote. Raises WorkerStartError."""
         ours, theirs = socket.socketpair()
+        # Each worker may cause an order at the same moment. The default buffer holds 278 orders.
+        ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, CHANNEL_BUFFER_BYTES)
         stderr = anonymous_file("stderr")
         argv, fds, sandbox_info = command(environment, theirs.fileno()), tuple[int, ...](), None
         starting = contextlib.ExitStack()
@@ -148,7 +152,7 @@ class ForkServer:
         finally:
             starting.close()
             theirs.close()
-        return cls(process, ours, stderr, sandbox_spec, sandbox_info)
+        return cls(process, ours, stderr, sandbox_spec, sandbox_info, environment.open_files_max)
 
     async def run(self) -> None:
         """Handle the zygote's reports until it exits. On cancellation, kill it and wait for it."""
@@ -206,7 +210,7 @@ class ForkServer:
         try:
             orders.send_order(
                 self._socket,
-                orders.Fork(number, role, tuple(fds), memory_bytes_max),
+                orders.Fork(number, role, tuple(fds), memory_bytes_max, self._open_files_max),
                 list(fds.values()),
             )
         except OSError as error:
