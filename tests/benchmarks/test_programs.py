@@ -89,6 +89,7 @@ def test_work_of_some_shape(tmp_path: Path) -> None:
     assert sum(found["peers"].values()) == 40 + 20 + 400
 
 
+@pytest.mark.full
 def test_many_slots(capsys: pytest.CaptureFixture[str]) -> None:
     sizes = ["--helpers", "1", "--slots", "2", "--seconds", "1", "--failures", "20"]
     many_slots([*sizes, "--rounds", "1", "--no-rivals"])
