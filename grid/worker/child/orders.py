@@ -33,6 +33,8 @@ class Fork(wire.Message, tag=1, frozen=True):
     fds: tuple[str, ...]
     # Zero means no limit.
     memory_bytes_max: int = 0
+    # Zero keeps the zygote's soft limit.
+    open_files_max: int = 0
 
 
 class Kill(wire.Message, tag=2, frozen=True):

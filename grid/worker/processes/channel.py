@@ -71,7 +71,7 @@ class ChildChannel:
         """
         self._out: deque[memoryview] = deque()
         self._out_waiting = trio.Event()
-        self._cell = cell
+        self._cell: mmap.mmap | bytearray | None = cell
         self._stages: dict[int, int] = {}
         """Maps the number of each unfinished bundle to its stage. A bundle is a batch of tasks that
         was sent to the child.
@@ -222,6 +222,12 @@ class ChildChannel:
         with memoryview(self._cell)[wire.PROGRESS.size :].cast("q") as numbers:
             numbers[0] = kept
             numbers[1] = last
+
+    def _release_cell(self) -> None:
+        """Replace a dead worker's progress cell with a copy, since a mapping holds a descriptor."""
+        if isinstance(self._cell, mmap.mmap):
+            with self._cell as mapping:
+                self._cell = bytearray(mapping)
 
     @property
     def closed(self) -> bool:

@@ -30,7 +30,7 @@ import trio
 
 from dht.supervision import Overseer, contained
 from grid.ipc import wire
-from grid.platform import capacity, executables, nvidia, progress, resources
+from grid.platform import capacity, descriptors, executables, nvidia, progress, resources
 from grid.platform.host import BOOT_CLOCK
 from grid.storage import trees
 from grid.worker.child import orders
@@ -65,6 +65,10 @@ RELIEF_S: Final = 1.0
 """The pause between two kills for lack of memory, which lets the first one take effect."""
 FILLS_MAX: Final = 1 << 14
 """The limit on a job's threads that wait for stubs. Beyond it, its processes are killed."""
+FORKS_MAX: Final = 4
+"""The number of a job's forks that may be under way. Each has descriptors in transit, and the
+kernel counts those of all of a user's processes against the sender's limit on open files.
+"""
 
 GpuVariables = Callable[[tuple[str, ...], bool], dict[str, str]]
 """Returns the variables which assign GPUs to a new process. It takes the process's leased devices,
@@ -298,6 +302,7 @@ class JobProcesses:
         self._servers: dict[bool, ForkServer] = {}
         """The job's normal fork server (key False), and its GPU server (key True) if it has one."""
         self._server_lock = trio.Lock()
+        self._forks = trio.CapacityLimiter(FORKS_MAX)
         self._closing = trio.Event()
         self._closed = trio.Event()
         self._nursery: trio.Nursery | None = None
@@ -480,7 +485,12 @@ class JobProcesses:
         assert self._nursery is not None, f"a {role} was started before its job was opened"
         self._roots += 1
         setup = with_root(setup, f"{role}-{self._roots}")
-        async with _open_child(role, fds) as (child, handed, pipes):
+        async with self._forks, _open_child(role, fds) as (child, handed, pipes):
+            if len(self._pool.children()) >= descriptors.children_max():
+                raise WorkerStartError(
+                    f"the limit of {descriptors.limit()} open files allows no further {role}: "
+                    f"{descriptors.ADVICE}"
+                )
             child.stack_file = StackFile(setup, self._setup.code)
             handed["stack"] = child.stack_file.fd
             number, pid = await server.fork(

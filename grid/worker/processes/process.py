@@ -164,4 +164,5 @@ class Child(ChildChannel):
     def on_exit(self, status: int | None) -> None:
         """Record that the process has exited. Called by the pool."""
         self.status = status
+        self._release_cell()
         self.exited.set()
