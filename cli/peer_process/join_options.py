@@ -14,6 +14,7 @@ from cli.errors import UsageError
 from dht.address import DEFAULT_PORT, format_address
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import format_size
+from grid.ipc.units import too_little_memory
 from grid.peer.home import (
     ALWAYS,
     ConfigError,
@@ -31,8 +32,6 @@ from grid.transport.codes.code import MistypedCode, ShortCode, resembles_code
 
 RELAY_BYTES_PER_S_MIN = 64 << 10
 """The lowest limit on relayed traffic. A lower one cuts the relayed machines off."""
-MEMORY_BYTES_MIN = 16 << 20
-"""The lowest useful value of `--memory`. An idle worker uses nearly this much."""
 ADVERTISED_MAX = 4
 """The limit on advertised addresses. It leaves room for the machine's own in the list that a peer
 offers to others.
@@ -127,11 +126,7 @@ def checked_memory(text: str, *, refuses: bool) -> int:
     if text == "all":
         return 0
     size = parse_size(text)
-    if size < MEMORY_BYTES_MIN:
-        problem = (
-            f"--memory {text} is {format_size(size)}, and tasks need at least "
-            f"{MEMORY_BYTES_MIN >> 20}M. For gigabytes, write a size such as 8G"
-        )
+    if problem := too_little_memory(size, f"--memory {text}"):
         if refuses:
             raise UsageError(problem)
         console.warn(problem)

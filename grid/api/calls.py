@@ -41,7 +41,7 @@ from grid.api.stages.dependent_map import DependentMap, has_futures
 from grid.api.stages.map_stage import MapStage
 from grid.api.stages.submit_stage import GridFuture, SubmitStage
 from grid.ipc import segment_format, wire
-from grid.ipc.units import checked_gpus, parse_size
+from grid.ipc.units import checked_gpus, parse_size, too_little_memory
 
 if TYPE_CHECKING:
     from grid.api.actors.handles import Actor
@@ -109,6 +109,8 @@ def options(
     memory_bytes = parse_size(memory) if isinstance(memory, str) else memory
     if memory_bytes is not None and memory_bytes <= 0:
         raise ValueError("memory must be more than 0 bytes")
+    if problem := too_little_memory(memory_bytes, f"memory={memory!r}"):
+        warn(problem)
     if gpus is not None:
         gpus = checked_gpus(gpus)
     made = Options(wire.Options(retries, task_timeout, cpus, memory_bytes, tuple(tags), pure, gpus))

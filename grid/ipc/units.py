@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import re
 
+from grid.ipc.phrases import format_size
+
+MEMORY_BYTES_MIN = 16 << 20
+"""The lowest useful amount of memory. An idle worker uses nearly this much."""
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)(?:i?b)?", re.IGNORECASE)
 _POWERS = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4}
 _DURATION = re.compile(r"(?:(\d+(?:\.\d+)?)(ms|s|m|h|d|w)?)", re.IGNORECASE)
@@ -35,6 +39,16 @@ def parse_size(text: str) -> int:
     if not 0 < size < BYTES_MAX:
         raise ValueError(f"{text!r} is not a size: write a number with a unit, such as 512M or 4G")
     return size
+
+
+def too_little_memory(size: int | None, name: str = "the tasks' --memory") -> str:
+    """Return a message if an amount of memory is so small that its unit must be missing, or ""."""
+    if not size or size >= MEMORY_BYTES_MIN:
+        return ""
+    return (
+        f"{name} is {format_size(size)}, and tasks need at least {MEMORY_BYTES_MIN >> 20}M. "
+        "For gigabytes, write a size such as 8G"
+    )
 
 
 def parse_duration(text: str) -> float:

@@ -33,7 +33,7 @@ from dht.core.membership import Membership, Role
 from grid.ipc import release, script_header
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import format_size
-from grid.ipc.units import checked_gpus
+from grid.ipc.units import checked_gpus, too_little_memory
 from grid.peer.asking import for_each
 from grid.peer.members.profile import user
 from grid.peer.params import bad_request
@@ -219,8 +219,10 @@ class Submissions:
         return spec, sign_spec(spec, self.membership.identity, self.membership.chain), blobs, key
 
     def notes(self, spec: JobSpec) -> list[str]:
-        """Return notes for the submitter about machines that refuse the job or lack a sandbox."""
+        """Return notes for the submitter about what may keep the job from running safely."""
         notes = [reason.text for reason in self.access.explain(spec)]
+        if problem := too_little_memory(spec.options.memory_bytes):
+            notes.append(problem)
         hellos = filter(None, map(self.mesh.hello, self.mesh.connected()))
         if older := sorted(each.name for each in hellos if features.FLOOR not in each.features):
             notes.append(release.floor_advice(older))
