@@ -71,7 +71,7 @@ def lower(pid: int) -> bool:
 
 @functools.cache
 def _session_nice() -> int:
-    # Counting the cores reads several files, and `lower` is called for every worker repeatedly.
+    # Counting the cores reads the table of mounts, which is too slow to repeat for every worker.
     return min(NICE_MAX, round(math.log(capacity.cpus() / SESSIONS_WEIGHT, NICE_STEP)))
 
 

@@ -23,6 +23,7 @@ from grid.platform.features import HAS_PROC, read_kernel_file
 PROCESSES_MAX: Final = 256
 """The most processes that are counted in one tree, so that a fork bomb can't stall the peer."""
 _NUMBER: Final = re.compile(rb"^(\w+):\s+(\d+)", re.MULTILINE)
+_RESIDENT: Final = re.compile(rb"\nRss(?:Anon|Shmem):\s+(\d+)")
 
 
 def machine_bytes() -> tuple[int, int]:
@@ -84,15 +85,7 @@ def own_bytes(pid: int) -> int:
     them separately.
     """
     if HAS_PROC:
-        lines = read_kernel_file(f"/proc/{pid}/status").splitlines()
-        return (
-            sum(
-                int(line.split()[1])
-                for line in lines
-                if line.startswith((b"RssAnon:", b"RssShmem:"))
-            )
-            << 10
-        )
+        return sum(map(int, _RESIDENT.findall(read_kernel_file(f"/proc/{pid}/status")))) << 10
     with suppress(psutil.Error):
         memory = psutil.Process(pid).memory_info()
         return int(memory.rss - getattr(memory, "shared", 0))

@@ -38,7 +38,9 @@ def keep_low(nursery: trio.Nursery, pid: int, exited: trio.Event) -> None:
 async def _follow(pid: int, exited: trio.Event) -> None:
     backoff = Backoff(LOOK_S_MIN, LOOK_S_MAX)
     while True:
-        with trio.move_on_after(backoff.take()):
+        # All workers are looked at in the same moment, because waking up costs more than a look.
+        pause_s = backoff.take()
+        with trio.move_on_at(round(trio.current_time() / pause_s + 1) * pause_s):
             await exited.wait()
         if exited.is_set():
             return

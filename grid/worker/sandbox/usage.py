@@ -57,7 +57,7 @@ def read(path: str | Path) -> bytes:
 
 def total(path: str | Path, *keys: bytes) -> int:
     """Return the sum of the values of `keys` in a file of "key: number" or "key number" lines."""
-    return sum(int(number) for key, number in _NUMBER.findall(read(path)) if key in keys)
+    return sum(map(int, re.findall(rb"\n(?:%b):?\s+(\d+)" % b"|".join(keys), b"\n" + read(path))))
 
 
 def threads_below(root: int, count_max: int) -> Threads:
@@ -241,6 +241,11 @@ def free_bytes(folder: Path) -> tuple[int, int]:
     """
     status = os.statvfs(folder)
     return status.f_bavail * status.f_frsize, status.f_favail * FILE_BYTES_MIN
+
+
+def running_on_machine() -> int:
+    """Return the number of all the machine's threads that are running or waiting for a core."""
+    return total("/proc/stat", b"procs_running")
 
 
 def running(threads: Threads) -> int:
