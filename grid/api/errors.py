@@ -38,7 +38,7 @@ class TaskTimeout(TaskError, TimeoutError):
 
 
 class MemoryExceeded(TaskError, MemoryError):
-    """The task used more memory than its limit allows."""
+    """The task used more memory than it had asked for, or than its machine has for it."""
 
 
 class UnpicklableResult(TaskError, TypeError):

@@ -54,7 +54,7 @@ def slots_of(options: JoinOptions) -> int:
 
 
 def worker_bytes_of(options: JoinOptions) -> int:
-    """Return the memory limit of a worker whose tasks declare none, or 0 for no limit."""
+    """Return one slot's share of `--memory`, or 0 if that is not set."""
     return (options.memory_bytes or 0) // max(1, slots_of(options))
 
 

@@ -15,6 +15,7 @@ the submitted calls of one function. A *blob* is a file that is named by the has
 - `runner.py` gives one job's queued tasks to its worker processes.
 - `recall.py` takes tasks back from a worker that is busy with a slow one.
 - `room.py` holds tasks back while the disk has no room for their output files.
+- `throttle.py` runs fewer tasks at once if they don't fit into memory together.
 - `supervisor.py` starts those workers and handles their results and deaths. `worker_handle.py`
   holds the state of one worker.
 - `slots.py` shares the machine's capacity between owners and jobs, by the rules in `sharing/`.

@@ -68,7 +68,7 @@ class SimChild:
         self.status: int | None = None
         self.why = ""
         self.root = ""
-        self.memory_bytes_max = self.used_bytes = self.shared_bytes = 0
+        self.memory_bytes_max = self.used_bytes = self.shared_bytes = self.charged_bytes = 0
         self.cell = (-1, 0)
         self.begun = -1
         self.recalled = (0, 0)

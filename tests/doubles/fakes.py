@@ -57,7 +57,8 @@ class FakeChild:
         """The last bundle that was begun. By default, no task can be taken back."""
         self.recalled = (0, 0)
         self.lingers = False
-        self.used_bytes = self.shared_bytes = 0
+        self.used_bytes = self.shared_bytes = self.memory_bytes_max = 0
+        self.machine, self.offer_bytes = "desk", 1 << 60
         self._said: deque[tuple[Any, bytes]] = deque()
         self._news = trio.Event()
         self._ended = False
@@ -74,6 +75,13 @@ class FakeChild:
                 return
             self._news = trio.Event()
             await self._news.wait()
+
+    @property
+    def charged_bytes(self) -> int:
+        return self.used_bytes
+
+    def explain_memory(self) -> str:
+        return f"it used {self.used_bytes} bytes"
 
     def limit_memory(self, size: int) -> None:
         self.memory_bytes_max = size

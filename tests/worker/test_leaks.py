@@ -77,18 +77,6 @@ async def test_task_keeps_its_slot_until_the_fresh_worker_is_ready(
     assert len(place.children[1].runs) == place.runner.busy == (0 if dropped else 1)
 
 
-@pytest.mark.parametrize("reused", [True, False])
-def test_many_small_leaks_end_workers_and_not_the_job(tmp_path: Path, reused: bool) -> None:
-    workers = [
-        Mock(role="worker", reused=reused, used_bytes=(60 + number) * MIB) for number in range(16)
-    ]
-    watching = watch.Watch(
-        watch.Limits("desk", memory_bytes=768 * MIB), Mock(children=workers), tmp_path
-    )
-    assert watching._relieve(56 * MIB) == reused
-    assert [worker for worker in workers if worker.kill.called] == (workers[12:] if reused else [])
-
-
 def test_kill_by_the_cgroup_ends_the_job_unless_a_worker_answers_for_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,6 +25,12 @@ pytestmark = pytest.mark.slow
 LIMIT = 200 << 20
 
 
+@pytest.fixture
+async def pool(pool: WorkerPool) -> WorkerPool:
+    pool.offer_bytes = LIMIT
+    return pool
+
+
 async def test_greedy_task_gets_a_memory_error(pool: WorkerPool, setup: wire.Setup) -> None:
     with trio.fail_after(PATIENCE_S):
         job = await pool.open_job(setup=setup, memory_bytes_max=LIMIT)

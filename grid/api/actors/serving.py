@@ -69,6 +69,8 @@ def serve(
     assert session.slot is not None, "an actor runs outside a worker"
     server = session.actor_server = _Server(session, stateless)
     try:
+        # Even an actor that keeps its slot must not count as a task when memory is short.
+        session.send(wire.Waiting(blocked=False, keeps_memory=True))
         start = server.begin()
         with contextlib.nullcontext() if keeps_slot else session.slot.free(keeps_memory=True):
             server.build(start, factory, wire.Parcel(data, blobs))

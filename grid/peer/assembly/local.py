@@ -68,6 +68,8 @@ class Local:
             options.memory_bytes or resources.machine_bytes()[0],
             gpus,
         )
+        if options.memory_bytes:
+            self.slots.pool.offer_bytes = options.memory_bytes
         self.jobs = JobRegistry(
             home.jobs,
             me,

@@ -50,16 +50,17 @@ from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.spares import SpareKinds, Spares, without_sandbox
 from grid.worker.processes.stacks import StackFile
 from grid.worker.processes.watch import POLL_S, LimitError, Watch, next_poll, shrink
+from grid.worker.sharing import memory
 
 __all__ = ["Child", "ChildGone", "JobProcesses", "WorkerPool", "WorkerStartError"]
 
 RECOUNT_S_MAX: Final = 5.0
-"""The longest pause between two exact measurements of a worker (see `WorkerPool._recount`)."""
+"""The time for which an exact measurement of a child is trusted (see `Child.recount`)."""
 GROWTH_BYTES_MIN: Final = 1 << 20
 """Children that have grown by more than this since the last measurement are measured again soon."""
 AVAILABLE_SHARE_MIN: Final = 0.04
-"""The fraction of the machine's memory that must stay available. If less is available, the pool
-kills the largest child, because the kernel might otherwise kill the peer.
+"""The fraction of the machine's memory that must stay available. If stopping tasks doesn't free
+that much, the pool kills the largest child, because the kernel might otherwise kill the peer.
 """
 RELIEF_S: Final = 1.0
 """The pause between two kills for lack of memory, which lets the first one take effect."""
@@ -80,10 +81,14 @@ class WorkerPool:
     """The owner of all jobs' processes on this machine."""
 
     def __init__(self, *, keeps_spares: bool = True) -> None:
+        self.offer_bytes = capacity.memory_bytes()
+        """The memory that all workers together may use. A peer with `--memory` assigns it."""
         self.spares = Spares(self.start_server, keeps_spares)
         self._compiled = False
-        self._recounted: set[Child] = set()
-        self._recounts = trio.CapacityLimiter(4)
+        self._recounted_s = 0.0
+        self._in_thread = functools.partial(
+            trio.to_thread.run_sync, abandon_on_cancel=True, limiter=trio.CapacityLimiter(4)
+        )
         self._jobs: set[JobProcesses] = set()
         self._nursery: trio.Nursery | None = None
         self._parts: Overseer
@@ -122,7 +127,7 @@ class WorkerPool:
         """Start a job's fork server, and return the object that starts the job's processes.
 
         `setup` is the first message to each worker. Without an `environment`, the job has only the
-        standard library. `memory_bytes_max` is the default memory limit of each worker.
+        standard library. `memory_bytes_max` is one slot's share of the machine's `--memory`.
         `sandbox_spec` describes the sandbox, and `spare` is a fork server that is already running
         in that sandbox.
 
@@ -158,6 +163,7 @@ class WorkerPool:
     def reconfigure(self, memory_bytes: int, worker_bytes_max: int, keeps_spares: bool) -> None:
         """Follow a change of the machine's settings. See `JobProcesses.allow_memory`."""
         self.spares.renew(keeps_spares)
+        self.offer_bytes = memory_bytes or capacity.memory_bytes()
         for job in self._jobs:
             job.allow_memory(memory_bytes, worker_bytes_max)
 
@@ -184,71 +190,54 @@ class WorkerPool:
     async def _watch_memory(self, on_measured: Callable[[int, int], int]) -> None:
         """Kill each child that exceeds its memory limit.
 
-        If the machine itself runs short of memory, and no idle worker can make room, kill the
+        If the machine itself runs short of memory, and `on_measured` can't make room, kill the
         largest child.
         """
-        total, _ = resources.machine_bytes()
         # A container or a batch system may allow less than the machine has.
-        allowed = min(total, capacity.memory_bytes())
+        total = min(resources.machine_bytes()[0], capacity.memory_bytes())
         killed_at_s = -RELIEF_S
         room, used = 0, 0
         while True:
             await next_poll(room)
             began_s = trio.current_time()
             children = self.children()
-            sizes = {child: child.rss_bytes() for child in children}
-            for child, size in sizes.items():
-                # If a child is being killed, keep its last measured size to show to the user.
-                if not child.why:
-                    child.used_bytes = size
-                if not child.exceeds(size):
-                    continue
-                if child.exceeds(resources.own_bytes(child.pid)):
+            for child in children:
+                child.measure()
+            await self._recount(children, total)
+            for child in children:
+                if child.exceeds():
                     child.kill("memory")
-                elif child not in self._recounted:
-                    self._recounted.add(child)
-                    self._parts.start_soon(self._recount, child)
-            _, available = resources.machine_bytes()
-            now = trio.current_time()
-            before, used = used, sum(sizes.values())
-            left = available if allowed == total else min(available, allowed - used)
+            now, children = trio.current_time(), self.children()
+            before, used = used, sum(child.charged_bytes for child in children)
+            left = min(resources.machine_bytes()[1], total - used)
+            room = min(left, self.offer_bytes - used)
             # The job's trace needs many samples of memory that grows.
-            has_limits = any(child.memory_bytes_max for child in children)
-            room = 0 if has_limits or used - before > GROWTH_BYTES_MIN else left
-            available += on_measured(allowed, left)
-            if sizes and available < AVAILABLE_SHARE_MIN * total and now - killed_at_s > RELIEF_S:
+            if used - before > GROWTH_BYTES_MIN or any(each.memory_bytes_max for each in children):
+                room = 0
+            releasing = on_measured(total, left)
+            left += releasing
+            if children and left < AVAILABLE_SHARE_MIN * total and now - killed_at_s > RELIEF_S:
                 killed_at_s = now
                 # Prefer to kill a worker. Its tasks can run again, but the job depends on its
                 # driver.
-                max(sizes, key=lambda child: (child.role == "worker", sizes[child])).kill("memory")
-            # Spend at most a twentieth of a core on measuring, however many children there are.
-            await trio.sleep(max(0.0, 20 * (now - began_s) - POLL_S))
+                largest = max(children, key=lambda each: (each.role == "worker", each.used_bytes))
+                largest.kill("memory")
+            # Pause after a slow measurement, unless room is being made for tasks that may grow.
+            if not releasing:
+                await trio.sleep(max(0.0, min(20 * (now - began_s), RELIEF_S) - POLL_S))
 
-    async def _recount(self, child: Child) -> None:
-        """Measure a worker exactly, and kill it if it is still over its limit.
-
-        A worker and its subprocesses may share a page of memory. The quick measurement in
-        `_watch_memory` counts that page once per process. This slow measurement counts the page
-        only once.
-        """
-
-        # Measure twice, because a new subprocess briefly seems to use all of its parent's
-        # memory.
-        def exceeds() -> bool:
-            return all(
-                child.exceeds(sum(resources.proportional_bytes(list(resources.tree(child.pid)))))
-                for _ in range(2)
-            )
-
-        began_s = trio.current_time()
-        try:
-            if await trio.to_thread.run_sync(
-                exceeds, limiter=self._recounts, abandon_on_cancel=True
-            ):
-                child.kill("memory")
-            await trio.sleep(min(RECOUNT_S_MAX, 50 * (trio.current_time() - began_s)))
-        finally:
-            self._recounted.remove(child)
+    async def _recount(self, children: list[Child], total_bytes: int) -> None:
+        """Measure those children exactly that seem to be over a limit, alone or together."""
+        if trio.current_time() - self._recounted_s > RECOUNT_S_MAX:
+            self._recounted_s = trio.current_time()
+            for child in children:
+                child.overcount_bytes = 0
+        used = sum(child.charged_bytes for child in children)
+        is_short = used > min(self.offer_bytes, (1 - memory.AVAILABLE_SHARE_MIN) * total_bytes)
+        async with trio.open_nursery() as nursery:
+            for child in children:
+                if is_short or child.exceeds():
+                    nursery.start_soon(self._in_thread, child.recount)
 
 
 class JobProcesses:
@@ -278,9 +267,10 @@ class JobProcesses:
 
         `open_workspace` assigns it, and the leader's `JobRun` replaces it.
         """
-        self.free_idle: Callable[[int], bool] = lambda size: False
-        """A callback that ends the job's idle workers to free this many bytes. It returns True if
-        they held enough. `open_workspace` assigns it, because the runner is built on this object.
+        self.relieve: Callable[[int], bool] = lambda size: False
+        """A callback that frees this many bytes of the job's memory (see `Throttle.relieve`).
+
+        `open_workspace` assigns it, because the runner is built on this object.
         """
         self.fill: Callable[[Path, bool], Awaitable[None]] | None = None
         """A callback that fills a stub, or closes the workspace (see `Filler.fill`).
@@ -291,7 +281,7 @@ class JobProcesses:
         self._expiry: orders.Expire | None = None
         self._exceeded = ""
         self._watch = (
-            Watch(sandbox_spec.limits, self, sandbox_spec.folder, lambda size: self.free_idle(size))
+            Watch(sandbox_spec.limits, self, sandbox_spec.folder, lambda size: self.relieve(size))
             if sandbox_spec and sandbox_spec.limits
             else None
         )
@@ -333,7 +323,7 @@ class JobProcesses:
                 child.printed = lambda message, data: None
             # The callbacks are reset because their references would otherwise keep all of the job's
             # data in memory.
-            self.free_idle = lambda size: False
+            self.relieve = lambda size: False
             self.on_exceeded = lambda error: None
             self.fill = None
             self._watching.cancel()
@@ -364,7 +354,7 @@ class JobProcesses:
         return [server.pid for server in self._servers.values() if not server.gone.is_set()]
 
     def allow_memory(self, memory_bytes: int, worker_bytes_max: int) -> None:
-        """Set the memory limit of the job, and the default limit of a worker. Zero means none.
+        """Set the memory limit of the job, and one slot's share of it. Zero means none.
 
         A lower limit applies only to new workers, because it could kill what is already running.
         """
@@ -372,7 +362,8 @@ class JobProcesses:
         if self._watch is not None:
             self._watch.raise_memory(memory_bytes)
         for child in self.children:
-            child.raise_default_memory(worker_bytes_max)
+            if child.role == "worker":
+                child.offer_bytes = max(child.offer_bytes, self._pool.offer_bytes)
 
     def expire_after(self, seconds: float) -> None:
         """Have the fork servers kill the job's processes then, unless this is called again."""
@@ -503,7 +494,7 @@ class JobProcesses:
             if self._closing.is_set():
                 raise WorkerStartError("the job's processes are closed")
             child.root = setup.code
-            child.memory_bytes_max = child.memory_bytes_default = memory_bytes_max
+            child.machine, child.share_bytes = setup.name, memory_bytes_max
             child.on_fork(pid, functools.partial(server.kill, number))
             self._opened = [other for other in self._opened if not other.closed] + [child]
             if not child.exited.is_set():
@@ -515,6 +506,7 @@ class JobProcesses:
             # The driver keeps the normal priority, because all machines may be waiting for it.
             if role == "worker":
                 keep_low(self._nursery, pid, child.exited)
+                child.offer_bytes = self._pool.offer_bytes
         try:
             await self._handshake(
                 child, msgspec.structs.replace(setup, role=role, sandbox=server.sandbox_info)

@@ -17,6 +17,7 @@ from typing import Final
 
 import trio
 
+from grid.ipc.phrases import format_limit, format_size
 from grid.ipc.wire import RESERVED_BYTES, DumpStack, LimitMemory
 from grid.platform import processes, resources
 from grid.protocol.reports.stacks import Thread
@@ -27,6 +28,7 @@ from grid.worker.processes.stacks import StackFile
 STACK_S: Final = 1.0
 """The time that a process has to write its stack, after a message and again after a signal."""
 STACK_POLL_S: Final = 0.02
+MEMORY_OPTION: Final = "grid submit --memory SIZE or grid.options(memory=...)"
 
 
 class Child(ChildChannel):
@@ -44,16 +46,18 @@ class Child(ChildChannel):
         """The reason that was passed to `kill`, such as "memory", or "" if we did not kill it."""
         self.root = ""
         """The path of the process's private copy of the job's files, or "" if it has none."""
-        self.memory_bytes_max = self.memory_bytes_default = 0
-        """The current memory limit, and the limit for tasks that declare none. Zero means no
-        limit.
-        """
+        self.machine = ""
+        """The name of this machine, for messages."""
+        self.memory_bytes_max = 0
+        """The memory that the current task has declared, or 0."""
+        self.offer_bytes = 0
+        """The limit for a task that declares none: all that the machine offers. A driver has 0."""
+        self.share_bytes = 0
+        """One slot's share of the machine's `--memory`, or 0. SQL tasks plan with this much."""
         self.used_bytes = 0
         """The process's memory at the last measurement."""
-        self.reused = False
-        """True if the process has received several tasks. Its memory use may then include leaks
-        from earlier tasks.
-        """
+        self.overcount_bytes = 0
+        """The part of `used_bytes` that other processes account for, if `recount` ran lately."""
         self.shared_bytes = 0
         """The number of bytes of the driver's shared memory that this process has mapped. These
         bytes don't count against the process's memory limit.
@@ -68,6 +72,28 @@ class Child(ChildChannel):
         """Measure the resident memory of the process and its descendants, without mapped files."""
         return 0 if self.exited.is_set() else resources.tree_bytes(self.pid)
 
+    def measure(self) -> None:
+        """Update `used_bytes`. A process that is being killed keeps its size, for the user."""
+        if not self.why:
+            before, self.used_bytes = self.used_bytes, self.rss_bytes()
+            if self.used_bytes < before:
+                self.overcount_bytes = 0
+
+    def recount(self) -> None:
+        """Update `overcount_bytes`. This is slow, so call it in a thread.
+
+        `measure` counts a page once for each process that shares it, as after a fork.
+        """
+        # Measure twice, because a new subprocess briefly seems to use all of its parent's memory.
+        exact = min(sum(resources.proportional_bytes(resources.tree(self.pid))) for _ in range(2))
+        if not self.why:
+            self.overcount_bytes = max(0, self.used_bytes - exact)
+
+    @property
+    def charged_bytes(self) -> int:
+        """The measured memory that counts against the limits."""
+        return max(0, self.used_bytes - self.overcount_bytes - self.shared_bytes)
+
     def has_descendants(self) -> bool:
         """Return True if a process that this one has started still exists, even as an orphan."""
         if len([*resources.tree(self.pid)]) > 1:
@@ -77,29 +103,33 @@ class Child(ChildChannel):
         return any(pid != self.pid and processes.mark_of(pid) == mark for pid in adopted)
 
     def limit_memory(self, size: int) -> None:
-        """Limit the process's next tasks to `size` bytes. A `size` of 0 restores the default limit.
+        """Limit the process's next tasks to `size` bytes, or to the machine's offer if it is 0.
 
         The pool enforces the limit by measuring the process and its descendants. In addition, the
         process asks the kernel to refuse allocations above `size`. If `size` is 0, the kernel's
-        limit is the default limit plus `RESERVED_BYTES`, or none if there is no default limit.
-        `RESERVED_BYTES` is a margin for address space that is reserved but never used.
+        limit only tells the process its share, because `RESERVED_BYTES` puts it out of reach.
         """
-        self.memory_bytes_max = size or self.memory_bytes_default
-        default = self.memory_bytes_default + RESERVED_BYTES if self.memory_bytes_default else 0
+        self.memory_bytes_max = size
+        default = self.share_bytes + RESERVED_BYTES if self.share_bytes else 0
         with contextlib.suppress(ChildGone):
             self.post(LimitMemory(size or default))
 
-    def raise_default_memory(self, size: int) -> None:
-        """Raise the limit for tasks that declare none to `size`, or remove it if `size` is 0."""
-        before = self.memory_bytes_default
-        if before and not 0 < size <= before:
-            self.memory_bytes_default = size
-            if self.memory_bytes_max == before:
-                self.limit_memory(0)
+    def exceeds(self) -> bool:
+        """Return True if the measured memory is over the process's limit."""
+        return 0 < (self.memory_bytes_max or self.offer_bytes) < self.charged_bytes
 
-    def exceeds(self, size: int) -> bool:
-        """Return True if a measured memory use of `size` bytes is over the process's limit."""
-        return 0 < self.memory_bytes_max < size - self.shared_bytes
+    def explain_memory(self) -> str:
+        """Return the use, the limit and the remedy for a task that was killed for its memory."""
+        used = f"it used {format_size(self.charged_bytes)}"
+        if self.memory_bytes_max and self.exceeds():
+            limit = format_limit(self.memory_bytes_max)
+            return f"{used}, and had asked for {limit}. Ask for more with {MEMORY_OPTION}"
+        limit = f"{self.machine} offers {format_limit(self.offer_bytes)}"
+        if not self.exceeds():
+            limit += ", of which no more was free"
+        if self.share_bytes:
+            return f"{used}, and {limit}. To allow more there, use grid set --memory SIZE"
+        return f"{used}, and {limit}. Ask for a larger machine with {MEMORY_OPTION}"
 
     def kill(self, reason: str = "killed") -> None:
         """Send SIGKILL to the process and its descendants, without waiting.

@@ -186,7 +186,7 @@ class Watched(Protocol):
 class Watch:
     """The monitor of one job's processes. `folder` contains all files that they can write.
 
-    `free_idle` ends idle workers to free a number of bytes, and returns True if that succeeded.
+    `free` ends idle workers or stops tasks to free a number of bytes. It returns False if it can't.
     """
 
     def __init__(
@@ -194,9 +194,9 @@ class Watch:
         limits: Limits,
         watched: Watched,
         folder: Path,
-        free_idle: Callable[[int], bool] = lambda size: False,
+        free: Callable[[int], bool] = lambda size: False,
     ) -> None:
-        self._free_idle = free_idle
+        self._free_memory = free
         self._limits = limits
         self._watched = watched
         self._folder = folder
@@ -344,7 +344,7 @@ class Watch:
             is_safe = at_most <= self._memory_max and not short and counted == self._threads
             if is_safe and trio.current_time() < due_s:
                 continue
-            counted = self._threads
+            counted, children = self._threads, set(self._watched.children)
             used, pause_s = await self._in_thread(self._memory, 0 if short else self._memory_max)
             at_most = used.size
             due_s = self._due_s(pause_s, self._memory_max - at_most, RECOUNT_S) - POLL_S_MAX
@@ -352,9 +352,13 @@ class Watch:
                 relieved_s = math.inf
                 if short and not used.exact and sum(usage.ownerless_bytes()) > total // 4:
                     self._make_room()
-            elif relieved_s == math.inf and self._relieve(used.size - self._memory_max):
+                continue
+            if not children.issubset(self._watched.children):
+                # The measurement may include a process that has exited since.
+                relieved_s = min(relieved_s, trio.current_time())
+            elif self._relieve(used.size - self._memory_max):
                 relieved_s = trio.current_time()
-            elif not 0 <= trio.current_time() - relieved_s < RELIEF_S:
+            if not 0 <= trio.current_time() - relieved_s < RELIEF_S:
                 raise self._memory_error()
 
     def _memory(self, exact_above: int) -> usage.Used:
@@ -413,25 +417,18 @@ class Watch:
     def _relieve(self, excess_bytes: int) -> bool:
         """Kill some workers if that frees enough memory to save the job, and return True if so.
 
-        Idle workers go first. Next, one large worker is preferred. If there is none, many workers
-        may each have leaked a little. Workers that have run several tasks are then killed, largest
-        first, and their current tasks run again in fresh workers.
+        If no worker is idle and no task may be stopped, a large worker's task fails.
         """
-        least = max(excess_bytes, self._memory_max // 4)
-        # A job that is still growing would be over its limit again at once if we freed only the
-        # excess, so all idle workers end unless they hold more than `least`.
-        if self._free_idle(least) or self._free_idle(excess_bytes):
-            return True
         workers = [child for child in self._watched.children if child.role == "worker"]
-        chosen: list[Child] = []
-        for child in sorted(workers, key=lambda child: -child.used_bytes):
-            if child.reused or child.used_bytes >= least:
-                chosen.append(child)
-            if sum(each.used_bytes for each in chosen) >= least:
-                for each in chosen:
-                    each.kill("memory")
-                return True
-        return False
+        for child in workers:
+            child.measure()
+        if self._free_memory(excess_bytes):
+            return True
+        largest = max(workers, key=lambda child: child.used_bytes, default=None)
+        if largest is None or largest.used_bytes < max(excess_bytes, self._memory_max // 4):
+            return False
+        largest.kill("memory")
+        return True
 
     def _check_processes(self, roots: Sequence[int]) -> None:
         """Check the job's threads, cores and free disk space, and apply limits to new processes."""
@@ -464,7 +461,9 @@ class Watch:
             capacity.allowed_cores(),
         )
         running_max = RUNNING_PER_CORE_MAX * len(cores)
-        is_crowding = len(every) > running_max and usage.running(threads) > running_max
+        # The whole machine's count is much cheaper to read than the state of each thread.
+        at_most = min(len(every), usage.running_on_machine())
+        is_crowding = at_most > running_max and usage.running(threads) > running_max
         for thread in every:
             with suppress(OSError):
                 if is_crowding:

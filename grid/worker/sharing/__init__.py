@@ -8,4 +8,5 @@ None of these files does I/O or reads a clock.
 - `meter.py` measures what each job has used.
 - `gpus.py` assigns GPUs, whole or in parts, to worker processes.
 - `idle.py` decides when idle workers must give up their memory.
+- `memory.py` decides which tasks stop when memory runs short, and how many run after that.
 """

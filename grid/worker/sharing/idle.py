@@ -69,14 +69,15 @@ def make_room(jobs: Sequence[Sequence[Worker]], slots: int, bytes_max: int, now_
         free(workers, sum(worker.held_bytes for worker in workers) - bytes_max)
 
 
-def relieve(workers: Sequence[Worker], total: int, available: int, now_s: float) -> int:
-    """End idle workers if little of the machine's `total` bytes is `available`.
-
-    Return the number of bytes that exiting workers are about to release.
-    """
+def relieve(workers: Sequence[Worker], total: int, available: int, now_s: float) -> None:
+    """End idle workers if little of the machine's `total` bytes is `available`."""
     low, least = (int(share * total) for share in (AVAILABLE_SHARE_LOW, AVAILABLE_SHARE_MIN))
     free([*_resting(workers, now_s), *(each for each in workers if each.gone)], low - available)
     free(workers, least - available)
+
+
+def releasing(workers: Iterable[Worker]) -> int:
+    """Return the number of bytes that exiting workers are about to release."""
     return sum(worker.held_bytes for worker in workers if worker.gone)
 
 
@@ -85,7 +86,7 @@ def free(workers: Sequence[Worker], size: int) -> bool:
 
     The memory of workers that are exiting already counts as released.
     """
-    size -= sum(worker.held_bytes for worker in workers if worker.gone)
+    size -= releasing(workers)
     for worker in _idle(workers) if size > 0 else ():
         size -= worker.held_bytes
         worker.end("idle")

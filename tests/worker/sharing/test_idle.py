@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from functools import partial
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -94,12 +93,12 @@ async def test_pool_ends_an_idle_worker_and_not_the_largest(
     await trio.sleep(1)
     children = [*resting.workers, *busy.workers]
     for child, size in zip(children, (30 * GIB, 69 * GIB), strict=True):
-        child.memory_bytes_max = 0
-        child.role, child.rss_bytes, child.exceeds = "worker", partial(int, size), lambda _: False
+        child.role, child.used_bytes = "worker", size
+        child.measure = child.exceeds = lambda: False
     monkeypatch.setattr(resources, "machine_bytes", lambda: (physical * GIB, available * GIB))
     monkeypatch.setattr(capacity, "memory_bytes", lambda: 100 * GIB)
     pool = WorkerPool()
-    pool.children = lambda: children
+    pool.children, pool._recount = lambda: children, AsyncMock()
     with trio.move_on_after(1.5 * POLL_S):
         await pool._watch_memory(machine.slots.measured)
     assert [child.why for child in children] == ["idle", ""]
@@ -107,7 +106,7 @@ async def test_pool_ends_an_idle_worker_and_not_the_largest(
 
 async def test_job_over_its_limit_loses_only_its_idle_workers(machine, autojump_clock, tmp_path):
     job = await loaded(machine, GIB)
-    free = partial(idle.free, job.runner.workers)
+    free = job.runner.throttle.relieve
     watching = watch.Watch(watch.Limits("desk", 8 * GIB), Mock(children=[]), tmp_path, free)
     assert watching._relieve(GIB // 2)
     assert ended(job) == [True]

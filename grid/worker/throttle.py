@@ -1,0 +1,189 @@
+"""Runs fewer of a job's tasks at once if they don't fit into this machine's memory together.
+
+Each `TaskRunner` has a `Throttle`, and `balance` updates them all after each measurement of the
+workers. `sharing/memory.py` has the rules. The pool itself fails a task that doesn't fit alone.
+
+- A job is not limited until memory has run short, and until then starting a task costs nothing.
+- Idle workers end before any task is stopped, so their memory counts as free.
+- A stopped task returns to the queue without a failure, and another machine may take it.
+- Jobs whose large tasks don't fit beside each other take turns.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from itertools import islice
+from typing import Final, Protocol
+
+from grid.ipc import wire
+from grid.ipc.phrases import format_size
+from grid.worker.processes.process import MEMORY_OPTION
+from grid.worker.scheduler_link import SchedulerLink
+from grid.worker.segment_store import SegmentStore
+from grid.worker.sharing import idle, memory
+from grid.worker.task_queue import TaskQueue
+from grid.worker.worker_handle import WorkerHandle
+
+STAGES_AHEAD_MAX: Final = 16
+"""The number of queued stages whose peaks are considered. A job may have thousands."""
+
+
+class Runner(Protocol):
+    """The part of `TaskRunner` that its throttle uses."""
+
+    workers: list[WorkerHandle]
+    queue: TaskQueue
+    store: SegmentStore
+    scheduler: SchedulerLink
+    is_exclusive: bool
+    runs_commands: bool
+
+
+class Throttle:
+    """The memory of one job's tasks on this machine, and the number of them that may run."""
+
+    def __init__(self, runner: Runner) -> None:
+        self.runner = runner
+        self.tasks: dict[WorkerHandle, memory.Task] = {}
+        """The tasks that were running at the last measurement."""
+        self.is_limited = False
+        self.share_bytes = 0
+        """One slot's share of the machine's offer."""
+        self.room_bytes = 0
+        """The memory that the job's running tasks may plan to use together."""
+        self.must_yield = False
+        """True while it is another job's turn to run a large task."""
+        self._peaks = memory.Peaks()
+        self._told: set[int] = set()
+
+    @property
+    def openings(self) -> int:
+        """The number of further tasks that may start. It is negative if too many are running."""
+        if not self.is_limited:
+            return sys.maxsize
+        width = memory.width(self.room_bytes, self.peak_bytes, self.must_yield)
+        return width - len(self._running())
+
+    @property
+    def peak_bytes(self) -> int:
+        """The memory that the largest of the running and the next queued tasks may need."""
+        runner = self.runner
+        stages = {*self._running().values(), *islice(runner.queue.stages(), STAGES_AHEAD_MAX)}
+        functions = {runner.store.stages[stage].name for stage in stages}
+        current = [task.peak_bytes for task in self.tasks.values() if task.function in functions]
+        return max([0, *current, *map(self._peaks.of, functions)])
+
+    def _running(self) -> dict[WorkerHandle, int]:
+        """Return the stage of each worker that runs a task, except actors and waiting parents."""
+        return {
+            worker: bundle.stage
+            for worker in self.runner.workers
+            if (bundle := worker.running) and not (worker.blocked or bundle.is_resident)
+        }
+
+    def update(self) -> None:
+        """Bring `tasks` and the peaks up to date with the workers' measured memory."""
+        before, self.tasks = self.tasks, {}
+        for worker, index in self._running().items():
+            if worker.gone:
+                continue
+            stage = self.runner.store.stages[index]
+            began_s = max(worker.busy_since_s, worker.idle_since_s)
+            if worker in before and before[worker].began_s == began_s:
+                self.tasks[worker] = before.pop(worker)
+                continue
+            # Commands never count as pure, but they work in copies of the files unless in place.
+            is_pure = stage.options.pure or self.runner.runs_commands
+            self.tasks[worker] = memory.Task(
+                self,
+                stage.name,
+                began_s,
+                worker.memory_bytes or self.share_bytes * worker.cpus,
+                has_effects=self.runner.is_exclusive or not is_pure,
+                inherited_bytes=before[worker].used_bytes if worker in before else 0,
+            )
+        # The largest comes last, so that it is kept however many tasks have ended together.
+        for worker, task in sorted(before.items(), key=lambda pair: pair[1].peak_bytes):
+            if not worker.blocked:
+                self._peaks.add(task.function, task.peak_bytes)
+        for worker, task in self.tasks.items():
+            task.measured(worker.child.charged_bytes, self._peaks.of(task.function))
+
+    def relieve(self, excess_bytes: int) -> bool:
+        """Make room in a job that is over its sandbox's limit. Return False if nothing helps."""
+        self.update()
+        if idle.free(self.runner.workers, excess_bytes):
+            return True
+        excess_bytes -= idle.releasing(self.runner.workers)
+        stopped = memory.to_stop(list(self.tasks.values()), excess_bytes)
+        # That limit also covers memory outside the workers, such as the script's. Recording a peak
+        # at which only the remaining tasks fit keeps the stopped ones from starting again at once.
+        for task in stopped:
+            self._peaks.add(task.function, self.room_bytes // (len(self.tasks) - len(stopped)))
+        self.stop(stopped)
+        return bool(stopped)
+
+    def stop(self, stopped: Sequence[memory.Task]) -> None:
+        """Stop those of the tasks that are this job's, and tell the user."""
+        for worker, task in self.tasks.items():
+            if task not in stopped:
+                continue
+            self.is_limited = True
+            if self.openings < 0:
+                largest = max(each.used_bytes for each in self.tasks.values())
+                text = (
+                    "runs fewer tasks at a time, because they don't fit into its memory together: "
+                    f"one has reached {format_size(largest)}. The youngest were "
+                    f"stopped, and run again. To avoid that, use {MEMORY_OPTION}"
+                )
+                self._tell(worker, wire.FEWER_TASKS_FD, text)
+            if task.has_effects:
+                text = (
+                    "has stopped tasks that work in place or have pure=False, to free memory. They "
+                    "run again, so their effects may happen twice"
+                )
+                self._tell(worker, wire.STOPPED_TASKS_FD, text)
+                self._print(worker, 2, "grid: this task was stopped to free memory, and runs again")
+            worker.end("dropped")
+
+    def _tell(self, worker: WorkerHandle, fd: int, text: str) -> None:
+        if fd not in self._told:
+            self._told.add(fd)
+            self._print(worker, fd, f"grid: {worker.child.machine} {text}")
+
+    def _print(self, worker: WorkerHandle, fd: int, line: str) -> None:
+        bundle = worker.running
+        assert bundle is not None, f"worker {worker.token} has no task"
+        self.runner.scheduler.printed(wire.Print(bundle.stage, bundle.at, fd), f"{line}\n".encode())
+
+
+def balance(jobs: Sequence[Throttle], share_bytes: int, total: int, available: int) -> None:
+    """Stop tasks if memory is short, and work out the room of each job.
+
+    `share_bytes` is one slot's share of the offer. `total` and `available` describe the machine.
+    """
+    had_turn = [job for job in jobs if job.tasks]
+    for job in jobs:
+        job.share_bytes = share_bytes
+        job.update()
+    workers = [worker for job in jobs for worker in job.runner.workers]
+    sizes = {worker: worker.child.charged_bytes for worker in workers}
+    # A lower offer takes effect once the workers that started under the higher one have ended.
+    offer = max((worker.child.offer_bytes for worker in workers), default=share_bytes)
+    room, excess = memory.budget(offer, sum(sizes.values()), total, available)
+    room -= sum(size for worker, size in sizes.items() if not (worker.idle or worker.gone))
+    # A job that waits for memory claims room for one task, or the others would never leave it any.
+    large = [job for job in jobs if job.peak_bytes > share_bytes]
+    claims = {job: job.peak_bytes for job in large if job.is_limited and not job.tasks}
+    for job in jobs:
+        rivals = [other for other in large if other is not job and job in large]
+        claimed = sum(claims.get(other, 0) for other in rivals) if job in had_turn else 0
+        job.room_bytes = room - claimed + sum(task.used_bytes for task in job.tasks.values())
+        job.is_limited |= claimed > 0
+        job.must_yield = claimed > 0 or any(other.tasks for other in rivals)
+    if not idle.free(workers, excess):
+        tasks = [task for job in jobs for task in job.tasks.values()]
+        stopped = memory.to_stop(tasks, excess - idle.releasing(workers))
+        for job in jobs:
+            job.stop(stopped)
