@@ -40,6 +40,7 @@ from dht.core.identity import PeerId
 from grid.ipc import script_header, wire
 from grid.ipc.errors import PackError
 from grid.ipc.temporary import TemporaryFolder
+from grid.ipc.units import too_little_memory
 from grid.platform import capacity, descriptors, resources
 from grid.protocol import features
 from grid.protocol.job import JobId
@@ -226,6 +227,8 @@ def _setup(
 
 def _defaults(options: dict[str, Any]) -> StageOptions:
     """Return the options for tasks that the script's header sets."""
+    if problem := too_little_memory(options.get("memory"), "the header's memory"):
+        print(f"grid: {problem}", file=sys.stderr)
     return StageOptions(
         retries=options.get("retries", 0),
         task_timeout_s=options.get("task-timeout", 0.0),

@@ -280,7 +280,10 @@ class Scheduler(Dispatcher):
 
     def print_from(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
         """Take the output that task `index` of `stage` wrote on `peer`."""
-        if not self.gate.intercepts_print(data):
+        if fd in (wire.FEWER_TASKS_FD, wire.STOPPED_TASKS_FD) and self.recorder.keeps:
+            text = data[: limits.TEXT_MAX].decode(errors="replace").removeprefix("grid: ")
+            self.recorder.tell(f"memory {fd} {peer.hex()}", "".join(filter(str.isprintable, text)))
+        elif not self.gate.intercepts_print(data):
             self._printed(peer, stage, index, fd, data)
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:

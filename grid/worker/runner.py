@@ -49,6 +49,7 @@ from grid.worker.sharing.turns import Demand, Party
 from grid.worker.slots import ONE_SLOT, Slots
 from grid.worker.supervisor import ServeRequest, WorkerSupervisor
 from grid.worker.task_queue import TaskQueue, by_stage
+from grid.worker.throttle import Throttle
 from grid.worker.tracing import WorkerTracer
 from grid.worker.worker_handle import PLAIN, Bundle, WorkerHandle, WorkerKind
 
@@ -101,6 +102,7 @@ class TaskRunner:
         self._stores_results = stores_results
         self.checkpoints = CheckpointCourier(spool, nursery)
         self.room = OutputRoom(slots.fill)
+        self.throttle = Throttle(self)
         self.spool = spool
         self.fetches = Fetches(nursery, fetch, lambda works: self.push(works, head=True))
         self.tracer = WorkerTracer(self.store, slots.totals)
@@ -360,6 +362,8 @@ class TaskRunner:
         If the task must wait for a new worker or for its arguments, `demand.promised` is raised.
         Only `Slots` may call this method, and only if the resources for the task are free.
         """
+        if self.throttle.openings <= demand.promised + len(self.supervisor.reruns):
+            return False
         kind, supervisor = self._kind_for(demand.needs), self.supervisor
         if worker := self._idle_worker(kind):
             if self._assign(worker, demand.needs):

@@ -41,6 +41,7 @@ from grid.worker.sharing.gpus import Gpus
 from grid.worker.sharing.meter import Meter
 from grid.worker.sharing.reservations import Reservations, State
 from grid.worker.sharing.turns import Demand, Party, Turns
+from grid.worker.throttle import Throttle, balance
 from grid.worker.tracing import TaskTotals, WorkerTracer
 
 if TYPE_CHECKING:
@@ -66,6 +67,7 @@ class Runner(Protocol):
     party: Party
     workers: list[WorkerHandle]
     tracer: WorkerTracer
+    throttle: Throttle
 
     @property
     def busy(self) -> int: ...
@@ -473,7 +475,7 @@ class Slots:
         idle.make_room(jobs, self.total, self.memory_bytes, now_s)
 
     def measured(self, total_bytes: int, available_bytes: int) -> int:
-        """End the idle workers whose memory is needed, after the pool has measured all workers.
+        """End idle workers and stop tasks if memory is short, after the pool has measured it.
 
         The arguments describe the machine's memory. Return the bytes that will soon be free too.
         """
@@ -481,7 +483,12 @@ class Slots:
         for runner in self.runners:
             runner.tracer.measured()
         workers = [worker for runner in self.runners for worker in runner.workers]
-        return idle.relieve(workers, total_bytes, available_bytes, now_s)
+        idle.relieve(workers, total_bytes, available_bytes, now_s)
+        jobs = [runner.throttle for runner in self.runners]
+        balance(jobs, self.memory_bytes // max(1, self.total), total_bytes, available_bytes)
+        if any(job.is_limited for job in jobs):
+            self.fill()
+        return idle.releasing(workers)
 
 
 def _guarded(

@@ -222,6 +222,8 @@ class WorkerSupervisor:
                     self._runner.task_begins()
             case wire.Waiting():
                 worker.keeps_memory = message.blocked and message.keeps_memory
+                if message.keeps_memory and worker.running:
+                    worker.running.is_resident = True
                 worker.wait(message.blocked)
                 self._runner.slots.fill()
             case wire.Returned():
@@ -300,7 +302,7 @@ class WorkerSupervisor:
         self._progress(worker, bundle, message.index + 1, message)
         self._runner.tracer.reported(worker, bundle, message.index, message)
         if not worker.may_blame_leak(bundle, message.index, message):
-            self._fail(worker, bundle.stage, message, data)
+            self._fail(worker, bundle.stage, worker.with_limit(message), data)
         # A retired worker is already being killed, but it ran this task before the signal arrived.
         # It may have been retired because an earlier task also ran out of memory. Its slot has then
         # passed to the rerun of that earlier task. This task therefore goes back to the queue

@@ -20,12 +20,14 @@ import msgspec
 import trio
 
 from grid.ipc import wire
+from grid.ipc.phrases import format_limit
 from grid.ipc.ranges import RangeSet
 from grid.protocol.reports.stacks import traceback_text
 from grid.protocol.reports.trace import OUT_OF_MEMORY
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload, SharedFile, Spool
 from grid.worker.processes.channel import ChildGone
+from grid.worker.processes.process import MEMORY_OPTION
 from grid.worker.segment_store import HeldSegment, HeldStage
 from grid.worker.sharing.gpus import Lease
 
@@ -51,6 +53,8 @@ class Bundle(msgspec.Struct):
     """The time on the monotonic clock at which this machine learned of the tasks."""
     dropped: RangeSet | None = None
     """The tasks that finished elsewhere or were cancelled, and so must not be queued again."""
+    is_resident: bool = False
+    """True if the task keeps its memory for as long as others need it, as an actor does."""
     attempt: int = 0
     """The number of earlier runs of each of the tasks."""
     began_s: float | None = None
@@ -141,7 +145,7 @@ class WorkerHandle:
     def held_bytes(self) -> int:
         """The worker's memory as last measured, or more if its running task has declared more."""
         declared = self.memory_bytes if (self.slots or self.keeps_memory) and not self.gone else 0
-        return max(declared, self.child.used_bytes - self.child.shared_bytes)
+        return max(declared, self.child.charged_bytes)
 
     @property
     def running(self) -> Bundle | None:
@@ -215,7 +219,6 @@ class WorkerHandle:
             if self.memory_bytes != options.memory_bytes:
                 self.memory_bytes = options.memory_bytes
                 self.child.limit_memory(self.memory_bytes)
-        self.child.reused = self._first_task is not None or bundle.hi - bundle.lo > 1
         self._first_task = self._first_task or (bundle.number, bundle.lo)
         self.bundles[bundle.number] = bundle
         if function.number not in self._functions:
@@ -343,6 +346,16 @@ class WorkerHandle:
         # An unexplained SIGKILL may have come from the kernel's out-of-memory killer.
         return self.memory_bytes > 0 or self.child.status == -signal.SIGKILL
 
+    def with_limit(self, failure: wire.Failed) -> wire.Failed:
+        """Add the declared limit to the note of a task that was refused an allocation."""
+        if not (self.memory_bytes and failure.type_name.endswith("MemoryError")):
+            return failure
+        text = (
+            f"{failure.traceback.rstrip()}, which had asked for {format_limit(self.memory_bytes)} "
+            f"of memory. Ask for more with {MEMORY_OPTION}\n"
+        )
+        return msgspec.structs.replace(failure, traceback=text)
+
     def death(self, bundle: Bundle, index: int) -> wire.Failed:
         """Build the failure message for the task that the worker was running when it died."""
         if self._overdue == (bundle.number, index):
@@ -357,5 +370,5 @@ class WorkerHandle:
         )
         kind, message = wire.DIED, f"the worker process died while it ran the task ({how})"
         if why == "memory":
-            kind, message = wire.MEMORY, OUT_OF_MEMORY
+            kind, message = wire.MEMORY, f"{OUT_OF_MEMORY}: {self.child.explain_memory()}"
         return wire.Failed(bundle.number, index, kind, "", message, "", 0, final=False)

@@ -76,7 +76,7 @@ class Services:
     nursery: Nursery
     """The peer's own nursery, for background work that may outlive the job that started it."""
     worker_bytes_max: int = 0
-    """The memory limit of a worker whose tasks don't declare a limit. Zero means unlimited."""
+    """One slot's share of the machine's `--memory`, or 0 if that is not set."""
     count_slots: Callable[[], Awaitable[tuple[int, str]]] | None = None
     """A function that returns the number of slots (tasks that can run at once) in the whole
     grid, and a warning for the user if that number may be too low.

@@ -53,7 +53,6 @@ from grid.worker.sandbox import network as network_settings
 from grid.worker.sandbox import visible
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import HeldSegment
-from grid.worker.sharing import idle
 from grid.worker.sharing.turns import Party
 from grid.worker.tarball import below, unpack
 from grid.worker.workspace import Caller, Services, Workspace
@@ -369,7 +368,7 @@ class _Builder:
         runner.is_exclusive = spec.in_place is not None
         runner.runs_commands = self._kind is JobKind.COMMANDS
         runner.separates_gpu_tasks = not self._all_see_gpus
-        processes.free_idle = partial(idle.free, runner.workers)
+        processes.relieve = runner.throttle.relieve
         processes.on_exceeded = lambda error: nursery.start_soon(_close_with, error)
         if self.stubs is not None:
             filler = Filler(data, self.folder, self.stubs, runner.running)

@@ -447,6 +447,7 @@ class Helper:
         runner = helped.remote.runner
         if runner.remaining_s() >= limits.STEAL_LOW_WATER_S * slots.total:
             return 0
+        wanted = min(wanted, max(0, runner.throttle.openings))
         # Among many helpers, the last queued tasks would keep moving between busy machines, faster
         # than the leader can refer idle ones to them. Tasks are thus fetched ahead only once timed.
         is_timed = any(stage.pace.per_task_s for stage in runner.store.stages.values())
