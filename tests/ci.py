@@ -23,6 +23,8 @@ CORE = "dht", "protocol", "replication", "scheduler", "storage", "transport", "p
 FIXED = (
     *(f"tests/{package}/" for package in CORE),
     "tests/simulations/",
+    "tests/e2e/machines/test_many_slots.py",
+    "tests/platform/test_open_monitor.py",
     "tests/upgrade/test_interface.py",
     "tests/upgrade/test_pickles.py",
     "tests/upgrade/jobs/test_upgrade_from_5e7b858f.py",

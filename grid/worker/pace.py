@@ -51,6 +51,8 @@ LONG_SHARE: Final = 0.2
 Each bundle costs the peer and the script about a millisecond of processor time, which they take
 from the workers. Long bundles can't unbalance the end of a stage, because they end well before it.
 """
+UNSHARED_S: Final = 0.4
+"""This takes the place of `LONG_S` for repeatable tasks while no other job uses the machine."""
 BUNDLES_PER_S: Final = 40
 LONGEST_S: Final = 0.8
 """Bundles grow beyond `LONG_S`, up to `LONGEST_S`, if the machine's workers would otherwise finish
@@ -120,7 +122,9 @@ class Pace:
             return None
         return max(self._seconds / self._tasks, 1e-8)
 
-    def grain(self, remaining: int, workers: int, is_repeatable: bool = False) -> int:
+    def grain(
+        self, remaining: int, workers: int, is_repeatable: bool = False, is_alone: bool = False
+    ) -> int:
         """Return the size of the next bundle, when `workers` workers share `remaining` tasks."""
         assert remaining > 0, f"a bundle was requested, but {remaining} tasks remain"
         per_task_s = self.per_task_s
@@ -129,9 +133,10 @@ class Pace:
         if per_task_s is None or remaining == 1:
             return 1
         share = remaining / max(workers, 1)
-        aim_s = min(LONG_S, max(limits.GRAIN_S, LONG_SHARE * share * per_task_s))
+        long_s = UNSHARED_S if is_repeatable and is_alone else LONG_S
+        aim_s = min(long_s, max(limits.GRAIN_S, LONG_SHARE * share * per_task_s))
         if is_repeatable and workers > BUNDLES_PER_S * LONG_S:
-            aim_s = min(LONGEST_S, workers / BUNDLES_PER_S)
+            aim_s = max(aim_s, min(LONGEST_S, workers / BUNDLES_PER_S))
         wanted = (
             min(aim_s / per_task_s, self.largest * GROWTH) if known else EXPECTED_S / per_task_s
         )

@@ -463,7 +463,10 @@ class TaskRunner:
             if not self.room.admits(stage, sum(map(bool, map(_BUNDLES, self.workers)))):
                 return 0
             return known.pace.grain(
-                self.queue.count(stage), self.slots.total, self._may_repeat(known)
+                self.queue.count(stage),
+                self.slots.total,
+                self._may_repeat(known),
+                is_alone=len(self.slots.runners) == 1,
             )
 
         given = 0
