@@ -18,6 +18,7 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 FAILS_EVERY = 37
@@ -25,7 +26,11 @@ FAILS_EVERY = 37
 WRITES_EVERY = 7
 """One in this many tasks of the function "scan" writes a large file."""
 BULK_BYTES = 500_000
-"""The size of the integer that the function "bulk" returns."""
+"""The size of the integer that the functions "bulk", "frame" and "export" return."""
+EVEN = ("nap", "once", "frame", "export")
+"""The functions whose tasks all take the same time."""
+IMPURE = ("once", "export")
+"""The functions that are mapped with `pure=False`."""
 ROUND_TASKS = 6
 """The number of tasks in each map of the program "rounds"."""
 FILE_BYTES = 1_200_000
@@ -67,9 +72,9 @@ class Function:
 
     def seconds(self, argument: int) -> float:
         """Return a task's duration, which is exponentially distributed up to five times the
-        mean. Each task of the functions "nap" and "once" takes exactly the mean.
+        mean. Each task of an `EVEN` function takes exactly the mean.
         """
-        if self.name in ("nap", "once"):
+        if self.name in EVEN:
             return self.mean_s
         chance = (self._hash(argument, "time") + 1) / (1 << 48)
         return min(-math.log(chance), 5.0) * self.mean_s
@@ -95,7 +100,7 @@ class Function:
 
     def value(self, argument: int) -> int:
         """Return the result of a task that has no subtasks."""
-        if self.name == "bulk":
+        if self.name in ("bulk", "frame", "export"):
             return int.from_bytes(
                 hashlib.shake_128(str(argument).encode()).digest(BULK_BYTES), "big"
             )
@@ -206,6 +211,12 @@ async def naps(script: Script) -> None:
     script.say(f"total {sum([value or 0 async for value in values])}")
 
 
+async def loop(script: Script) -> None:
+    """Twenty maps like that of `naps`, one after another."""
+    for _ in range(20):
+        await naps(script)
+
+
 async def once(script: Script) -> None:
     """Like `naps`, but with `pure=False`, so that no late task gets a second copy."""
     values = script.map(Function("once", script.mean_s), range(script.tasks))
@@ -219,10 +230,10 @@ async def alone(script: Script) -> None:
     script.say("done")
 
 
-async def bulk(script: Script) -> None:
+async def bulk(script: Script, name: str = "bulk") -> None:
     """A map with large results."""
     total = 0
-    async for value in script.map(Function("bulk", script.mean_s), range(script.tasks)):
+    async for value in script.map(Function(name, script.mean_s), range(script.tasks)):
         total = (total + (value or 0)) % 1_000_003
     script.say(f"total {total}")
 
@@ -437,6 +448,9 @@ PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
     "once": once,
     "alone": alone,
     "bulk": bulk,
+    "frames": partial(bulk, name="frame"),
+    "exports": partial(bulk, name="export"),
+    "loop": loop,
     "chain": chain,
     "arrivals": arrivals,
     "eager": eager,

@@ -497,6 +497,12 @@ class CopyManager:
         if self._plan.set_departing(peers):
             self._notify()
 
+    def set_congested(self, is_congested: bool) -> None:
+        """Record whether results are waiting for the network, so that their copies yield."""
+        if is_congested != self._plan.is_congested:
+            self._plan.is_congested = is_congested
+            self._wake.unpark_all()
+
     # ---- events from other peers ----
 
     def have(

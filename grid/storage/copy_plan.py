@@ -18,6 +18,8 @@ is a *result*. Vital blobs are copied first.
   still has the blob then confirms it.
 - The number and size of unanswered requests are limited. A peer that refuses a request or does not
   answer is not asked again for a while.
+- While results wait for the network, copies of results yield to them. One large copy, or a few
+  small ones, is still under way at any time.
 
 The vital blobs that hold input or output files may be larger than any one disk, so they are
 *spread*. Each gets `FILE_COPIES` copies on peers that may run the job. The submitter's copy does
@@ -88,6 +90,8 @@ ASKED_BYTES_PER_PEER_MAX: Final = 64 << 20
 """The limit on the total size of the unanswered requests to one peer. A peer that has no unanswered
 requests can be asked for one blob that exceeds the limit.
 """
+CONGESTED_BYTES_MAX: Final = 1 << 20
+"""On a congested network, a result is copied only while copies of fewer bytes are under way."""
 COPY_TIMEOUT_S: Final = 15.0
 """The fixed part of a copy request's timeout. The full timeout is `COPY_TIMEOUT_S + size / rate`,
 where `size` is the total of the peer's unanswered requests.
@@ -180,6 +184,10 @@ class _Blob:
             return 1 if self.is_awaited else 2
         return 0 if self.vital else 3
 
+    def yields(self, peer: PeerId) -> bool:
+        """Return True if a copy on this peer needs the network, and nothing waits for it."""
+        return not (self.vital or self.required or peer in self.unconfirmed)
+
     @property
     def missing(self) -> int:
         uncounted = sum(peer in self.holders or peer in self.asked for peer in self.uncounted)
@@ -208,6 +216,10 @@ class CopyPlan:
     ) -> None:
         self.me = me
         self.submitter = submitter
+        self.is_congested = False
+        """True while results that the script needs are waiting for the network."""
+        self._moving_bytes = 0
+        """The size of the results that peers are downloading. It is valid only during `plan`."""
         self._may_run = may_run
         self._rankings: dict[int, list[PeerId]] = {}
         self._peers: dict[PeerId, _Peer] = {}
@@ -453,9 +465,10 @@ class CopyPlan:
 
         The plan assumes that the caller sends all of them.
         """
+        self._moving_bytes = 0
         for (peer, name), asked in list(self._asked.items()):
+            blob = self._blobs[name]
             if asked.until_s <= now_s:
-                blob = self._blobs[name]
                 if peer not in blob.unconfirmed:
                     blob.overdue[peer] = asked
                 # The peer may have copied the blob even though it did not answer.
@@ -463,6 +476,8 @@ class CopyPlan:
                 self._end_ask(peer, name)
                 self._pause(peer, blob, now_s)
                 self._requeue(name)
+            elif blob.yields(peer):
+                self._moving_bytes += blob.size
         if self._retry_s <= now_s:
             self._unblock()
         asks: dict[PeerId, list[bytes]] = {}
@@ -594,11 +609,20 @@ class CopyPlan:
                 free_s = max(free_s, known.paused_until_s)
             if free_s > now_s:
                 self._retry_s = min(self._retry_s, free_s)
+            elif (
+                self.is_congested
+                and blob.yields(peer)
+                and self._moving_bytes >= CONGESTED_BYTES_MAX
+            ):
+                no_room = True
+                break
             elif known.asks < ASKS_PER_PEER_MAX and (
                 not known.asks
                 or known.asked_bytes + blob.size
                 <= min(ASKED_BYTES_PER_PEER_MAX, ASKED_S * self.bytes_per_s)
             ):
+                if blob.yields(peer):
+                    self._moving_bytes += blob.size
                 known.asks += 1
                 known.asked_bytes += blob.size
                 blob.asked[peer] = sourced

@@ -191,6 +191,11 @@ class JobData:
         """The recent speed of downloads from other peers, or None if it has not been measured."""
         return self._fetcher.meter.bytes_per_s if self._fetcher is not None else None
 
+    def bytes_per_s_from(self, peer: PeerId) -> float | None:
+        """Return the recent speed of downloads from one peer, or None if it is unknown."""
+        meter = self._fetcher.meters.get(peer) if self._fetcher is not None else None
+        return meter.bytes_per_s if meter else None
+
     async def path(
         self, blob: bytes, size: int, holders: Sequence[PeerId] = (), kind: str = trace.DOWNLOAD
     ) -> Path:

@@ -29,6 +29,7 @@ from simulations.doubles.session import Session, SimStage, TaskFailedError, segm
 from simulations.doubles.sources import here
 from simulations.programs import (
     FILE_BYTES,
+    IMPURE,
     PART_OFFSET,
     PROGRAMS,
     ROUND,
@@ -280,7 +281,7 @@ class _Driver:
     async def map(
         self, function: Function, arguments: Iterable[int], ordered: bool = True
     ) -> AsyncGenerator[int | None, None]:
-        options = wire.Options(pure=False) if function.name == "once" else None
+        options = wire.Options(pure=False) if function.name in IMPURE else None
         stage = self.session.open(function.dump(), function.name, ordered, options)
         listed = list(arguments)
         self._nursery.start_soon(self._feed, stage, function, listed)

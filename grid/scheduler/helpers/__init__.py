@@ -7,7 +7,8 @@ side is in `grid.worker.stealing`.
 - `completions.py` receives results and failures, and acknowledges them.
 - `idle_peers.py` remembers the peers that are waiting for tasks.
 - `referrals.py` chooses the busy helpers that an idle peer should ask for tasks.
-- `reclaim.py` takes queued tasks back when the leader itself is idle.
+- `forecast.py` decides how many tasks a slow helper may hold.
+- `reclaim.py` takes queued tasks back when the leader is idle, or a slow helper has too many.
 - `locality.py` and `placement.py` send tasks to the peers that have their data.
 - `remote_calls.py` serves a task that runs on a helper and submits further tasks, for example by
   calling `grid.map`.

@@ -19,6 +19,7 @@ large result, the batch has only the hash of a blob, which the leader fetches.
 from __future__ import annotations
 
 import logging
+import math
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -43,7 +44,7 @@ from grid.protocol.signed import (
     TaskFailure,
     open_signed,
 )
-from grid.scheduler.tasks.speculation import Arrival
+from grid.scheduler.tasks.speculation import Arrival, Timed
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import CHUNK_BYTES
 from grid.storage.payload import Payload
@@ -86,10 +87,12 @@ class Completions:
         nursery: trio.Nursery,
         on_missing: Callable[[PeerId, str], None],
         on_fetched: Callable[[PeerId, bytes], None] = lambda peer, blob: None,
+        on_timed: Timed = lambda peer, stage, task_s, size: None,
     ) -> None:
         """`epoch` is the number of this leader's term. If a result can't be fetched from a peer,
         `on_missing` is called with the peer and the reason. `on_fetched` is called with the peer
         and the blob of each large result, so that a call that depends on it can run there.
+        `on_timed` is called as soon as a result is announced.
         """
         self._scheduler = scheduler
         self._data = data
@@ -98,8 +101,9 @@ class Completions:
         self._nursery = nursery
         self._on_missing = on_missing
         self._on_fetched = on_fetched
-        self.backlog_s = 0.0
-        """The estimated time until all announced large results have arrived."""
+        self._on_timed = on_timed
+        self._rate_bounds: BoundedTable[PeerId, float] = BoundedTable(SESSIONS_MAX)
+        """The most bytes per second that a peer can be sending, if no chunk has arrived yet."""
         self._transfers: dict[_Transfer, None] = {}
         """The large results that are being fetched or are queued for fetching, oldest first."""
         self._sessions: BoundedTable[_SessionKey, _Session] = BoundedTable(SESSIONS_MAX)
@@ -144,6 +148,9 @@ class Completions:
         ]
         for result in results:
             self._scheduler.recorder.exposed(peer, result.stage, exposure)
+            tasks = max(1, result.hi - result.lo)
+            size = result.size if result.blob else 0
+            self._on_timed(peer, result.stage, result.elapsed_us / 1e6 / tasks, size / tasks)
         for result in results:
             if not result.blob:
                 self._complete(peer, result, result.inline, None, batch)
@@ -356,24 +363,24 @@ class Completions:
         Call this once per heartbeat. It also runs `_stop_withholding`.
         """
         self._stop_withholding()
-        rate, size = self._data.bytes_per_s, 0
-        # Blobs are downloaded in chunks of `CHUNK_BYTES`. If no rate has been measured, not even
-        # one chunk has arrived yet. The rate is then at most one chunk in the time since the oldest
-        # transfer was queued.
-        if rate is None and (first := next(iter(self._transfers), None)):
-            rate = min(first.result.size, CHUNK_BYTES) / max(
-                trio.current_time() - first.since_s, 1e-6
-            )
+        sizes = Counter[PeerId]()
         arrivals: list[Arrival] = []
         for coming in self._transfers:
-            if self._is_awaited(coming.result):
-                size += coming.result.size
-                work = TaskRange(coming.result.stage, coming.result.lo, coming.result.hi)
-                arrivals.append(Arrival(work, coming.peer, size / rate if rate else 0.0))
-            else:
+            peer, result = coming.peer, coming.result
+            if not self._is_awaited(result):
                 coming.transfer.cancel()
-        self.backlog_s = arrivals[-1].after_s if arrivals else 0.0
+                continue
+            if peer not in sizes and result.size > 0:
+                waited_s = max(trio.current_time() - coming.since_s, 1e-6)
+                self._rate_bounds[peer] = min(result.size, CHUNK_BYTES) / waited_s
+            sizes[peer] += result.size
+            work = TaskRange(result.stage, result.lo, result.hi)
+            arrivals.append(Arrival(work, peer, sizes[peer] / self.rate_of(peer)))
         return arrivals
+
+    def rate_of(self, peer: PeerId) -> float:
+        """Return the bytes per second at which a peer's results arrive, or infinity if unknown."""
+        return self._data.bytes_per_s_from(peer) or self._rate_bounds.get(peer, math.inf)
 
     def _is_awaited(self, result: ResultRange) -> bool:
         """Return True if some of the result's tasks still need a result."""

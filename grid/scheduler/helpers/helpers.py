@@ -14,6 +14,7 @@ passes all these messages to the job's `Helpers` object.
   count only if the task was granted to the sender (`grid.scheduler.tasks.granted`).
 - If the leader has no tasks for a peer, it names busy helpers that the peer can ask instead. It
   also sends the peer a `Poke` when new tasks arrive.
+- A slow helper holds no more tasks than its quota (`forecast.py`), except under `--verify`.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from dht.core.bounded import BoundedTable
 from dht.core.callbacks import NameOf, PeerPredicate
 from dht.core.identity import Identity, PeerId, short_id
 from dht.ticks import next_tick
@@ -56,6 +58,7 @@ from grid.protocol.signed import (
     sign,
 )
 from grid.scheduler.helpers.completions import Completions
+from grid.scheduler.helpers.forecast import Forecast
 from grid.scheduler.helpers.idle_peers import IdlePeers
 from grid.scheduler.helpers.placement import Placement
 from grid.scheduler.helpers.reclaim import Reclaimer, Request
@@ -68,7 +71,7 @@ from grid.scheduler.tasks.result_gate import GateContext, ResultGate
 from grid.scheduler.tasks.speculation import Speculator
 from grid.storage.copies import CopyManager
 from grid.storage.job_blobs import JobData
-from grid.worker.stealing.grants import Granter, declaration_of
+from grid.worker.stealing.grants import Granter, Room, declaration_of
 from grid.worker.task_queue import by_stage
 
 if TYPE_CHECKING:
@@ -79,6 +82,8 @@ BEAT_MS = round(limits.HEARTBEAT_S * 1e3)
 """The interval between a helper's heartbeats, unless the leader asks for another one."""
 DECLARATIONS_CACHED = 256
 """The number of stages whose signed declarations are kept. Any other is signed again on demand."""
+FORECASTS_MAX = 64
+"""The number of functions for which the machines' speeds are remembered."""
 
 
 @dataclass(frozen=True)
@@ -152,8 +157,15 @@ class Helpers:
         self._spare = 0
         """The tasks that helpers could spare at the last sweep, or 0 unless `_sends_away`."""
         self._declare = lru_cache(DECLARATIONS_CACHED)(partial(self._sign_declaration, identity))
+        self._copies = copies
+        self._forecasts: BoundedTable[object, Forecast] = BoundedTable(FORECASTS_MAX)
         self._speculator = Speculator(
-            scheduler.me, scheduler.ledger, scheduler.claims, scheduler.runner, self._slots_of
+            scheduler.me,
+            scheduler.ledger,
+            scheduler.claims,
+            scheduler.runner,
+            self._slots_of,
+            self._timed,
         )
         self._placement = Placement(scheduler, self._speculator, data, self.poke, copies)
         self.granter = Granter(
@@ -176,6 +188,7 @@ class Helpers:
             nursery,
             self.reasons.__setitem__,
             self._placement.holds,
+            self._timed,
         )
         self._calls = RemoteCalls(scheduler, data, outgoing, epoch)
         hooks = HelperHooks(
@@ -242,7 +255,13 @@ class Helpers:
             return Nothing()
         self.resting.pop(thief, None)
         self._placement.heard(thief, steal)
-        by_stealing = partial(self._share, thief, steal)
+        room = {
+            stage: quotas[thief] - self.scheduler.claims.held(thief, stage).count
+            for stage, quotas in self._quotas()
+            if thief in quotas
+        }
+        is_full = min(room.values(), default=1) <= 0
+        by_stealing = partial(self._share, thief, steal, room, is_full)
         found = None
         # A request for no slots only makes a busy machine known.
         if steal.slots > 0:
@@ -255,9 +274,10 @@ class Helpers:
             self._idle.remove(thief)
             return give
         self._idle.add(thief)
-        helpers = len(self.scheduler.claims.peers()) if self._sends_away else 0
+        # Other helpers don't know the quotas, so a peer that has reached one is not sent to them.
+        helpers = len(self.scheduler.claims.peers()) if self._sends_away and not is_full else 0
         return Nothing(
-            self.hints(thief),
+            () if is_full else self.hints(thief),
             parked=thief in self._idle.parked,
             state="running",
             fence=self.epoch,
@@ -274,17 +294,14 @@ class Helpers:
         """
         return self.scheduler.claims.is_crowded and self.scheduler.gate.allows_referrals
 
-    async def _share(self, thief: PeerId, steal: Steal) -> tuple[Give, list[TaskRange]] | None:
+    async def _share(
+        self, thief: PeerId, steal: Steal, room: Room, is_full: bool
+    ) -> tuple[Give, list[TaskRange]] | None:
         """Grant a peer its share of the queue, or duplicates of late tasks if it gets no share."""
-        runner = self.scheduler.runner
-        # The leader might still have large results to download from helpers. Suppose that those
-        # downloads take longer than running the rest of the queue locally. Further results from
-        # helpers would then arrive too late to be of use, so in that case no queued tasks are
-        # granted.
-        if self._completions.backlog_s * runner.slots.working <= runner.remaining_s():
-            found = await self.granter.give(thief, steal, thieves=self._idle.competitors(thief))
-            if found is not None:
-                return found
+        thieves = self._idle.competitors(thief)
+        found = await self.granter.give(thief, steal, thieves=thieves, room=room)
+        if found is not None or is_full:
+            return found
         # A duplicate would waste a slot while the helpers have plenty of tasks that haven't begun.
         has_plenty = self._spare > len(self._known)
         copies = [] if has_plenty else self._speculator.copies(thief, steal.offer)
@@ -333,6 +350,48 @@ class Helpers:
             raise FencedError(
                 f"the message names epoch {epoch}, but this leader's epoch is {self.epoch}"
             )
+
+    # ---- slow helpers ----
+
+    def _forecast(self, index: int) -> Forecast:
+        """Return a stage's forecast. Maps in a loop share one, as each may be too short to measure.
+
+        Stages with other needs don't, because the same machines may not be able to run them.
+        """
+        stage = self.scheduler.ledger.stage(index)
+        key = stage.name, stage.options.needs
+        if key not in self._forecasts:
+            self._forecasts[key] = Forecast(self._working_slots, self._completions.rate_of)
+        return self._forecasts[key]
+
+    def _working_slots(self, peer: PeerId) -> int:
+        if peer == self.scheduler.me:
+            return self.scheduler.runner.width
+        return self._slots_of(peer) if peer in self._placement.asked else 0
+
+    def _timed(self, peer: PeerId, stage: int, task_s: float, size: float) -> None:
+        if stage in self.scheduler.ledger:
+            self._forecast(stage).record(peer, task_s, size, trio.current_time())
+
+    def _quotas(self) -> Iterator[tuple[int, dict[PeerId, int]]]:
+        """Yield each stage that has open tasks, with the quotas of the machines that are slow."""
+        ledger = self.scheduler.ledger
+        version = ledger.next_stage, sum(stage.declared for stage in ledger.live)
+        tasks, now_s = ledger.unsettled, trio.current_time()
+        for stage in ledger.live:
+            if stage.unsettled and self.scheduler.gate.allows_referrals:
+                yield stage.index, self._forecast(stage.index).quotas(tasks, version, now_s)
+
+    def _enforce_quotas(self, reclaimer: Reclaimer) -> None:
+        """Take back the excess that slow helpers got from others, or before they were measured."""
+        claims = self.scheduler.claims
+        for stage, quotas in self._quotas():
+            holders = [peer for peer in self._known if claims.table(peer).get(stage)]
+            self._forecast(stage).held_by(holders, trio.current_time())
+            for peer, quota in quotas.items():
+                excess = claims.held(peer, stage).count - quota
+                if excess > 0 and (steal := self._placement.asked.get(peer)):
+                    self._nursery.start_soon(reclaimer.relieve, peer, steal, excess)
 
     # ---- messages ----
 
@@ -504,6 +563,8 @@ class Helpers:
     def _speculate(self, now_s: float) -> None:
         """Find late tasks, and offer duplicates of them to this machine and the waiting peers."""
         arrivals = self._completions.sweep()
+        if self._copies is not None:
+            self._copies.set_congested(any(each.after_s > limits.HEARTBEAT_S for each in arrivals))
         if not self.scheduler.runner.is_exclusive and self._speculator.sweep(now_s, arrivals):
             self._copy_here()
             self.poke()
@@ -593,6 +654,8 @@ class Helpers:
             for stage in self.scheduler.ledger.live:
                 self.scheduler.granted.trim(stage.index, stage.settled)
             self._speculate(now_s)
+            if self._reclaimer is not None:
+                self._enforce_quotas(self._reclaimer)
             # A machine that rests will be back, so the job must not fail for the lack of it.
             expects_more = (
                 self.installing or self.resting or self.scheduler.runner.slots.rests_because

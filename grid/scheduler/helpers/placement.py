@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from grid.scheduler.tasks.speculation import Speculator
     from grid.storage.copies import CopyManager
     from grid.storage.job_blobs import JobData
+    from grid.worker.stealing.grants import Room
 
 BLOBS_WATCHED_MAX = 1 << 16
 """The maximum number of blobs whose locations are remembered. The table takes about 20 MB."""
@@ -141,7 +142,7 @@ class Placement:
         choice = self._choose(self._scheduler.me, stage, queued, count)
         return choice and (choice.lo, choice.hi)
 
-    def take(self, thief: PeerId, steal: Steal) -> tuple[list[TaskRange], float]:
+    def take(self, thief: PeerId, steal: Steal, room: Room) -> tuple[list[TaskRange], float]:
         """Take tasks from the queue for the peer `thief`, which has asked for work.
 
         The peer gets only enough tasks to stay busy until its next request. Returns the tasks and a
@@ -157,6 +158,7 @@ class Placement:
                 continue
             each = limits.STEAL_LOW_WATER_S / (self._task_s(stage) or math.inf)
             count = max(1, int(min(steal.slots * max(1.0, each), queue.count(stage) / 2)))
+            count = min(count, room.get(stage, count))
             while count > 0 and stage in self.locality and queue.count(stage):
                 choice = self._choose(thief, stage, queue.of(stage), count)
                 if choice is None:

@@ -2,7 +2,8 @@
 
 A *helper* is a peer other than the leader that runs the job's tasks, and a *slot* is the capacity
 to run one task. Without this module, the leader would sit idle near the end of a `map` while its
-helpers work through their queues.
+helpers work through their queues. The leader also takes back what a slow helper holds beyond its
+quota (`forecast.py`).
 
 The leader asks a busy helper for tasks just as any idle peer would. The helper replies with a
 *grant*, a signed list of the tasks that it hands over. The leader checks and acknowledges the
@@ -17,6 +18,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING
 
 import trio
+from msgspec.structs import replace
 
 from dht.core.backoff import Backoff
 from dht.core.identity import BadSignature, PeerId, short_id
@@ -24,7 +26,7 @@ from grid.ipc.ranges import TaskRange
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import PeerError
-from grid.protocol.messages import Give, GrantTaken, Message
+from grid.protocol.messages import Give, GrantTaken, Message, Steal
 from grid.protocol.signed import check_grant
 from grid.scheduler.tasks.dispatcher import Dispatcher
 from grid.transport.errors import TransportError
@@ -100,27 +102,33 @@ class Reclaimer:
         """Ask one busy helper for tasks. Return True if the helper handed over any."""
         me = self._scheduler.me
         for victim in self._busiest(me)[:1]:
-            stages = ((0, self._scheduler.ledger.next_stage),)
             slots = self._scheduler.runner.slots
             wanted = slots.open_to(self._bid.party)
-            steal = slots.request(self._scheduler.job, self._epoch, wanted, stages, bare=True)
-            try:
-                answer = await self._request(victim, steal, limits.STEAL_TIMEOUT_S)
-                return isinstance(answer, Give) and self._take(victim, answer)
-            except (
-                TransportError,
-                PeerError,
-                BadSignature,
-                CodecError,
-                trio.TooSlowError,
-            ) as error:
-                log.debug("tasks could not be taken back from peer %s: %s", short_id(victim), error)
+            return (
+                await self._ask(victim, slots.request(self._scheduler.job, self._epoch, wanted)) > 0
+            )
         return False
 
-    def _take(self, victim: PeerId, give: Give) -> bool:
-        """Check and acknowledge a helper's grant, and queue its tasks. Return True if any were
-        queued.
+    async def relieve(self, victim: PeerId, steal: Steal, excess: int) -> None:
+        """Take back at least `excess` of a helper's tasks, or all that have not begun.
+
+        `steal` is the helper's own request, whose offer covers tasks that the leader can't run.
         """
+        while excess > 0 and (taken := await self._ask(victim, steal)):
+            excess -= taken
+
+    async def _ask(self, victim: PeerId, steal: Steal) -> int:
+        """Send a request for tasks, and return the number of tasks that it brought."""
+        steal = replace(steal, known_stages=((0, self._scheduler.ledger.next_stage),), bare=True)
+        try:
+            answer = await self._request(victim, steal, limits.STEAL_TIMEOUT_S)
+            return self._take(victim, answer) if isinstance(answer, Give) else 0
+        except (TransportError, PeerError, BadSignature, CodecError, trio.TooSlowError) as error:
+            log.debug("tasks could not be taken back from peer %s: %s", short_id(victim), error)
+            return 0
+
+    def _take(self, victim: PeerId, give: Give) -> int:
+        """Check and acknowledge a helper's grant, queue its tasks, and return their number."""
         scheduler = self._scheduler
         grant, works = check_grant(give.grant, victim, scheduler.me, scheduler.job, self._epoch)
         taken = 0
@@ -129,4 +137,4 @@ class Reclaimer:
                 taken += scheduler.take_back(TaskRange(work.stage, *part))
         scheduler.tallies[scheduler.me].stolen += taken
         self._outgoing.post(victim, GrantTaken(scheduler.job, grant.number))
-        return taken > 0
+        return taken

@@ -12,7 +12,7 @@ with an idle slot then runs a copy of the task that has been late for longest.
   itself, and only once the other late tasks have been copied. They would otherwise wait behind it.
 - A finished task whose result is being transferred is not late. Over a slow link, however, the
   transfer may take longer than running the task again. The leader's own idle slots then run such
-  tasks again, starting with those whose results would arrive last.
+  tasks again, in the order of the tasks, so that the script reads them as early as on one machine.
 - A task runs on at most two peers besides the leader. Even if two peers have the task, the leader
   may run a third copy itself. The reason is that both other peers may still be waiting for
   arguments that the leader already has.
@@ -63,6 +63,8 @@ whole peer instead of a single task.
 
 Late = tuple[float, PeerId, TaskRange]
 """A time by which the candidates for copying are sorted, their holder, and the tasks."""
+Timed = Callable[[PeerId, int, float, float], None]
+"""Takes a peer, a stage, the seconds for one task there, and the bytes to download for it."""
 
 
 class Arrival(NamedTuple):
@@ -83,7 +85,10 @@ class Speculator:
         claims: ClaimTable,
         runner: TaskRunner,
         slots_of: Callable[[PeerId], int],
+        on_timed: Timed = lambda peer, stage, task_s, size: None,
     ) -> None:
+        """`on_timed` is called for the leader's own results, and for tasks that get a copy."""
+        self._on_timed = on_timed
         self._me = me
         self._ledger = ledger
         self._claims = claims
@@ -120,7 +125,10 @@ class Speculator:
         """Note that a peer has run `tasks` tasks in `elapsed_us`, even if they were duplicates."""
         if stage not in self._durations:
             self._durations[stage] = deque(maxlen=SAMPLES_MAX)
-        self._durations[stage].append(elapsed_us / 1e6 / tasks)
+        task_s = elapsed_us / 1e6 / tasks
+        self._durations[stage].append(task_s)
+        if peer == self._me:
+            self._on_timed(peer, stage, task_s, 0)
         self._since_s.pop((peer, ALL, ALL), None)
         self._copied.discard(peer)
 
@@ -197,17 +205,14 @@ class Speculator:
         return bool(self._late or self._slow)
 
     def _slower_than_here(self, arrivals: Sequence[Arrival]) -> list[Late]:
-        """Return the tasks that the leader could rerun before their results arrive.
-
-        The tasks whose results would arrive last come first.
-        """
+        """Return the tasks that the leader could rerun before their results arrive, in order."""
         # If two peers are sending the same results, only the earlier arrival matters.
         first = {each.work: each for each in reversed(arrivals)}
         slow = [each for each in first.values() if each.after_s > self._duration_s(each.work.stage)]
         mine, nothing = self._runner.held() if slow else {}, RangeSet()
         return [
             (each.after_s, each.peer, TaskRange(index, *part))
-            for each in sorted(slow, key=lambda each: -each.after_s)
+            for each in sorted(slow)
             for index, lo, hi in [each.work]
             for part in mine.get(index, nothing).gaps(lo, hi)
         ]
@@ -283,6 +288,10 @@ class Speculator:
                     found.append(TaskRange(index, lo, cut))
                     if waiting is self._late and not has_begun:
                         self._copied.add(holder)
+                    elif waiting is self._late:
+                        # If the copy wins, the holder drops the task and never reports a duration.
+                        least_s = trio.current_time() - since_s + self._duration_s(index)
+                        self._on_timed(holder, index, least_s, 0)
                 if cut < hi:
                     rest.append((since_s, holder, TaskRange(index, cut, hi)))
             waiting[:] = rest

@@ -36,6 +36,8 @@ many chunks take 32 MiB of memory.
 """
 EXPORTS_MAX = 1 << 14
 """The number of exported blobs whose paths are remembered. They take about 5 MB of memory."""
+METERS_MAX = 4096
+"""The number of peers whose speed is remembered."""
 
 LOOK_S = 2.0
 """The timeout for asking a peer which chunks it has. A download can go on without the answer."""
@@ -85,6 +87,8 @@ class Fetcher:
         """
         self.store = store
         self.meter = Meter()
+        self.meters = BoundedTable[PeerId, Meter](METERS_MAX)
+        """The throughput from each peer. `meter` has that of all peers together."""
         self.name = name
         """A function that returns a machine's name for a message to the user."""
         self._read_unmeasured = read
@@ -112,9 +116,9 @@ class Fetcher:
         return Chunks()
 
     async def _read(self, peer: PeerId, name: bytes, offset: int, length: int) -> bytes:
-        return await self.meter.measure(
-            partial(self._read_unmeasured, peer, name, offset, length), length
-        )
+        read = partial(self._read_unmeasured, peer, name, offset, length)
+        meter = self.meters.setdefault(peer, Meter())
+        return await self.meter.measure(partial(meter.measure, read, length), length)
 
     async def fetch(
         self,

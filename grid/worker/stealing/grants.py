@@ -33,7 +33,7 @@ tasks, and the leader keeps the first result of each.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -67,7 +67,9 @@ REF_BYTES = 40
 KNOWN_RANGES_MAX = 64
 """A thief lists the stages that it already knows, as ranges. At most this many ranges are read."""
 
-Choose = Callable[[PeerId, Steal], tuple[list[TaskRange], float]]
+Room = Mapping[int, int]
+"""The most tasks that a slow thief may get, by stage. Other stages have no limit."""
+Choose = Callable[[PeerId, Steal, Room], tuple[list[TaskRange], float]]
 """A function that finds the queued tasks whose data is already on the thief's machine. It removes
 those tasks from the queue and returns them. It also returns the number of seconds for which the
 thief should not pass the tasks on, so that they stay with their data.
@@ -94,7 +96,7 @@ class Granter:
         epoch: int,
         declare: Callable[[int], Signed],
         declared: Callable[[int], bool] = lambda stage: True,
-        choose: Choose = lambda thief, steal: ([], 0.0),
+        choose: Choose = lambda thief, steal, room: ([], 0.0),
         chain: Callable[[list[TaskRange]], tuple[Signed, ...]] = lambda works: (),
     ) -> None:
         """Grant tasks from `runner`'s queue, in the leadership term `epoch`.
@@ -115,14 +117,19 @@ class Granter:
         self._last = 0
 
     async def give(
-        self, thief: PeerId, steal: Steal, works: list[TaskRange] | None = None, thieves: int = 1
+        self,
+        thief: PeerId,
+        steal: Steal,
+        works: list[TaskRange] | None = None,
+        thieves: int = 1,
+        room: Room | None = None,
     ) -> tuple[Give, list[TaskRange]] | None:
         """Return a grant for the thief and the ranges in it, or None if there is nothing to give.
 
         Shares are measured in estimated run time, counting only tasks that the thief can run.
         `thieves` is the number of peers that are looking for work. The thief's share of the queue
         is 1/(1+thieves). If needed, the share is raised to give the thief one task for each of its
-        slots (cores). The share never exceeds half of the queue.
+        slots (cores). The share never exceeds half of the queue, or the thief's `room`.
 
         If `works` is given, those ranges are granted instead, and the queue is not touched. If
         building the grant fails or is cancelled, its tasks are put into this peer's queue.
@@ -131,8 +138,9 @@ class Granter:
         if works is not None:
             works, _ = self._fitting(works)
         else:
-            works, stay_s = self._choose(thief, steal)
-            works, rest = self._fitting(works or self._take(steal, thieves))
+            room = room or {}
+            works, stay_s = self._choose(thief, steal, room)
+            works, rest = self._fitting(works or self._take(steal, thieves, room))
             for work in rest:
                 self._runner.queue.push(work)
         if not works:
@@ -207,7 +215,7 @@ class Granter:
         self._runner.push(given.works, head=True)
         return given.works
 
-    def _take(self, steal: Steal, thieves: int) -> list[TaskRange]:
+    def _take(self, steal: Steal, thieves: int, room: Room) -> list[TaskRange]:
         """Remove the thief's share from the queue, and return it.
 
         A request with `bare` set comes from a thief that already has all the arguments. If the
@@ -223,7 +231,7 @@ class Granter:
             known = stages[stage]
             if not offer.covers(known.needs) or known.function.body is None:
                 return None
-            if trio.current_time() < known.stays_until_s:
+            if trio.current_time() < known.stays_until_s or room.get(stage, 1) <= 0:
                 return None
             # The queue has chosen this machine for the job's first task.
             is_reserved = runner.slots.reservations.is_owed(Demand(runner.party, known.needs, 1))
@@ -240,12 +248,26 @@ class Granter:
                 else None
             )
 
-        found = runner.queue.steal_tail(share, seconds_of, self._boundary)
+        found = self._within(runner.queue.steal_tail(share, seconds_of, self._boundary), dict(room))
         return found or (
             runner.fetches.take(steal.slots, lambda stage: seconds_of(stage) is not None)
             if steal.bare
             else []
         )
+
+    def _within(self, works: list[TaskRange], room: dict[int, int]) -> list[TaskRange]:
+        """Return the last tasks of `works` that fit into `room`, and queue the others again."""
+        kept = []
+        for stage, lo, hi in reversed(works):
+            cut = lo
+            if stage in room:
+                cut = max(lo, hi - room[stage])
+                room[stage] -= hi - cut
+            if lo < cut:
+                self._runner.queue.push(TaskRange(stage, lo, cut))
+            if cut < hi:
+                kept.append(TaskRange(stage, cut, hi))
+        return kept[::-1]
 
     def _fitting(self, works: list[TaskRange]) -> tuple[list[TaskRange], list[TaskRange]]:
         """Split ranges into those that fit within the size limits of one grant, and the rest."""
