@@ -308,6 +308,7 @@ class FakeStore:
 
     def __init__(self) -> None:
         self.unpinned: list[bytes] = []
+        self.writing: dict[bytes, Any] = {}
 
     def unpin(self, owner: str, blob: bytes | None = None) -> None:
         if blob is not None:
@@ -336,6 +337,9 @@ class FakeData:
         self.gate: trio.Event | None = None
         self._folder = folder
         folder.mkdir(parents=True, exist_ok=True)
+
+    def bytes_per_s_from(self, peer: bytes) -> float | None:
+        return self.bytes_per_s
 
     def has_room(self, stage: int, tasks: int) -> bool:
         return True

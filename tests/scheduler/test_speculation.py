@@ -186,7 +186,7 @@ async def test_what_two_peers_hold_never_goes_out_again_until_one_is_lost(
     assert job.late(a=[(0, 4)]) == [(0, 4)]
 
 
-async def test_results_on_a_slow_way_are_made_again_by_idle_slots_of_the_leader_the_last_ones_first(
+async def test_results_on_a_slow_way_are_made_again_by_idle_slots_of_the_leader_in_order(
     autojump_clock: object,
     watched: Start,
 ) -> None:
@@ -196,7 +196,7 @@ async def test_results_on_a_slow_way_are_made_again_by_idle_slots_of_the_leader_
     arrivals = [Arrival(TaskRange(0, task, task + 1), A, 1.0 + task) for task in range(4)]
     job.speculator.sweep(trio.current_time(), arrivals)
     assert job.copies(B) == [], "its results would come by the same way"
-    assert job.copies(LEADER.id) == [TaskRange(0, 3, 4), TaskRange(0, 2, 3)], (
+    assert job.copies(LEADER.id) == [TaskRange(0, 2, 3), TaskRange(0, 3, 4)], (
         "the others come sooner than they could be made"
     )
 

@@ -66,6 +66,33 @@ def test_the_only_copy_on_a_departing_peer_is_copied_from_there_to_one_that_stay
     assert plan.plan(0.0) == [Order(C, ((name(0), 100),), (A,))]
 
 
+def test_results_are_copied_one_at_a_time_on_a_congested_network() -> None:
+    plan = table(A, B, C)
+    plan.is_congested = True
+    for number in range(6):
+        plan.add(name(number), 2_000_000, 2, unconfirmed=[ME])
+    orders = asked(plan.plan(0.0))
+    assert len(orders.pop(ME)) == 6
+    for _ in range(6):
+        [(peer, [blob])] = orders.items()
+        assert plan.plan(0.0) == []
+        plan.kept(peer, blob, 0.0)
+        orders = asked(plan.plan(0.0))
+    assert plan.uncopied_bytes == 0
+
+
+def test_congestion_delays_no_copy_that_is_vital_required_or_already_there() -> None:
+    plan = table(A)
+    plan.is_congested = True
+    plan.add(name(0), 2_000_000, 2, unconfirmed=[ME])
+    plan.plan(0.0)
+    plan.add(name(1), 2_000_000, 2, unconfirmed=[ME], vital=True)
+    plan.add(name(2), 2_000_000, 2, unconfirmed=[ME, A])
+    plan.add(name(3), 2_000_000, 2, unconfirmed=[ME])
+    plan.require(name(3), [A])
+    assert asked(plan.plan(0.0))[A] == [name(1), name(2), name(3)]
+
+
 # ---- what is worth a copy ----
 
 

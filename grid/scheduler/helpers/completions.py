@@ -46,7 +46,7 @@ from grid.protocol.signed import (
 )
 from grid.scheduler.tasks.speculation import Arrival, Timed
 from grid.storage import payload as payloads
-from grid.storage.blobs.blob import CHUNK_BYTES
+from grid.storage.blobs.blob import CHUNK_BYTES, BlobId
 from grid.storage.payload import Payload
 from grid.worker.stealing.completions import UNACKNOWLEDGED_MAX
 
@@ -373,7 +373,8 @@ class Completions:
             if peer not in sizes and result.size > 0:
                 waited_s = max(trio.current_time() - coming.since_s, 1e-6)
                 self._rate_bounds[peer] = min(result.size, CHUNK_BYTES) / waited_s
-            sizes[peer] += result.size
+            writer = self._data.store.writing.get(BlobId(result.blob))
+            sizes[peer] += result.size - (writer.have.count * CHUNK_BYTES if writer else 0)
             work = TaskRange(result.stage, result.lo, result.hi)
             arrivals.append(Arrival(work, peer, sizes[peer] / self.rate_of(peer)))
         return arrivals

@@ -11,10 +11,11 @@ may hold two tasks. With four open tasks it is 4 s, and B gets none.
 The estimates may be wrong, because tasks are uneven and machines pause. Three rules limit the harm:
 
 - A machine is judged by its quickest recent task, and has a quota only if even that was clearly
-  slower than another machine's average.
-- If a machine is left idle and the others take much longer than predicted, all quotas end until the
+  slower than another machine's average. The more uneven the tasks, the more samples this takes.
+- If a slot is left idle and the others take much longer than predicted, all quotas end until the
   job has new tasks. A quota can therefore never hang a job.
-- A machine that has been idle for long gets one task, which measures it again.
+- An idle machine with n samples gets one task after n² of its own rounds, which measures it again.
+  A single long task is thus soon forgiven, while a machine that stays slow is seldom waited for.
 
 This module does no I/O, and takes the time as an argument.
 """
@@ -23,13 +24,16 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable
 from statistics import fmean
 from typing import Final, NamedTuple
 
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 
+MACHINES_MAX: Final = 4096
+"""The number of machines whose samples are kept. Any other counts as not measured yet."""
 SAMPLES_MAX: Final = 8
 """A machine's speed is estimated from this many of its latest results."""
 SLOW_FACTOR: Final = 1.25
@@ -40,12 +44,8 @@ STEPS_MAX: Final = 1 << 28
 """The limit of the search for the makespan, which is about five months."""
 OVERDUE_S: Final = 1.0
 """Quotas end after twice the makespan plus this time, which allows for starting workers."""
-PROBE_ROUNDS: Final = 20
-"""An idle machine is measured again after this many times its `Speed.round_s`. Waiting for that
-task thus costs a job at most 5 % of its time.
-"""
 CACHED_S_PER_MACHINE: Final = 0.01
-"""Quotas are reused for this long, so that computing them takes under 1 % of the leader's time."""
+"""Quotas are reused for this long, so their cost doesn't grow with the number of machines."""
 
 
 class Speed(NamedTuple):
@@ -88,9 +88,7 @@ class Forecast:
     ) -> None:
         self._slots_of = slots_of
         self._rate_of = rate_of
-        self._samples: dict[PeerId, deque[tuple[float, float, float]]] = defaultdict(
-            lambda: deque(maxlen=SAMPLES_MAX)
-        )
+        self._samples: dict[PeerId, deque[tuple[float, float, float]]] = BoundedTable(MACHINES_MAX)
         """Each machine's latest results, as (seconds, bytes, time of the report)."""
         self._unmeasured: dict[PeerId, float] = {}
         """The time since which each machine without a result has held tasks."""
@@ -101,6 +99,11 @@ class Forecast:
 
     def record(self, peer: PeerId, task_s: float, size: float, now_s: float) -> None:
         """Note that a task took `task_s`, and that `size` bytes of it must be downloaded."""
+        if peer not in self._samples:
+            self._samples[peer] = deque(maxlen=SAMPLES_MAX)
+            # The machine is about to ask for more, so its provisional quota must be replaced.
+            if peer in self._quotas:
+                self._cached_until_s = now_s
         self._samples[peer].append((max(task_s, 1e-9), max(size, 0), now_s))
 
     def held_by(self, peers: list[PeerId], now_s: float) -> None:
@@ -131,29 +134,31 @@ class Forecast:
 
     def _compute(self, tasks: int, now_s: float) -> dict[PeerId, int]:
         usual: list[Speed] = []
-        # This has the best speed that each machine may have, and the lower limit for its quota.
+        # This has the best speed that each machine may have, and its number of samples.
         at_best: dict[PeerId, tuple[Speed, int]] = {}
+        least: dict[PeerId, int] = {}
+        unevenness = 1.0
         for peer, since_s in self._unmeasured.items():
-            slots = max(1, self._slots_of(peer))
-            at_best[peer] = Speed(slots, now_s - since_s, 0), slots
+            least[peer] = max(1, self._slots_of(peer))
+            at_best[peer] = Speed(least[peer], now_s - since_s, 0), 1
         for peer, samples in self._samples.items():
             if (slots := self._slots_of(peer)) > 0:
                 durations, sizes, times = zip(*samples, strict=True)
-                send_s = fmean(sizes) / self._rate_of(peer)
-                usual.append(Speed(slots, fmean(durations), send_s))
-                # One long task says nothing about the machine that ran it.
-                if len(samples) > 1:
-                    speed = Speed(slots, min(durations), send_s)
-                    is_stale = now_s - times[-1] > PROBE_ROUNDS * speed.round_s
-                    at_best[peer] = speed, 1 if is_stale else 0
+                speed = Speed(slots, min(durations), fmean(sizes) / self._rate_of(peer))
+                at_best[peer] = speed, len(samples)
+                usual.append(speed._replace(task_s=fmean(durations)))
+                unevenness = max(unevenness, max(durations) / speed.task_s)
+                least[peer] = 1 if now_s - times[-1] > len(samples) ** 2 * speed.round_s else 0
         slow_s = SLOW_FACTOR * min((speed.round_s for speed in usual), default=math.inf)
         quotas = {}
         end_s = 0.0
-        for peer, (speed, least) in at_best.items():
-            if speed.round_s > slow_s:
+        for peer, (speed, count) in at_best.items():
+            # A machine with few samples may just have drawn the long tasks.
+            lucky = speed._replace(task_s=speed.task_s / unevenness ** (1 / count))
+            if lucky.round_s > slow_s:
                 end_s = end_s or makespan_s(usual, tasks)
-                quotas[peer] = max(least, speed.delivers(end_s))
-        if all(quotas.values()):
+                quotas[peer] = max(least[peer], speed.delivers(end_s))
+        if all(quota >= self._slots_of(peer) for peer, quota in quotas.items()):
             self._overdue_s = math.inf
         else:
             self._overdue_s = min(self._overdue_s, now_s + 2 * end_s + OVERDUE_S)

@@ -180,15 +180,14 @@ class Speculator:
             for rest in stages[index].runnable(*part)
         ]
         if late:
-            self._slow += self._held_twice(late, never, arrivals)
             self._running[self._me] = self._runner.running()
             runs = (run for running in self._running.values() for run in running)
             self._begun = by_stage(((stage, task, task + 1) for stage, task, _ in runs), {})
             self._late = self._begun_last(self._late)
-            self._slow = self._begun_last(self._slow)
+            self._slow += self._begun_last(self._held_twice(late, never, arrivals))
         return self.late
 
-    def _begun_last(self, late: list[Late]) -> list[Late]:
+    def _begun_last(self, late: Iterable[Late]) -> list[Late]:
         """Split off the tasks that workers are running, and move them to the end one by one."""
         others: list[Late] = []
         begun: list[Late] = []
@@ -207,7 +206,7 @@ class Speculator:
     def _slower_than_here(self, arrivals: Sequence[Arrival]) -> list[Late]:
         """Return the tasks that the leader could rerun before their results arrive, in order."""
         # If two peers are sending the same results, only the earlier arrival matters.
-        first = {each.work: each for each in reversed(arrivals)}
+        first = {each.work: each for each in sorted(arrivals, key=lambda each: -each.after_s)}
         slow = [each for each in first.values() if each.after_s > self._duration_s(each.work.stage)]
         mine, nothing = self._runner.held() if slow else {}, RangeSet()
         return [
