@@ -1,10 +1,10 @@
 """Stops the product's clocks that would make a test's outcome depend on the machine's speed.
 
 A peer acts by itself when something takes too long: it replaces a silent leader, gives up the
-recorded order of a replay that stands still, starts a second copy of a late task, gives a slow helper
-fewer tasks, and prints the progress of a slow job. On a busy machine all of this happens to healthy
-jobs too. The real peers and commands of a test therefore run without these clocks, unless the test
-asks for them with a mark:
+recorded order of a replay that stands still, starts a second copy of a late task, gives a slow
+helper fewer tasks, and prints the progress of a slow job. On a busy machine all of this happens to
+healthy jobs too. The real peers and commands of a test therefore run without these clocks, unless
+the test asks for them with a mark:
 
     @pytest.mark.clocks("failures")
     def test_job_outlives_its_leader(grid): ...

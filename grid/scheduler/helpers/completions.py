@@ -60,6 +60,8 @@ FETCHES_MAX = 2
 keeps the link busy while the next is being requested. More transfers would only share the
 bandwidth, and delay each other.
 """
+ALONE_BYTES = 4 * CHUNK_BYTES
+"""A larger result keeps the link busy by itself, so a peer sends such results one at a time."""
 SESSIONS_MAX = 4_096
 """The maximum number of sessions that the leader remembers. If a helper repeats a batch of a
 forgotten session, that batch might be counted twice in the statistics of executed tasks.
@@ -335,7 +337,8 @@ class Completions:
         those tasks in its heartbeats. The leader queues an unfinished task again if no peer lists
         it.
         """
-        async with batch.session.fetches:
+        is_huge = results[0].result.size > ALONE_BYTES
+        async with batch.session.huge_fetch if is_huge else batch.session.fetches:
             for coming in results:
                 if self._is_awaited(coming.result):
                     with coming.transfer:
@@ -438,6 +441,7 @@ class _Session:
     withholds: bool = True
     """True while batches with `_Undeclared` results, and all later ones, stay unacknowledged."""
     fetches: trio.Semaphore = field(default_factory=lambda: trio.Semaphore(FETCHES_MAX))
+    huge_fetch: trio.Lock = field(default_factory=trio.Lock)
     fetching: int = 0
     """The number of batches whose large results are not all fetched yet."""
 

@@ -564,7 +564,10 @@ class Helpers:
         """Find late tasks, and offer duplicates of them to this machine and the waiting peers."""
         arrivals = self._completions.sweep()
         if self._copies is not None:
-            self._copies.set_congested(any(each.after_s > limits.HEARTBEAT_S for each in arrivals))
+            # A copy can't be called back, so copies also yield until the network is measured.
+            is_unknown = self._data.bytes_per_s is None and self.scheduler.unsettled > 0
+            is_slow = any(each.after_s > limits.HEARTBEAT_S for each in arrivals)
+            self._copies.set_congested(is_unknown or is_slow)
         if not self.scheduler.runner.is_exclusive and self._speculator.sweep(now_s, arrivals):
             self._copy_here()
             self.poke()
