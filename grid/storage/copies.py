@@ -498,7 +498,7 @@ class CopyManager:
             self._notify()
 
     def set_congested(self, is_congested: bool) -> None:
-        """Record whether results are waiting for the network, so that their copies yield."""
+        """Record whether results may have to wait for the network, so that their copies yield."""
         if is_congested != self._plan.is_congested:
             self._plan.is_congested = is_congested
             self._wake.unpark_all()
@@ -697,6 +697,7 @@ class CopyManager:
 
     async def caught_up(self, timeout_s: float) -> None:
         """Wait until no blob is waiting for a copy, for at most `timeout_s`."""
+        self.set_congested(False)
         with trio.move_on_after(timeout_s):
             while self.uncopied_bytes and any(
                 peer != self._me and self.is_up(peer) for peer in self._plan.replicas

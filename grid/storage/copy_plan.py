@@ -18,7 +18,7 @@ is a *result*. Vital blobs are copied first.
   still has the blob then confirms it.
 - The number and size of unanswered requests are limited. A peer that refuses a request or does not
   answer is not asked again for a while.
-- While results wait for the network, copies of results yield to them. One large copy, or a few
+- On a slow or busy network, copies of results yield to the results. One large copy, or a few
   small ones, is still under way at any time.
 
 The vital blobs that hold input or output files may be larger than any one disk, so they are
@@ -217,7 +217,7 @@ class CopyPlan:
         self.me = me
         self.submitter = submitter
         self.is_congested = False
-        """True while results that the script needs are waiting for the network."""
+        """True while results that the script needs may have to wait for the network."""
         self._moving_bytes = 0
         """The size of the results that peers are downloading. It is valid only during `plan`."""
         self._may_run = may_run

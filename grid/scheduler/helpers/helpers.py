@@ -71,6 +71,7 @@ from grid.scheduler.tasks.result_gate import GateContext, ResultGate
 from grid.scheduler.tasks.speculation import Speculator
 from grid.storage.copies import CopyManager
 from grid.storage.job_blobs import JobData
+from grid.transport.compression import SLOW_BYTES_PER_S
 from grid.worker.stealing.grants import Granter, Room, declaration_of
 from grid.worker.task_queue import by_stage
 
@@ -564,10 +565,11 @@ class Helpers:
         """Find late tasks, and offer duplicates of them to this machine and the waiting peers."""
         arrivals = self._completions.sweep()
         if self._copies is not None:
-            # A copy can't be called back, so copies also yield until the network is measured.
-            is_unknown = self._data.bytes_per_s is None and self.scheduler.unsettled > 0
-            is_slow = any(each.after_s > limits.HEARTBEAT_S for each in arrivals)
-            self._copies.set_congested(is_unknown or is_slow)
+            # A copy can't be called back, so copies also yield in advance, unless the network is
+            # known to be fast.
+            is_slow = (self._data.bytes_per_s or 0) < SLOW_BYTES_PER_S
+            is_behind = any(each.after_s > limits.HEARTBEAT_S for each in arrivals)
+            self._copies.set_congested(is_slow or is_behind)
         if not self.scheduler.runner.is_exclusive and self._speculator.sweep(now_s, arrivals):
             self._copy_here()
             self.poke()
