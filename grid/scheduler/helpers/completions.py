@@ -71,6 +71,11 @@ UNDECLARED_MAX = 4_096
 again. Up to this many results are kept until then. Any others are dropped, and their tasks run
 again.
 """
+BACKLOG_TASKS = 1_000
+BACKLOG_PAUSE_S = 0.4
+"""With more than this many tasks unfinished, the leader pauses for this long between its rounds of
+acknowledgements. Each round costs a commit, and the helpers keep their results meanwhile.
+"""
 log = logging.getLogger(__name__)
 
 _SessionKey: TypeAlias = tuple[PeerId, int]
@@ -181,6 +186,8 @@ class Completions:
                 return
             for (peer, number), last in through.items():
                 self._outgoing.post(peer, Accepted(self._scheduler.job, last, number))
+            if self._scheduler.unsettled > BACKLOG_TASKS:
+                await trio.sleep(BACKLOG_PAUSE_S)
 
     def _end(self, batch: _Batch) -> None:
         """Note that all results of a batch have arrived, and acknowledge as much as possible."""
