@@ -53,6 +53,7 @@ from grid.storage.blobs.blob import (
 )
 from grid.storage.needed import PACKED_BYTES_MAX, Needed
 from grid.storage.payload import Payload, SpoolFile
+from grid.transport.compression import SLOW_BYTES_PER_S
 
 if TYPE_CHECKING:
     from grid.storage.blobs.fetch import Fetcher
@@ -684,12 +685,14 @@ class CopyManager:
         """Let the copies of the inputs finish if that is quick, because the job has succeeded.
 
         The next job with these inputs then sends nothing. The wait is at most half of the time that
-        this peer has led the job. There is none if the speed so far makes it hopeless.
+        this peer has led the job. On a slow network, where the other machines have saved little
+        time, it is at most a twentieth. There is none if the speed so far makes it hopeless.
         """
         elapsed_s = trio.current_time() - self._began_s
-        limit_s = min(FINISH_INPUTS_S_MAX, elapsed_s / 2)
         done = sum(size * self.counted(blob) for blob, size in self.inputs.items())
         missing = sum(size * len(self.expected(blob)) for blob, size in self.inputs.items())
+        share = 0.05 if done < SLOW_BYTES_PER_S * elapsed_s else 0.5
+        limit_s = min(FINISH_INPUTS_S_MAX, share * elapsed_s)
         # Copying may be twice as fast once the tasks have ended.
         if missing and missing * elapsed_s <= 2 * done * limit_s:
             with trio.move_on_after(limit_s):
