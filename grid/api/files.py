@@ -418,11 +418,9 @@ def _in_catalogue(pattern: str) -> list[File]:
 
 def _is_copy(session: Session, file: File) -> bool:
     """Return whether the file at an input's path is an unchanged copy of the fetched input."""
+    name = os.path.relpath(str(file), session.setup.code or ".")
     try:
-        own, fetched = (
-            os.stat(str(file)),
-            os.stat(os.path.join(session.setup.inputs, file._name or manifest_name(str(file)))),
-        )
+        own, fetched = os.stat(str(file)), os.stat(os.path.join(session.setup.base_snapshot, name))
     except OSError:
         return False
     return (own.st_size, own.st_mtime_ns) == (fetched.st_size, fetched.st_mtime_ns)

@@ -331,6 +331,10 @@ class Setup(ToChild, tag=1, frozen=True):
     """True if all of the job's machines follow `grid.api.commands.records`."""
     stdin_path: str = ""
     """The file in the working folder that the script, or each command, reads as its stdin."""
+    slots: int = 1
+    """The number of this machine's slots, and at least 1."""
+    watchers_max: int = 64
+    """The number of the job's workers here that may have an inotify instance."""
 
 
 class Function(ToChild, tag=2, frozen=True):

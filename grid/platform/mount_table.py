@@ -37,10 +37,10 @@ class Mounted(NamedTuple):
     """The mount's own options, of which "ro" or "rw" is the first, and then its file system's."""
 
 
-def read() -> list[Mounted]:
-    """Return all mounts. One that covers another comes after it."""
+def read(process: int | str = "self") -> list[Mounted]:
+    """Return all mounts that a process sees. One that covers another comes after it."""
     found = []
-    for line in read_kernel_file("/proc/self/mountinfo").splitlines():
+    for line in read_kernel_file(f"/proc/{process}/mountinfo").splitlines():
         row = [*map(_unescape, line.split(b" "))]
         found.append(Mounted(row[4], row[-3], row[2], f"{row[5]},{row[-1]}".split(",")))
     return found

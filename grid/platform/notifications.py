@@ -13,7 +13,7 @@ import struct
 from collections.abc import Iterator
 from typing import Final
 
-from grid.platform.features import c_function
+from grid.platform.features import c_function, read_kernel_file
 
 READ, MODIFY, ATTRIB, CLOSE_WRITE, MOVED, CREATE, DELETE = 0x1, 0x2, 0x4, 0x8, 0xC0, 0x100, 0x200
 CLOSE_UNWRITTEN, OPEN, OVERFLOW, WATCH_ENDED, IS_FOLDER = 0x10, 0x20, 0x4000, 0x8000, 0x40000000
@@ -27,11 +27,17 @@ _EVENT: Final = struct.Struct("iIII")
 _READ_BYTES: Final = 64 << 10
 
 
+def spare_instances() -> int:
+    """Return the number of queues that a job's workers may take, which is half of the user's."""
+    limits = "fs/inotify/max_user_instances", "user/max_inotify_instances"
+    return min(int(read_kernel_file(f"/proc/sys/{name}") or 128) for name in limits) // 2
+
+
 class Notifications:
     """One queue of events for any number of watched folders."""
 
-    def __init__(self) -> None:
-        start = c_function("inotify_init1")
+    def __init__(self, is_allowed: bool = True) -> None:
+        start = c_function("inotify_init1") if is_allowed else None
         self._fd: int = -1 if start is None else start(os.O_NONBLOCK | os.O_CLOEXEC)
         self.active = self._fd >= 0
         """True if the queue is usable. It is False if inotify is unavailable, and after `close`."""

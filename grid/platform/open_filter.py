@@ -12,6 +12,7 @@ calls without which data would be wrong or lost, and never a mere lookup such as
 - A stub must be filled before anything reads it (see `grid.platform.stubs`). The *wide*
   filter also matches every call that reaches a file's content by its path. A process gets it only
   with its first stub. The script's process has no other filter.
+- An overlay mount refuses some renames unless they are prepared (see `grid.platform.overlays`).
 
 A signal can interrupt a paused call, which then fails with EINTR unless the signal's handler has
 SA_RESTART. No program expects that of `open`, and the kernel offers no way to prevent it. A process
@@ -46,7 +47,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from grid.platform import signals
 from grid.platform.features import HAS_PROC, KERNEL_VERSION, libc, read_kernel_file
-from grid.platform.paused_call import ABI, LINK, OPEN, USE, Abi, Call
+from grid.platform.paused_call import ABI, LINK, OPEN, RENAME, USE, Abi, Call
 
 KERNEL_MIN: Final = (5, 9)
 """The oldest supported Linux version. Older kernels can't give a paused call a descriptor, or don't
@@ -96,6 +97,9 @@ class Watched(NamedTuple):
     copy_bytes_max: int = 0
     """The size of the inputs that a task reads from copies of its own, before it shares them."""
     is_worker: bool = True
+    share_bytes: int = 0
+    """The lower size that applies to readers which don't care about a file's identity."""
+    is_overlay: bool = False
 
 
 @functools.cache
@@ -280,6 +284,8 @@ def _rule(call: Call, is_wide: bool) -> _Program:
         return [_NOTIFY if is_wide else _ALLOW]
     if not _watched.is_worker:
         return [_ALLOW]
+    if call.purpose == RENAME:
+        return [_NOTIFY if _watched.is_overlay else _ALLOW]
     if call.purpose == LINK:
         return [_NOTIFY]
     # Patches see the removals of the worker's own code, which is told apart by its address. BPF

@@ -93,6 +93,11 @@ def path_for(root: str) -> str:
     return f"{folder}/.opens-{name}"
 
 
+def interrupted_path(root: str) -> str:
+    """Return the path of a log that exists once a paused call of a worker here was interrupted."""
+    return f"{os.path.dirname(root)}/.interrupted"
+
+
 def add(log: str, entry: Entry) -> None:
     """Append an entry to a log, and create the log if necessary. Raises OSError."""
     with open_raw(log, "a") as file:

@@ -5,7 +5,9 @@
 - A call that opens a stub waits until the peer has filled the file. If the monitor can't find out
   which file a call means, the call fails, so a stub is never read as zeros.
 - A task that reads more inputs than it may copy gets the machine's shared, read-only files in place
-  of its stubs. The workers of a machine then need no copies of a large input.
+  of its stubs. The workers of a machine then need no copies of a large input. If the process then
+  writes to the file, those descriptors are redirected to its own copy.
+- A rename or a link in an overlay mount is made possible (see `grid.platform.overlays`).
 - A call that reads one of those shared files gets a descriptor that was opened and checked here.
   The peer turns such files back into stubs when it needs room. If the call merely continued, that
   could happen between the check and the kernel's own lookup of the path.
@@ -28,9 +30,10 @@ from collections.abc import Callable, Container, Iterator
 from typing import Final
 
 from grid.platform import open_filter, open_log, paused_call, processes, stubs
+from grid.platform.features import read_kernel_file
 from grid.platform.open_filter import CHECK_FLAGS, WIDE, Watched
 from grid.platform.open_log import Entry
-from grid.platform.paused_call import LINK, OPEN, PATH_BYTES_MAX, REMOVE, USE, PausedCall
+from grid.platform.paused_call import LINK, OPEN, PATH_BYTES_MAX, REMOVE, RENAME, USE, PausedCall
 
 FILLS_PER_CALL_MAX: Final = 100
 """A call fails if its file is still a stub after this many answers from the peer. It
@@ -43,6 +46,7 @@ COPYING_PROGRAMS: Final = ("cp", "mv", "install")
 """These programs refuse a file if `stat` and `fstat` report different inodes, so they never get a
 shared file. They are about to make a copy of the same size anyway.
 """
+_RENAME_EXCHANGE: Final = 2
 _WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 
 
@@ -161,6 +165,7 @@ class _Process:
     def __init__(self, watched: Watched, is_wide: bool) -> None:
         self.watched = watched
         self._table = stubs.Table(watched.stubs) if is_wide else None
+        self._overlays = stubs.Table(watched.stubs).overlays if watched.is_overlay else None
         self._log = open_log.path_for(watched.root)
         self._logged: set[Entry] = set()
         self._read_bytes = 0
@@ -170,6 +175,7 @@ class _Process:
         self.next_id: int | None = None
         """The number that the next call will have unless one is interrupted."""
         self.was_interrupted = False
+        """True if a call was interrupted, or has gone wrong because of the overlay."""
 
     @contextlib.contextmanager
     def noting_interruption(self) -> Iterator[None]:
@@ -184,8 +190,12 @@ class _Process:
 
     def answer(self, call: PausedCall) -> str:
         """Answer a call, unless it needs a stub's content. Then return that file's path."""
+        needs_help = self.watched.is_overlay and call.purpose in (LINK, RENAME)
         needs_content = self._table is not None and call.purpose in (OPEN, USE)
         try:
+            if needs_help:
+                self._rename_or_link(call)
+                return ""
             call.read_path()
             file, missing = call.find()
             try:
@@ -198,11 +208,37 @@ class _Process:
                 os.close(file)
         except (OSError, OverflowError) as error:
             # The call would usually fail with the same error, but it may also mean a stub.
-            if needs_content:
-                call.fail(getattr(error, "errno", None) or errno.EFAULT)
+            # An append that went unlogged for lack of descriptors would count as an overwrite.
+            number = getattr(error, "errno", None) or errno.EFAULT
+            if needs_content or needs_help or number in (errno.EMFILE, errno.ENFILE):
+                call.fail(number)
                 return ""
         call.resume()
         return ""
+
+    def _rename_or_link(self, call: PausedCall) -> None:
+        """Answer such a call of a worker that has an overlay."""
+        assert self._overlays is not None
+        root, is_link = self.watched.root, call.purpose == LINK
+        source, target = paths = [*call.both_paths()]
+        inside = [path for path in paths if path.startswith(f"{root}/")]
+        if is_link and source in inside:
+            open_log.ask_for_scan(root)
+        if source in inside and self._overlays.is_lower(source):
+            # A lower folder is rebuilt, which would strand a process that works in it.
+            for pid in (call.pid, self.watched.pid):
+                folder = os.readlink(f"/proc/{pid}/cwd")
+                self.was_interrupted |= f"{folder}/".startswith(f"{source}/")
+            self._overlays.prepare(source)
+        if target in inside and call.options & _RENAME_EXCHANGE:
+            self._overlays.prepare(target)
+        crosses = len(inside) == 1 and all(path.startswith(self._overlays.work) for path in paths)
+        # The kernel refuses the call if it must not simply replace an existing target.
+        if crosses and not ((is_link or call.options) and os.path.lexists(target)):
+            self._overlays.cross(root, source, target, is_link)
+            call.fail(0)
+        else:
+            call.resume()
 
     def _describe(self, call: PausedCall, file: int, path: str, missing: str) -> None:
         """Log what a call says about the file at `path`, or about a missing one in that folder."""
@@ -216,6 +252,11 @@ class _Process:
             self._read_bytes += size
         for kind in open_log.kinds_of_open(call.flags, size):
             self._add(Entry(kind, name, size))
+        is_write = call.flags & _WRITING and os.path.isfile(path)
+        if self._overlays and is_write and self._overlays.is_lower(path):
+            # A descriptor follows a file into an overlay's upper layer, but a memory map doesn't.
+            self.was_interrupted |= self._is_mapped(path, call.pid)
+            self._overlays.adopt(path)
 
     def _name(self, path: str) -> str:
         return path[len(self.watched.root) + 1 :]
@@ -243,24 +284,37 @@ class _Process:
         if is_exclusive or (is_shared and call.flags & _WRITING):
             call.resume()  # The kernel will refuse the call.
             return ""
+        if self._overlays and call.flags & os.O_NOFOLLOW and os.path.isdir(file):
+            # Filling a stub would set its folder's change time, and tar would then fail.
+            self._overlays.copy_entries_up(path)
         if content is None:
             if is_shared and _only_reads(call):
                 _lend(call, own)
             else:
+                if call.outdates:
+                    self._redirect_readers(call, path)
                 call.resume()
             return ""
+        if path.startswith(self._table.overlays.snapshot):
+            # The lower layer of the overlays must never change, so a second stub is filled.
+            twin = f"{self._table.overlays.work}.stub-{os.fstat(file).st_ino}"
+            with contextlib.suppress(FileExistsError):
+                self._table.copy(path, twin)
+            if not _only_reads(call):
+                raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+            return self._share(call, own, twin)
         name = os.path.relpath(path, self.watched.script_folder)
         shared = f"{inputs}/{name}"
         if content.origin == stubs.origin_of(name) and self._should_share(call, file):
             return self._share(call, own, shared)
-        if shared in self._shared and not _only_reads(call) and self._is_open(shared, call.pid):
-            self._add(Entry(open_log.STALE, self._name(path)))
+        if shared in self._shared and not _only_reads(call):
+            call.outdates = shared
+        self._table.adopt(file)
         if call.flags & os.O_TRUNC and not call.flags & os.O_PATH:
             # The old content is not needed.
             os.truncate(own, 0)
             self._table.unmark(file)
-            call.resume()
-            return ""
+            return self._open(call, file, path)
         return path
 
     def _should_share(self, call: PausedCall, file: int) -> bool:
@@ -268,9 +322,11 @@ class _Process:
 
         Other programs than Python often look at the descriptor. For example, gzip refuses a file
         with several links. They seldom read many files in one task, so they share only a file that
-        has twice the size of the limit by itself.
+        has twice the size of the limit by itself. Readers that care about a file's identity, such
+        as gzip, tar and SQLite, refuse to follow links, and get the higher limit.
         """
-        bytes_max = self.watched.copy_bytes_max
+        watched = self.watched
+        bytes_max = watched.copy_bytes_max if call.flags & os.O_NOFOLLOW else watched.share_bytes
         if not _only_reads(call) or self._read_bytes <= bytes_max:
             return False
         if call.program.startswith("python"):
@@ -290,15 +346,35 @@ class _Process:
             _lend(call, f"/proc/self/fd/{file.fileno()}")
         return ""
 
-    def _is_open(self, path: str, caller: int) -> bool:
-        """Return True if the caller, or the process that this object watches, has a file open."""
-        for pid in (caller, self.watched.pid):
-            for descriptor in os.listdir(f"/proc/{pid}/fd"):
-                with contextlib.suppress(OSError):
-                    target = os.readlink(f"/proc/{pid}/fd/{descriptor}")
-                    if target.removesuffix(" (deleted)") == path:
-                        return True
-        return False
+    def _redirect_readers(self, call: PausedCall, path: str) -> None:
+        """Make the caller's descriptors of a shared input lead to its own file at `path`.
+
+        Memory maps and the descriptors of another process can't be changed, and get a warning.
+        """
+        for number in _descriptors(call.pid, call.outdates):
+            with open(f"/proc/{call.pid}/fdinfo/{number}", "rb") as facts:
+                _, offset, _, flags, *_ = facts.read().split()
+            with open(path, "rb", buffering=0) as file:
+                file.seek(int(offset))
+                call.replace(number, file.fileno(), int(flags, 8))
+        is_mapped = self._is_mapped(call.outdates, call.pid)
+        if is_mapped or _descriptors(self.watched.pid, call.outdates):
+            self._add(Entry(open_log.STALE, self._name(path)))
+
+    def _is_mapped(self, path: str, caller: int) -> bool:
+        """Return True if the caller, or the process that this object watches, has mapped a file."""
+        tables = (read_kernel_file(f"/proc/{pid}/maps") for pid in (caller, self.watched.pid))
+        return os.fsencode(f"{path}\n") in b"".join(tables).replace(b" (deleted)", b"")
+
+
+def _descriptors(pid: int, path: str) -> list[int]:
+    """Return the descriptors by which a process has a file open."""
+    found = []
+    for number in os.listdir(f"/proc/{pid}/fd"):
+        with contextlib.suppress(OSError):
+            if os.readlink(f"/proc/{pid}/fd/{number}").removesuffix(" (deleted)") == path:
+                found.append(int(number))
+    return found
 
 
 def _only_reads(call: PausedCall) -> bool:

@@ -16,14 +16,15 @@ import functools
 import os
 import stat
 import struct
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 PATH_BYTES_MAX: Final = 4096
 LINKS_MAX: Final = 40
 """The number of symbolic links that the kernel follows in one path."""
-OPEN, USE, REMOVE, LINK = "open", "use", "remove", "link"
+OPEN, USE, REMOVE, LINK, RENAME = "open", "use", "remove", "link", "rename"
 """The purposes of calls: to open a file, to reach its content without a descriptor (execve,
-truncate, creat), to remove it, and to give it a second name.
+truncate, creat), to remove it, to give it a second name, and to rename it.
 """
 
 
@@ -35,6 +36,8 @@ class Call(NamedTuple):
 
     purpose: str
     path_at: int = 0
+    has_options: bool = False
+    """True if two paths are followed by flags."""
 
 
 class Abi(NamedTuple):
@@ -50,11 +53,13 @@ class Abi(NamedTuple):
 ABI: Final = {
     "x86_64": Abi(0xC000003E, 317, {
         2: Call(OPEN), 257: Call(OPEN, 1), 87: Call(REMOVE), 263: Call(REMOVE, 1),
-        86: Call(LINK), 265: Call(LINK, 1),
+        86: Call(LINK), 265: Call(LINK, 1, has_options=True),
+        82: Call(RENAME), 264: Call(RENAME, 1), 316: Call(RENAME, 1, has_options=True),
         59: Call(USE), 76: Call(USE), 85: Call(USE), 322: Call(USE, 1),
     }),
     "aarch64": Abi(0xC00000B7, 277, {
-        56: Call(OPEN, 1), 35: Call(REMOVE, 1), 37: Call(LINK, 1),
+        56: Call(OPEN, 1), 35: Call(REMOVE, 1), 37: Call(LINK, 1, has_options=True),
+        38: Call(RENAME, 1), 276: Call(RENAME, 1, has_options=True),
         221: Call(USE), 45: Call(USE), 281: Call(USE, 1),
     }),
 }.get(os.uname().machine)
@@ -62,10 +67,10 @@ ABI: Final = {
 # These are the requests of `ioctl` on a listener.
 _RECEIVE, _SEND, _ADD_DESCRIPTOR, _SET_FLAGS = 0xC0502100, 0xC0182101, 0x40182103, 0x40082104
 _IS_VALID: Final = 0x40082102
-_CONTINUE, _WAKE_ON_SAME_CORE = 1, 1
+_CONTINUE, _WAKE_ON_SAME_CORE, _SET_NUMBER = 1, 1, 1
 _NOTIFICATION: Final = struct.Struct("=QIIiIQ6Q")
 _RESPONSE: Final = struct.Struct("=QqiI")
-_AT_FDCWD: Final = -100
+_AT_FDCWD, _AT_SYMLINK_FOLLOW = -100, 0x400
 _FLAG_BITS: Final = (1 << 31) - 1
 
 
@@ -95,7 +100,11 @@ class PausedCall:
         self._listener = listener
         fields = _NOTIFICATION.unpack(notification)
         self.id, self.pid, _, number, _, _, *self._arguments = fields
-        self.purpose, self._path_at = ABI.calls[number]
+        self.purpose, self._path_at, has_options = ABI.calls[number]
+        self.options = self._arguments[4] & _FLAG_BITS if has_options else 0
+        """The flags of a rename or a link."""
+        self.outdates = ""
+        """The shared input whose readers would miss this call's write. The receiver sets it."""
         self.flags = 0
         """The flags of `open`, or 0 for another call."""
         if self.purpose == OPEN:
@@ -146,8 +155,20 @@ class PausedCall:
         finally:
             os.close(here)
 
+    def both_paths(self) -> Iterator[str]:
+        """Yield the real paths of the source and the target of a rename or a link, only once."""
+        for _ in range(2):
+            self.read_path()
+            file, missing = self.find()
+            path = os.readlink(f"/proc/self/fd/{file}")
+            os.close(file)
+            yield f"{path}/{missing}" if missing else path
+            del self._arguments[: self._path_at + 1]
+
     @property
     def _follows_last(self) -> bool:
+        if self.purpose in (LINK, RENAME):
+            return bool(self.options & _AT_SYMLINK_FOLLOW)
         return self.purpose != REMOVE and not self.flags & os.O_NOFOLLOW
 
     def _start(self) -> str:
@@ -178,8 +199,15 @@ class PausedCall:
         fcntl.ioctl(self._listener, _SEND, _RESPONSE.pack(self.id, 0, 0, _CONTINUE))
 
     def fail(self, error: int) -> None:
-        """End the call with this error number."""
+        """End the call with this error number. With 0, it succeeds without running."""
         fcntl.ioctl(self._listener, _SEND, _RESPONSE.pack(self.id, 0, -error, 0))
+
+    def replace(self, number: int, descriptor: int, flags: int) -> None:
+        """Make the caller's descriptor `number` a copy of one of the receiver's."""
+        request = struct.pack(
+            "=QIIII", self.id, _SET_NUMBER, descriptor, number, flags & os.O_CLOEXEC
+        )
+        fcntl.ioctl(self._listener, _ADD_DESCRIPTOR, request)
 
     def succeed(self, descriptor: int) -> None:
         """End a call of `open` with a copy of one of the receiver's descriptors."""

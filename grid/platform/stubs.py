@@ -29,6 +29,8 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from grid.platform.features import c_function
+from grid.platform.files import path_of
+from grid.platform.overlays import Overlays
 
 _CONTENT: Final = struct.Struct("=32sQQI")
 _HANDLE_BYTES_MAX: Final = 100
@@ -77,6 +79,10 @@ def can_exist_in(folder: os.PathLike[str]) -> bool:
         return False
 
 
+def _real_path(file: int | str) -> str:
+    return path_of(file) if isinstance(file, int) else os.path.realpath(file)
+
+
 def _handle(file: int | str) -> str:
     """Return the handle of an open file or a path, in hex. No link is followed. Raises OSError."""
     import ctypes
@@ -103,13 +109,11 @@ class Table:
     def __init__(self, folder: str) -> None:
         self.folder = folder
         self._device = os.stat(folder).st_dev
+        self.overlays = Overlays(os.path.realpath(os.path.dirname(folder)), self._mark_copy)
 
     def content_of(self, file: int | str) -> Content | None:
         """Return the content for which an open file or a path stands, or None for another file."""
         try:
-            status = os.fstat(file) if isinstance(file, int) else os.lstat(file)
-            if status.st_dev != self._device or not stat.S_ISREG(status.st_mode):
-                return None
             return Content(*_CONTENT.unpack(bytes.fromhex(os.readlink(self._entry(file)))))
         except (FileNotFoundError, NotADirectoryError, ValueError, struct.error):
             return None
@@ -122,7 +126,17 @@ class Table:
     def unmark(self, file: int | str) -> None:
         """Turn a stub into an ordinary file. Do nothing for any other file."""
         with contextlib.suppress(FileNotFoundError):
+            self.adopt(file)
             os.unlink(self._entry(file))
+
+    def adopt(self, file: int | str) -> None:
+        """Separate a stub in an overlay from the lower one, which all workers share."""
+        if os.stat(file).st_dev != self._device:
+            self.overlays.adopt(_real_path(file))
+
+    def _mark_copy(self, source: str, copy: str) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            os.link(self._entry(source), self._entry(copy), follow_symlinks=False)
 
     def create(
         self, path: str, content: Content, size: int, mode: int, time_ns: int | None = None
@@ -140,6 +154,12 @@ class Table:
             os.ftruncate(file, status.st_size)
 
     def _entry(self, file: int | str) -> str:
+        """Return the path of a file's entry. Raises FileNotFoundError if it can't have one."""
+        status = os.fstat(file) if isinstance(file, int) else os.lstat(file)
+        if not stat.S_ISREG(status.st_mode):
+            raise FileNotFoundError(file)
+        if status.st_dev != self._device:
+            file = self.overlays.underlying(_real_path(file))
         return f"{self.folder}/{_handle(file)}"
 
 

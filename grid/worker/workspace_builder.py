@@ -30,7 +30,7 @@ import trio
 from dht.core.identity import short_id
 from grid.ipc import patterns, wire
 from grid.ipc.reuse import book
-from grid.platform import executables, open_filter
+from grid.platform import executables, notifications, open_filter
 from grid.platform.stubs import Table, can_exist_in
 from grid.protocol import features
 from grid.protocol.errors import PeerError, RefusedError, in_one_line
@@ -258,7 +258,7 @@ class _Builder:
     ) -> wire.Setup:
         """Return the first message to each of the job's processes."""
         spec, services, data = self._spec, self._services, self._data
-        copy_bytes = self._copy_bytes()
+        copy_bytes, slots = self._copy_bytes(), max(services.slots.total, 1)
         if caller is not None:
             script = caller.script
         elif spec.in_place and os.path.isabs(spec.script):
@@ -302,7 +302,9 @@ class _Builder:
             fills_placeholders=self.stubs is not None,
             placeholders=self.stubs.folder if self.stubs else "",
             script_copy_bytes=copy_bytes,
-            worker_copy_bytes=copy_bytes // max(services.slots.total, 1),
+            worker_copy_bytes=copy_bytes // slots,
+            slots=slots,
+            watchers_max=notifications.spare_instances(),
             defers_inputs=data.inputs is not None and data.inputs.is_deferred,
             in_place=spec.in_place is not None,
             kind=self._kind,

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import errno
 import hashlib
 import mmap
 import os
@@ -20,7 +21,7 @@ import pickle
 import stat
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from io import BufferedReader
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -73,6 +74,8 @@ class State(NamedTuple):
     inode: int = 0
     touched_ns: int = 0
     """The time of the inode's last change if `compares_ctime` is set, and otherwise 0."""
+    content: stubs.Content | None = None
+    """The content of a stub, if `compares_ctime` is set."""
 
     @property
     def is_folder(self) -> bool:
@@ -181,7 +184,10 @@ def state_of(path: str) -> State | None:
     is_file = stat.S_ISREG(found.st_mode) and not sqlite_wal.holds_no_data(path, found.st_size)
     if is_file or stat.S_ISLNK(found.st_mode):
         touched_ns = found.st_ctime_ns if compares_ctime and found.st_nlink == 1 else 0
-        return State(found.st_mode, found.st_size, found.st_mtime_ns, found.st_ino, touched_ns)
+        content = large_files.content_of(path) if compares_ctime else None
+        return State(
+            found.st_mode, found.st_size, found.st_mtime_ns, found.st_ino, touched_ns, content
+        )
     return None
 
 
@@ -213,12 +219,19 @@ def now_ns() -> int:
     return time.clock_gettime_ns(getattr(time, "CLOCK_REALTIME_COARSE", time.CLOCK_REALTIME))
 
 
-def scan(root: str, below: str = "", entering: Callable[[str], None] | None = None) -> States:
+def scan(
+    root: str,
+    below: str = "",
+    entering: Callable[[str], None] | None = None,
+    lower: States | None = None,
+) -> States:
     """Return the `State` of everything in the subfolder `below`. The keys are paths relative to
     `root`.
 
     Each folder precedes its contents, and `__pycache__` is skipped. `entering` is called with the
-    name of each folder just before that folder is listed.
+    name of each folder just before that folder is listed. If `root` is an overlay mount, `lower`
+    may have the states in its lower layer, which then need not be read. Raises OSError if the
+    process has run out of descriptors.
     """
     found: States = {}
     left = [below]
@@ -226,15 +239,26 @@ def scan(root: str, below: str = "", entering: Callable[[str], None] | None = No
         folder = left.pop()
         if entering is not None:
             entering(folder)
-        with contextlib.suppress(OSError), os.scandir(os.path.join(root, folder)) as entries:
+        with skipping_unreadable(), os.scandir(os.path.join(root, folder)) as entries:
+            own = large_files.upper_names(os.path.join(root, folder)) if lower else ()
             for entry in entries:
                 name = os.path.join(folder, entry.name)
-                state = state_of(entry.path)
+                state = lower.get(name) if lower and entry.name not in own else state_of(entry.path)
                 if state is not None and entry.name != CACHE_FOLDER:
                     found[name] = state
                     if state.is_folder:
                         left.append(name)
     return found
+
+
+@contextlib.contextmanager
+def skipping_unreadable() -> Iterator[None]:
+    """Ignore an OSError, unless a lack of descriptors would make a whole folder seem empty."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno in (errno.EMFILE, errno.ENFILE):
+            raise
 
 
 def target_of(path: str, root: str, folder: int | None = None) -> str:

@@ -199,8 +199,11 @@ class Folder:
         opens.complete()
         reads = self._review(events)
         damaged = self._damaged(events, changed)
+        # Without inotify, only the kernel's log shows which stubs may have been filled.
+        start = len(self.copy.root) + 1
+        used = {path[start:]: 0 for kind, path in opens.seen if kind == open_log.READ} | events
         if not changed:
-            if self._empty_stubs(events):
+            if self._empty_stubs(used):
                 self._settle()
             opens.forget()
             return TaskEffects([*damaged.values()], reads)
@@ -255,7 +258,7 @@ class Folder:
         for at in edited:
             name = found[at].name
             found[at] = kinds.compared(found[at], self.copy.path(name), name in known)
-        self._empty_stubs(events)
+        self._empty_stubs(used)
         self._settle()
         return TaskEffects([*gone, *found, *reversed(closing), *damaged.values()], reads)
 
@@ -317,7 +320,8 @@ class Folder:
         for name in filter(self._is_filled, events):
             self._filled.pop(name, None)
             self._filled[name] = self._base[name].size
-        excess, emptied = sum(self._filled.values()) - EAGER_BYTES_MAX, []
+        kept_bytes_max = min(EAGER_BYTES_MAX, large_files.share_bytes)
+        excess, emptied = sum(self._filled.values()) - kept_bytes_max, []
         for name in list(self._filled) if excess > 0 and large_files.may_defer() else ():
             if excess > 0 and name not in events:
                 excess -= self._filled.pop(name)
@@ -581,6 +585,7 @@ class Folder:
         """Treat the current contents of the copy as the starting point for the next task."""
         self._locks.close()
         sqlite_wal.lock(self._logs, self._locks)
+        self.copy.adapt(self._base)
         self.copy.settle()
         self.layer_builder.begin(self._base, self._layers)
 

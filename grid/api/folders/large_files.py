@@ -2,14 +2,15 @@
 
 Every process of a job has its own copy of the folder, and a machine may run dozens of them. They
 can't each have a copy of a large input, or of the large files that their caller has made. Such a
-file must still look like any other, so it is never a symbolic link. There are two ways to do that:
+file must still look like any other, so it is never a symbolic link. There are three ways:
 
+- A worker's folder may be an overlay mount on the base snapshot (see `grid.platform.overlays`).
 - Where the machine can fetch a file at the moment when it is opened, the file is a stub (see
   `grid.platform.stubs`).
 - Any other machine fetches the file first. Each process copies as many files as it has room for,
   and gets hard links to the rest. Those are called *shared* files.
 
-A worker that must not be paused, on a machine that has stubs, takes the second way too (see
+A worker that must not be paused, on a machine that has stubs, takes the last way too (see
 `grid.api.session.interruptions`).
 
 A write to a shared file would reach all processes. Before Python opens one for writing, the process
@@ -33,10 +34,14 @@ from grid.api.channel import requests
 from grid.api.folders import digests
 from grid.platform import open_filter
 from grid.platform.files import copy_range, open_files
+from grid.platform.overlays import Overlays
+from grid.platform.signals import open_raw
 from grid.platform.stubs import Content, Table
 
 COPY_BYTES_MAX: Final = 128 << 20
 """A worker has its own copies of at most this much input, if the disk has room."""
+share_bytes = COPY_BYTES_MAX
+"""This worker's part of that size. With stubs, it applies to all of a machine's slots together."""
 SCRIPT_COPY_BYTES_MAX: Final = 512 << 20
 """The script's process copies at most this much before the script starts, if the disk has room."""
 SHARED: Final = ".shared"
@@ -59,6 +64,8 @@ class _Shared(NamedTuple):
 
 table: Table | None = None
 """The job's stubs, or None if this machine can't have any."""
+overlays: Overlays | None = None
+"""This is set only in a worker whose folder is an overlay mount."""
 is_unpaused = False
 """True in a process that has no filter although its machine has stubs, which it must never read."""
 can_fetch = False
@@ -102,7 +109,7 @@ def readable(path: str) -> str:
     spool = os.path.dirname(requests.current().spool_path())
     key = hashlib.sha256(os.fsencode(path)).hexdigest()
     own = f"{spool}/input-{key}/{os.path.basename(path)}"
-    with _locked(os.path.dirname(own)):
+    with locked(os.path.dirname(own)):
         if not os.access(own, os.F_OK):
             os.makedirs(os.path.dirname(own), exist_ok=True)
             _copy(path, partial := f"{os.path.dirname(own)}.partial")
@@ -124,7 +131,33 @@ def forget(path: str) -> None:
         table.unmark(path)
 
 
+def has_content(path: str, root: str, content: Content) -> bool:
+    """Return True if a file below `root` has the content for which it once stood as a stub."""
+    assert table is not None
+    table.create(twin := f"{root}.compared", content, os.stat(path).st_size, 0o600)
+    try:
+        return are_equal(path, twin)
+    finally:
+        os.unlink(twin)
+
+
+def are_equal(path: str, other: str) -> bool:
+    """Compare two files' contents, unseen by the patches that record a task's reads."""
+    with open_raw(path) as first, open_raw(other) as second:
+        return (
+            hashlib.file_digest(first, "sha256").digest()
+            == hashlib.file_digest(second, "sha256").digest()
+        )
+
+
 # ---- the files of the base snapshot ----
+
+
+def upper_names(folder: str) -> set[str]:
+    """Return the names in a folder of this worker's overlay that may differ from the snapshot."""
+    assert overlays is not None
+    upper = overlays.upper(os.path.realpath(folder))
+    return {*os.listdir(upper)} if os.access(upper, os.F_OK) else set()
 
 
 def copy_submitted(source: str, root: str, name: str, shares: bool) -> None:
@@ -175,7 +208,7 @@ def share_blob(source: str, root: str, name: str, mode: int, time_ns: int) -> No
     """
     time_ns = time_ns or os.stat(source).st_mtime_ns
     key = hashlib.sha256(repr((source, name, mode, time_ns)).encode()).hexdigest()
-    with _locked(root) as folder:
+    with locked(root) as folder:
         if not os.access(shared := f"{folder}/{key}", os.F_OK):
             _copy(source, partial := f"{folder}/partial")
             os.chmod(partial, stat.S_IMODE(mode))
@@ -187,7 +220,7 @@ def share_blob(source: str, root: str, name: str, mode: int, time_ns: int) -> No
 def drop_unused(root: str) -> None:
     """Delete the files of `share_blob` that no process has in its folder any longer."""
     if _shared:
-        with _locked(root) as folder, os.scandir(folder) as entries:
+        with locked(root) as folder, os.scandir(folder) as entries:
             for entry in entries:
                 if entry.stat().st_nlink == 1:
                     _shared.pop(entry.inode(), None)
@@ -195,7 +228,7 @@ def drop_unused(root: str) -> None:
 
 
 @contextlib.contextmanager
-def _locked(root: str) -> Iterator[str]:
+def locked(root: str) -> Iterator[str]:
     """Yield the folder of the shared blobs, while no other process of the job uses it."""
     os.makedirs(folder := os.path.join(os.path.dirname(root), SHARED), exist_ok=True)
     descriptor = os.open(folder, os.O_RDONLY)

@@ -235,6 +235,8 @@ class LayerBuilder:
                 self._states.pop(name, None)
             else:
                 self._states[name] = state
+        if not self._copy.is_worker:
+            self._copy.adapt(self._states)
         if len(self._records) >= LAYERS_MAX and not self._unsent:
             earlier = self._drop_newest_layers(earlier)
             changed = {

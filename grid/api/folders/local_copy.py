@@ -1,6 +1,7 @@
 """Creates a process's own copy of the job's folder, and finds out which files in it have changed.
 
 Each process of a submitted job copies the base snapshot, which holds the files that were submitted.
+A worker needs no copy if the peer has mounted an overlay for it (see `grid.platform.overlays`).
 `folder.py` asks this module for the changes after each task. `layers.py` asks before each call that
 submits tasks, such as `grid.map`. A name is a path relative to the root of the copy.
 
@@ -13,6 +14,7 @@ scanned only if events were missed.
 from __future__ import annotations
 
 import os
+import pickle
 import stat
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
@@ -43,24 +45,17 @@ class LocalCopy:
         self.root = root
         self.base_snapshot = base_snapshot
         self.watch = watcher.Watch(root, watcher.ALL if worker else watcher.FINISHED)
-        changes.compares_ctime = not self.watch.active and large_files.table is None
+        changes.compares_ctime = not self.watch.active
         large_files.unwatched_root = "" if self.watch.active else root
-        submitted = changes.scan(base_snapshot)
-        # Without inotify, the script's edit of a shared file can't keep the file's time.
-        if self.watch.active:
-            room_bytes = min(room_bytes, large_files.SCRIPT_COPY_BYTES_MAX)
-        self._shared = self._too_large(submitted, room_bytes)
+        self._shared: set[str] = set()
         """The names of the inputs that this process shares with others."""
-        os.makedirs(root, exist_ok=True)
-        for name in submitted:
-            self.copy_submitted(name)
-        self.first = changes.scan(root)
+        self.first = self._lower_states() if large_files.overlays else self._copy_all(room_bytes)
         """The state of each file right after the base snapshot was copied, by name."""
         self.since_task: Events = {}
         """The events since a task's changes were last collected. Only workers record them."""
         self.since_call: Events = {}
         """The events since changes were last collected for a call that submits tasks."""
-        self._worker = worker
+        self.is_worker = worker
         self._arrived = 0
         self.quiet = self.watch.quiet
         self.opened: Callable[[], bool] = (lambda: True) if worker else self.watch.opened
@@ -68,7 +63,44 @@ class LocalCopy:
         this, because a user may have only 128 queues of events.
         """
         self.watch.follow(["", *(name for name, state in self.first.items() if state.is_folder)])
+        self.adapt({})
         self.settle()
+
+    def _copy_all(self, room_bytes: int) -> dict[str, State]:
+        """Copy the base snapshot, and return the states of the copies."""
+        submitted = changes.scan(self.base_snapshot)
+        # Without inotify, the script's edit of a shared file can't keep the file's time.
+        if self.watch.active:
+            room_bytes = min(room_bytes, large_files.SCRIPT_COPY_BYTES_MAX)
+        self._shared = self._too_large(submitted, room_bytes)
+        os.makedirs(self.root, exist_ok=True)
+        for name in submitted:
+            self.copy_submitted(name)
+        return changes.scan(self.root)
+
+    def _lower_states(self) -> dict[str, State]:
+        """Return the states in a new overlay. One worker scans the snapshot for all others."""
+        saved = f"{os.path.dirname(self.root)}/.states-{changes.compares_ctime}"
+        with large_files.locked(self.root):
+            if not os.access(saved, os.F_OK):
+                with open(f"{saved}.partial", "wb") as partial:
+                    pickle.dump(changes.scan(self.base_snapshot), partial)
+                os.rename(partial.name, saved)
+        return dict(pickle.loads(changes.read(saved)))
+
+    def adapt(self, states: dict[str, State]) -> None:
+        """Begin to compare change times once inotify has run out of watches.
+
+        The times are added to `states`, which must describe the folder as it is.
+        """
+        if self.watch.active or changes.compares_ctime:
+            return
+        changes.compares_ctime, large_files.unwatched_root = True, self.root
+        large_files.reveal_edits()
+        for name, state in changes.scan(self.root).items():
+            for known in (states, self.first):
+                if name in known and _looks_same(known[name], state):
+                    known[name] = state
 
     def _too_large(self, submitted: dict[str, State], room_bytes: int) -> set[str]:
         """Return the inputs that remain if the smallest ones are copied into the room."""
@@ -101,7 +133,7 @@ class LocalCopy:
         The job may have made hard links to the shared file, and a write must reach those too.
         """
         self.poll()
-        recent = self.since_task if self._worker else self.since_call
+        recent = self.since_task if self.is_worker else self.since_call
         # A task may make thousands of files private, and each of those is renamed into its place.
         self._private.add(own := os.path.relpath(path, self.root))
         new = (name for name in recent.keys() - self._private if recent[name] & (CREATE | MOVED))
@@ -138,7 +170,7 @@ class LocalCopy:
         if ignored:
             events = {name: mask & ~ignored for name, mask in events.items()}
         _add(self.since_call, events)
-        if self._worker:
+        if self.is_worker:
             _add(self.since_task, events)
             return
         # No patch sees Python rename a finished file into its place, which replaces any old one.
@@ -151,7 +183,7 @@ class LocalCopy:
         before it fills.
         """
         self._arrived += count
-        if self._arrived >= ARRIVALS_PER_POLL and not self._worker:
+        if self._arrived >= ARRIVALS_PER_POLL and not self.is_worker:
             self._arrived = 0
             with self.arrivals.lock:
                 self.poll()
@@ -165,7 +197,8 @@ class LocalCopy:
 
         `events` says which names to examine, and `before` holds their earlier states. A file that
         was written or replaced counts as changed even if its size and time are the same. In the
-        result, each folder precedes its contents.
+        result, each folder precedes its contents. Differences that the job has not caused are
+        written to `before` instead.
         """
         if watcher.FOLDERS in events or _may_hide_link(events):
             large_files.reveal_edits()
@@ -174,6 +207,10 @@ class LocalCopy:
         else:
             now = self._examine(events)
             names = {*events, *now, *_in_moved_folders(events, before)}
+        if large_files.table is not None:
+            for name, state in now.items():
+                if before.get(name, state) != state:
+                    before[name] = self._updated(name, before[name], state)
         found = {
             name: now.get(name)
             for name in sorted(names)
@@ -182,13 +219,33 @@ class LocalCopy:
         }
         return self._with_other_names(found, before)
 
+    def _updated(self, name: str, old: State, state: State) -> State:
+        """Return a file's `old` state, without the differences that the job has not caused.
+
+        A file that an overlay has copied up gets a new inode number when it leaves the kernel's
+        cache. Copying up and filling a stub also set the change time, so the content must decide.
+        """
+        path, first = self.path(name), self.first.get(name)
+        is_lower = large_files.overlays is not None and old == first
+        if large_files.overlays and large_files.overlays.is_original(os.path.realpath(path)):
+            old = old._replace(inode=state.inode)
+        if old == state or not _looks_same(old, state):
+            return old
+        if state.content:
+            is_same = state.content == old.content
+        elif old.content:
+            is_same = large_files.has_content(path, self.root, old.content)
+        else:
+            is_same = is_lower and large_files.are_equal(path, f"{self.base_snapshot}/{name}")
+        return state if is_same else old
+
     def _has_new_content(self, name: str, state: State, mask: int) -> bool:
         """Return True if the events in `mask` show that a file was written or replaced.
 
         The inode's number doesn't reveal every replacement. A file system may hand a freed number
         out again, so a file that is replaced twice can end with the number that it began with.
         """
-        written = CLOSE_WRITE | (MODIFY if self._worker else 0)
+        written = CLOSE_WRITE | (MODIFY if self.is_worker else 0)
         if mask & written == written:
             return True
         is_replaced = bool(mask & (CREATE | MOVED)) and name not in self._private
@@ -254,7 +311,13 @@ class LocalCopy:
         Each watch is set before the folder is listed, so that a new file shows up in the listing,
         in an event, or in both.
         """
-        return changes.scan(self.root, below, lambda folder: self.watch.follow([folder]))
+        lower = self.first if large_files.overlays else None
+        return changes.scan(self.root, below, lambda folder: self.watch.follow([folder]), lower)
+
+
+def _looks_same(old: State, state: State) -> bool:
+    """Return True if two states have the same mode, size, modification time and inode."""
+    return old[:4] == state[:4]
 
 
 def _may_hide_link(events: Events) -> bool:

@@ -102,14 +102,17 @@ def watch(setup: wire.Setup) -> int:
     which the process may have copies of its own.
     """
     global sees_programs, _root, _log
-    copy_bytes_max = setup.script_copy_bytes
+    copy_bytes_max = large_files.share_bytes = setup.script_copy_bytes
     if setup.role == "worker":
         copy_bytes_max = min(setup.worker_copy_bytes, large_files.COPY_BYTES_MAX)
+        large_files.share_bytes = large_files.COPY_BYTES_MAX // setup.slots
     if setup.defers_inputs and not setup.placeholders:
         raise OSError("the peer runs an earlier release than is installed: restart the peer")
     if setup.base_snapshot:
         _root, _log = setup.code, open_log.path_for(setup.code)
-    is_unpaused = bool(_root) and setup.role == "worker" and os.access(interrupted_log(), os.F_OK)
+    is_overlay = os.path.ismount(_root)
+    may_be_unpaused = bool(_root) and setup.role == "worker" and not is_overlay
+    is_unpaused = may_be_unpaused and os.access(open_log.interrupted_path(_root), os.F_OK)
     # A job that works in place has no files in its copy, so its programs are never paused.
     if setup.base_snapshot and not setup.in_place and not is_unpaused:
         watched = open_filter.Watched(
@@ -120,10 +123,13 @@ def watch(setup: wire.Setup) -> int:
             stubs=setup.placeholders,
             copy_bytes_max=copy_bytes_max,
             is_worker=setup.role == "worker",
+            share_bytes=min(large_files.share_bytes, copy_bytes_max),
+            is_overlay=is_overlay,
         )
         sees_programs = open_filter.start(watched)
     if setup.placeholders:
         large_files.table = Table(setup.placeholders)
+        large_files.overlays = large_files.table.overlays if is_overlay else None
         large_files.is_unpaused = is_unpaused and setup.defers_inputs
     if is_unpaused or not setup.placeholders:
         open_filter.disconnect()
@@ -267,15 +273,10 @@ def is_by_program(path: str) -> bool:
     return has_run_programs and bool(opened.get(path, (NOT_BY_PYTHON,))[0] & NOT_BY_PYTHON)
 
 
-def interrupted_log() -> str:
-    """Return the path of a log that exists once a paused call of a worker here was interrupted."""
-    return f"{os.path.dirname(_root)}/.interrupted"
-
-
 def pass_on_appends() -> None:
-    """Write the appends that this worker has seen to the `interrupted_log`. Raises OSError."""
+    """Write this worker's known appends to `open_log.interrupted_path`. Raises OSError."""
     complete()
-    with FileIO(interrupted_log(), "a") as file:
+    with FileIO(open_log.interrupted_path(_root), "a") as file:
         file.write(b"".join(entry.encode() for entries in _appends.values() for entry in entries))
 
 
@@ -289,7 +290,7 @@ def recall_appends(path: str) -> None:
 @functools.cache
 def _passed_on() -> dict[str, list[Entry]]:
     found: dict[str, list[Entry]] = {}
-    for entry in open_log.read(interrupted_log(), remove=False):
+    for entry in open_log.read(open_log.interrupted_path(_root), remove=False):
         # Each worker's entries for a name begin with its first append.
         if entry.number <= 0 or entry.name not in found:
             found[entry.name] = []

@@ -156,7 +156,7 @@ class Private:
         """
         left = [path] if path in self.roots or self._is_own(path) else []
         while left:
-            with contextlib.suppress(OSError):
+            with changes.skipping_unreadable():
                 mode = os.lstat(path := left.pop()).st_mode
                 if stat.S_ISREG(mode):
                     yield path

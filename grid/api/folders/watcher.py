@@ -52,6 +52,22 @@ OPENS_FOLDERS_MAX: Final = 256
 """`Watch.opened` doesn't watch a tree with more folders, because a user's watches are limited."""
 
 
+is_allowed = True
+"""False in a worker that must leave the remaining inotify instances to the user."""
+
+
+def claim_instance(work: str, count_max: int) -> None:
+    """Take one of `count_max` locks until this process exits, or else clear `is_allowed`."""
+    global is_allowed
+    os.makedirs(work, exist_ok=True)
+    locks = os.open(f"{work}/.watchers", os.O_WRONLY | os.O_CREAT, 0o600)
+    for place in range(count_max):
+        with contextlib.suppress(OSError):
+            fcntl.lockf(locks, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, place)
+            return
+    is_allowed = False
+
+
 class Watch:
     """Collects the file events below the folder `root`."""
 
@@ -72,7 +88,8 @@ class Watch:
         self.listings = Listings(root)
         self._markers: set[int | None] = set()
         self._extra_kinds = 0
-        self._events = Notifications()
+        self._events = Notifications(is_allowed)
+        self._has_all_watches = True
         self._asked = 0
         self._opens: Notifications | None = None
         """A separate queue for opened files, so that these can't crowd out the changes."""
@@ -82,14 +99,15 @@ class Watch:
     def follow(self, names: Iterable[str]) -> None:
         """Start to watch the folders with these names, relative to the root ("" is the root).
 
-        If an existing folder can't be watched, the watcher becomes inactive.
+        If an existing folder can't be watched, the watcher becomes inactive. It keeps its other
+        watches, whose events may be the only trace of an edit that has kept a file's time.
         """
         for name in names:
             path = os.path.join(self._root, name)
             if (number := self._events.watch(path, self._kinds | self._extra_kinds)) is not None:
                 self._folders[number] = name
-            elif self._events.active and os.path.isdir(path):
-                self._events.close()
+            elif self.active and os.path.isdir(path):
+                self._has_all_watches = False
 
     def follow_listings(self) -> None:
         """Start to fill `listings`, even if reads are not among the events that `take` returns."""
@@ -126,19 +144,22 @@ class Watch:
 
     @property
     def active(self) -> bool:
-        """True while the kernel reports events. If this is false, the watcher can't tell which
-        files have changed.
-        """
-        return self._events.active
+        """True while the kernel reports all events. Otherwise, any file may have changed."""
+        return self._has_all_watches and self._events.active
 
     def quiet(self) -> bool:
         """Return True if it is certain that nothing has changed."""
-        return not (self.elsewhere or self._unwatched) and self._events.quiet()
+        has_news = self.elsewhere or self._unwatched
+        return self._has_all_watches and not has_news and self._events.quiet()
 
     def opened(self) -> bool:
         """Return False if it is certain that no file was opened since the previous call."""
         self._asked += 1
-        if self._asked <= UNWATCHED_CALLS or len(self._folders) > OPENS_FOLDERS_MAX:
+        if (
+            not self.active
+            or self._asked <= UNWATCHED_CALLS
+            or len(self._folders) > OPENS_FOLDERS_MAX
+        ):
             return True
         opens = self._opens = self._opens or Notifications()
         if self._opens_in == self._folders:
@@ -153,7 +174,7 @@ class Watch:
         """Return the events since the last `take`. Each key is a path relative to the root, and its
         value is the bitwise OR of that path's event masks.
         """
-        missed = not self._events.active
+        missed = not self.active
         found: dict[str, int] = {FOLDERS: 0} if missed else {}
         for number, mask, name in self._events.take():
             missed |= bool(mask & OVERFLOW)

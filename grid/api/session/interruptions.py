@@ -9,7 +9,7 @@ only that some call was interrupted (see `grid.platform.open_filter`), so it ass
 - The same would probably happen again. From then on, the job's new workers on this machine have no
   filter, and fetch their files first.
 - Those workers can't see how a program opens a file. The interrupted worker therefore leaves them
-  the appends that it has seen, in the log `opens.interrupted_log`.
+  the appends that it has seen, in the log at `open_log.interrupted_path`.
 - The script's process can't take back what it has printed, so the job fails. That process is paused
   only if it has stubs, and the opens of its own Python code are never interrupted.
 """
@@ -40,7 +40,8 @@ def exit_if_interrupted(session: Session) -> None:
     if open_filter.was_interrupted():
         opens.pass_on_appends()
         text = (
-            "grid: a signal interrupted a call that the grid had paused, so this task runs again, "
+            "grid: a signal interrupted a call that the grid had paused, or the call needs a "
+            "plain copy of the job's folder, so this task runs again, "
             "and the job's new workers on its machine are not paused\n"
         )
         session.channel.send(wire.Print(*session.task[:2], 2), text.encode())

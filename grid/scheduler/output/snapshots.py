@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final
 import trio
 from msgspec.structs import replace
 
+from grid.platform import overlays
 from grid.platform.notifications import COUNTING
 from grid.protocol.job import BlobRef, OutputFile
 from grid.scheduler.output.output_files import NAMED_FILES_MAX, batches
@@ -135,7 +136,11 @@ def _written(place: Workspace, top: int, root: Path, since_ns: int) -> list[Foun
 def _stub(place: Workspace, root: Path, file: Found) -> OutputFile | None:
     """Return the entry of a file whose content is a blob already, perhaps on another machine."""
     name, mode, size, time_ns = file
-    content = place.stubs and place.stubs.content_of(str(root / name))
+    path = str(root / name)
+    with suppress(OSError):
+        if place.stubs and overlays.is_unadopted(path):
+            path = os.path.join(place.setup.code, name)
+    content = place.stubs and place.stubs.content_of(path)
     if not content:
         return None
     blob = BlobRef(content.blob, content.blob_size)

@@ -122,7 +122,8 @@ class InputTree:
         `place` maps the name of an input file to its path there, or to None if it has none. A file
         that is there already stays, unless `replaces` is True. After `defer`, each file is a
         stub. Otherwise the files are extracted before this method returns, and each is a symbolic
-        link to the extracted file. The job itself never sees these links.
+        link to the extracted file. The job itself never sees these links. With `links`, the
+        snapshot may be the lower layer of overlay mounts, so the files themselves are moved there.
 
         Raises StoreFull, OSError, and any error from fetching a pack.
         """
@@ -144,19 +145,26 @@ class InputTree:
                     # link keeps the true time, by which the other processes notice that.
                     os.utime(path, ns=(time_of(file),) * 2, follow_symlinks=False)
 
+        def move() -> None:
+            for path, file in self.placed.items():
+                os.replace(self.folder / file.name, path)
+
         await self._store.disk.run(put)
         if not self.is_deferred:
             for pack in dict.fromkeys(file.pack for file in self.placed.values()):
-                await self.prefetch(pack)
+                # A program would see that a link to a blob has several names.
+                await self.prefetch(pack, may_link=False)
+            if self.links:
+                await self._store.disk.run(move)
 
-    async def prefetch(self, blob: bytes) -> None:
+    async def prefetch(self, blob: bytes, may_link: bool = True) -> None:
         """Fetch and extract the pack `blob`. Do nothing if the blob is not one of the job's packs.
 
         Raises StoreFull, OSError, and any error from fetching the pack.
         """
         pack = self.manifest.packs.get(BlobId(blob))
-        if pack is not None:
-            await self._ensure_extracted(pack, pack.files[0])
+        if pack is not None and pack.blob not in self._done:
+            await self._ensure_extracted(pack, pack.files[0], may_link)
 
     async def defer(self, table: stubs.Table) -> None:
         """Create a stub for each input file. Raises OSError."""

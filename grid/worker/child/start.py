@@ -16,7 +16,7 @@ import sys
 import time
 import types
 
-from grid.api.folders import folder, opens, outside_writes, unsent_hooks
+from grid.api.folders import folder, opens, outside_writes, unsent_hooks, watcher
 from grid.api.folders.private import Journal, Private
 from grid.api.pickling import exceptions, paths
 from grid.api.settings import process, standard
@@ -55,6 +55,8 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     OWN_BUILTINS["open"] = signals.undisturbed(OWN_BUILTINS["open"])
     room_bytes = opens.watch(setup)
     if setup.base_snapshot:
+        if setup.role == "worker":
+            watcher.claim_instance(os.path.dirname(setup.code), setup.watchers_max)
         folder.begin(setup.code, setup.base_snapshot, setup.role == "worker", room_bytes)
         paths.set_code(setup.code)
         paths.set_models(setup.models)

@@ -32,7 +32,6 @@ from dht.supervision import Overseer, contained
 from grid.ipc import wire
 from grid.platform import capacity, descriptors, executables, nvidia, progress, resources
 from grid.platform.host import BOOT_CLOCK
-from grid.storage import trees
 from grid.worker.child import orders
 from grid.worker.processes import bytecode
 from grid.worker.processes.channel import ChildGone, shared_cell
@@ -50,6 +49,7 @@ from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.spares import SpareKinds, Spares, without_sandbox
 from grid.worker.processes.stacks import StackFile
 from grid.worker.processes.watch import POLL_S, LimitError, Watch, next_poll, shrink
+from grid.worker.sandbox import overlay
 from grid.worker.sharing import memory
 
 __all__ = ["Child", "ChildGone", "JobProcesses", "WorkerPool", "WorkerStartError"]
@@ -482,6 +482,8 @@ class JobProcesses:
                     f"the limit of {descriptors.limit()} open files allows no further {role}: "
                     f"{descriptors.ADVICE}"
                 )
+            if role == "worker":
+                await overlay.mount(server.pid, setup)
             child.stack_file = StackFile(setup, self._setup.code)
             handed["stack"] = child.stack_file.fd
             number, pid = await server.fork(
@@ -558,7 +560,7 @@ class JobProcesses:
             in_thread = functools.partial(
                 trio.to_thread.run_sync, abandon_on_cancel=True, limiter=self._removals
             )
-            self._nursery.start_soon(in_thread, trees.remove, Path(child.root))
+            self._nursery.start_soon(in_thread, overlay.remove, child.root)
 
 
 def _why_missing(program: str, path: str) -> str:

@@ -55,17 +55,17 @@ class _OverdueError(Exception):
 class Handles:
     """One measurement of a job's unnamed files, pipes and sockets.
 
-    A file's size is counted only if the file lies on the file system whose `st_dev` is `device`.
+    A file's size is counted only if the file lies on a file system whose `st_dev` is in `devices`.
     Call `add` for each process, and then read the totals. The calls block.
     """
 
-    def __init__(self, device: int, spent_s_max: float = math.inf) -> None:
+    def __init__(self, devices: set[int], spent_s_max: float = math.inf) -> None:
         """Start a measurement that gives up after `spent_s_max` seconds.
 
         The limit counts this thread's processor time, so the machine's load does not affect it.
         """
         self._due_s = time.thread_time() + spent_s_max
-        self._device = device
+        self._devices = devices
         self._seen: set[tuple[int, int]] = set()
         self._sizes: dict[int, int] = {}
         self._ends: dict[int, int] = {}
@@ -138,7 +138,7 @@ class Handles:
             return False
         self._seen.add((status.st_dev, status.st_ino))
         self._kernel_bytes += DESCRIPTOR_BYTES
-        if status.st_dev == self._device and not status.st_nlink:
+        if status.st_dev in self._devices and not status.st_nlink:
             self._sizes[status.st_ino] = status.st_blocks * 512
         return True
 
@@ -189,7 +189,7 @@ class Handles:
         mounts: list[list[bytes]] = []
         for *numbers, inode, path in self._removed(process):
             start, end, offset, major, minor = (int(number, 16) for number in numbers)
-            if os.makedev(major, minor) != self._device or int(inode) in self._sizes:
+            if os.makedev(major, minor) not in self._devices or int(inode) in self._sizes:
                 continue
             if path != b"/dev/zero" and not path.startswith(b"/memfd:"):
                 mounts = mounts or [

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
 from grid.ipc import wire
-from grid.platform import loader, mount_table
+from grid.platform import loader, mount_table, overlays
 from grid.platform.capacity import physical_bytes
 from grid.platform.memory import anonymous_file
 from grid.worker.sandbox import mount_guard, seccomp, visible
@@ -159,7 +159,8 @@ class Sandbox:
         `programs` are shown together with their libraries. Unlike `readable`, both `programs` and
         `protected` stay read-only even inside a writable shared folder.
 
-        If `temporary` is given, TMPDIR is a link to it. A `pid_max` other than 0 limits the number
+        If `temporary` is given, TMPDIR is a link to it, and `overlays.UPPER` shows its parent.
+        A `pid_max` other than 0 limits the number
         of process ids (see `launcher.py`). `home_links` maps names in the home folder to the
         targets of symbolic links. A link is left out if the sandbox shows anything at or below its
         path. `unanswered` lists the shares whose file servers are silent. `allows_setgid` lets the
@@ -178,7 +179,9 @@ class Sandbox:
         )
         gpus = visible.matching(visible.GPU_DEVICES) if gpu else []
         mounts += show(visible.matching(visible.GPU_FILES) if gpus else ())
-        mounts += [] if temporary is None else [Mount(TMPDIR, Kind.LINK, str(temporary))]
+        if temporary is not None:
+            mounts.append(Mount(TMPDIR, Kind.LINK, str(temporary)))
+            mounts.append(Mount(overlays.UPPER, Kind.WRITABLE, str(temporary.parent)))
         mounts += [*show(readable, Kind.READABLE), *show(writable, Kind.WRITABLE)]
         home = os.path.realpath(os.path.expanduser("~"))
         links = dict(home_links or {})

@@ -23,6 +23,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
+from grid.platform import mount_table
 from grid.platform.memory import anonymous_file
 from grid.platform.resources import living, proportional_bytes
 from grid.storage import trees
@@ -74,8 +75,23 @@ def threads_below(root: int, count_max: int) -> Threads:
     return found
 
 
-def _handles(threads: Threads, device: int, spent_s_max: float = math.inf) -> Handles:
-    handles = Handles(device, spent_s_max)
+def _overlays(folder: Path, threads: Threads) -> set[int]:
+    """Return the devices of the workers' overlay mounts, whose files lie in the job's folder."""
+    by_namespace: dict[str, int] = {}
+    for _, thread in living(threads):
+        with suppress(OSError):
+            by_namespace.setdefault(os.readlink(f"/proc/{thread}/ns/mnt"), thread)
+    work = f"{folder.resolve()}/work/"
+    return {
+        os.makedev(*map(int, mount.device.split(":")))
+        for thread in by_namespace.values()
+        for mount in mount_table.read(thread)
+        if mount.path.startswith(work)
+    }
+
+
+def _handles(threads: Threads, devices: set[int], spent_s_max: float = math.inf) -> Handles:
+    handles = Handles(devices, spent_s_max)
     for pid, thread in living(threads):
         handles.add(pid, thread)
     return handles
@@ -129,7 +145,7 @@ class Memory:
         network = _own_network(folders)
         sockets = _unix_sockets(network) if network else 0
         with open(anonymous_file("probe"), "rb") as probe:
-            handles = _handles(threads, os.fstat(probe.fileno()).st_dev, HANDLES_S_MAX)
+            handles = _handles(threads, {os.fstat(probe.fileno()).st_dev}, HANDLES_S_MAX)
         files = _dev_shm_bytes(folders) + min(shared, handles.file_bytes + handles.mapped_bytes)
         buffers = handles.buffer_bytes
         if network and not handles.overdue:
@@ -218,7 +234,7 @@ def disk(folder: Path, threads: Threads, bytes_max: int, skipped: tuple[str, ...
     read.
     """
     with trees.opened(folder, "") as top:
-        handles = _handles(threads, os.fstat(top).st_dev)
+        handles = _handles(threads, {os.fstat(top).st_dev, *_overlays(folder, threads)})
         size = handles.file_bytes + handles.mapped_bytes
         for name, status in trees.walk(top):
             if not name.startswith(skipped):

@@ -116,7 +116,7 @@ shutil.rmtree("made")
 
 
 HUGE = """
-import os, subprocess, grid
+import mmap, os, subprocess, grid
 def shell(line):
     return subprocess.check_output(line, shell=True, text=True).strip()
 def use():
@@ -124,8 +124,9 @@ def use():
     print("copied:", os.stat("huge").st_blocks > 1000)
     print(shell("tar cf - huge | tar tvf - | cut -c 1-10; cp huge $TMPDIR/copy; rm $TMPDIR/copy"))
 def overwrite():
-    with open("other") as reader:
+    with open("other") as reader, mmap.mmap(reader.fileno(), 4, access=mmap.ACCESS_READ):
         open("other", "w").write("short")
+        assert reader.read() == "short"
 grid.submit(use).result()
 grid.submit(overwrite).result()
 print(open("other").read())

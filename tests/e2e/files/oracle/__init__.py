@@ -18,7 +18,7 @@ In four of the fourteen styles of job, some steps run while signals arrive (`sig
 must never change what a program sees or leaves. The seeds 1..160 have those styles.
 
 Many programs share one job, each in its own folder (`runs.py`, `search.py`). The peers run in one
-of five set-ups (`setups.py`), from a copy of the product with low size limits (`thresholds.py`).
+of seven set-ups (`setups.py`), from a copy of the product with low size limits (`thresholds.py`).
 
     uv run python -m tests.e2e.files.oracle --setup all --seeds 1..2000
     uv run python -m tests.e2e.files.oracle --setup sandbox --seeds 1..160 --busy

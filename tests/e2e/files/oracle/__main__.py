@@ -43,6 +43,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--differences", action="store_true", help="print every wrong program's differences")
     add("--show", action="store_true", help="print the programs, and run nothing")
     add("--parallel", type=int, default=3, metavar="N", help="run N set-ups at once")
+    add("--slots", type=int, default=2, metavar="N", help="give the helping peer N slots")
     add("--busy", action="store_true", help="keep all cores busy with other processes")
     return parser.parse_args()
 
@@ -54,7 +55,7 @@ def check(arguments: argparse.Namespace, folder: Path, name: str) -> tuple[str, 
         return f"{name}: skipped, because {why}", 0
     verdicts: Counter[str] = Counter()
     wrong: dict[str, list[int]] = {}
-    with setups.started(setup, folder / "product", folder / name) as peer:
+    with setups.started(setup, folder / "product", folder / name, arguments.slots) as peer:
         search, began_s = Search(setup, peer, folder / name), time.monotonic()
         for result in search.check(arguments.seeds):
             verdicts[result.judgement.verdict] += 1

@@ -1,4 +1,4 @@
-"""Defines five kinds of machine, and starts a grid of two real peers for one of them."""
+"""Defines seven kinds of machine, and starts a grid of two real peers for one of them."""
 
 from __future__ import annotations
 
@@ -34,12 +34,19 @@ class Setup:
     variables: dict[str, str] = field(default_factory=dict)
     restriction: str = ""
     """The argument for `restrict.py`, if the peers run below it."""
+    inotify_limit: tuple[str, int] | None = None
+    """A limit that each peer gets in a user namespace, in which it runs as an ordinary user."""
     programs_per_job: int = 40
     """Without inotify, a worker lists its folder after each task, so smaller jobs are cheaper."""
 
     @property
     def wrapper(self) -> list[str]:
         """The prefix of the peers' command lines."""
+        if self.inotify_limit:
+            name, count = self.inotify_limit
+            limit = f'echo {count} > /proc/sys/user/max_inotify_{name} && exec "$@"'
+            as_user = "unshare", "--map-user=1000", "--map-group=1000"
+            return ["unshare", "--map-root-user", "sh", "-c", limit, "_", *as_user]
         script = str(Path(__file__).with_name("restrict.py"))
         return [sys.executable, "-I", script, self.restriction] if self.restriction else []
 
@@ -77,6 +84,20 @@ SETUPS = {
         Setup("listener", fetches_on_demand=False, has_filter=False, restriction="listener"),
         Setup("no-xattrs", fetches_on_demand=True, has_filter=True, restriction="no-xattrs"),
         Setup(
+            "no-instances",
+            fetches_on_demand=True,
+            has_filter=True,
+            has_inotify=False,
+            inotify_limit=("instances", 0),
+        ),
+        Setup(
+            "few-watches",
+            fetches_on_demand=True,
+            has_filter=True,
+            has_inotify=False,
+            inotify_limit=("watches", 12),
+        ),
+        Setup(
             "fallbacks",
             fetches_on_demand=False,
             has_filter=False,
@@ -101,8 +122,11 @@ class _Peer(Peer):
 
 
 @contextlib.contextmanager
-def started(setup: Setup, product: Path, folder: Path) -> Iterator[Peer]:
-    """Start two peers from the copy `product` with homes in `folder`, and yield the near one."""
+def started(setup: Setup, product: Path, folder: Path, slots: int = 2) -> Iterator[Peer]:
+    """Start two peers from the copy `product` with homes in `folder`, and yield the near one.
+
+    The far peer has `slots` slots, and the near one has one.
+    """
     variables = {**setup.variables, "PYTHONPATH": os.pathsep.join(map(str, (product, ROOT)))}
     folder.mkdir()
     with Grid(folder) as grid:
@@ -111,6 +135,6 @@ def started(setup: Setup, product: Path, folder: Path) -> Iterator[Peer]:
         near, far = grid.peers = [_Peer(grid, folder / name, variables) for name in (NEAR, FAR)]
         near.trusts_all = far.trusts_all = not setup.has_sandbox
         near.start("--tag", NEAR, slots=1)
-        far.start("--tag", FAR, near.invite, slots=2)
+        far.start("--tag", FAR, near.invite, slots=slots)
         until(lambda: len(near.status()["peers"]) == 2, "the peers see each other")
         yield near

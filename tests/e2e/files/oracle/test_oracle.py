@@ -20,11 +20,15 @@ BLOCKS = {
     "no-sandbox": (6, 5, 4, 3),
     "listener": (10, 7, 9),
     "no-xattrs": (13, 5, 11, 2),
+    "no-instances": (7, 1),
+    "few-watches": (8, 3),
     "fallbacks": (12, 4),
 }
 """The blocks of seeds for each set-up. Together they have all of `generator.STYLES`. Those
 with signals run where a filter pauses calls.
 """
+SLOTS = {"sandbox": 64}
+"""The set-ups whose helping peer has more than two slots."""
 SEEDS_PER_BLOCK = 12
 SEEDS_PER_SIGNAL_BLOCK = 6
 """Programs with signals take longer, and a few of them are enough to interrupt a paused call."""
@@ -58,7 +62,7 @@ def test_random_programs_use_files_as_in_a_serial_run(
             SEEDS_PER_SIGNAL_BLOCK if STYLES[block].has_signals else SEEDS_PER_BLOCK
         )
     ]
-    with setups.started(setup, product, tmp_path / "peers") as peer:
+    with setups.started(setup, product, tmp_path / "peers", SLOTS.get(name, 2)) as peer:
         search = Search(setup, peer, tmp_path)
         for result in search.check(seeds):
             if result.judgement.verdict == "wrong":

@@ -23,6 +23,7 @@ THRESHOLDS = {
     "grid.packing.inputs:MEMBER_BYTES": 8,
     "grid.storage.blobs.blob:SMALL_BYTES_MAX": 4 * LARGE_BYTES,
     "grid.worker.child.results:FILE_BYTES_MIN": LARGE_BYTES,
+    "grid.worker.sandbox.overlay:COPIED_BYTES_MAX": LARGE_BYTES,
     "grid.api.folders.layers:EAGER_BYTES_MAX": BUDGET_BYTES,
     "grid.api.folders.changes:MAP_BYTES": LARGE_BYTES // 4,
     "grid.api.folders.large_files:COPY_BYTES_MAX": BUDGET_BYTES,

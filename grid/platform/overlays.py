@@ -1,0 +1,141 @@
+"""Makes a worker's overlay mount act like a plain copy of the job's folder.
+
+The lower layer is the base snapshot, which all workers share and which never changes. The kernel
+copies a file up into the worker's own upper layer before its first change. An overlay that an
+ordinary user has mounted differs from a plain folder in three ways:
+
+- It refuses to rename a folder of the lower layer.
+- It is a mount of its own, so nothing can be renamed or linked between it and `TMPDIR`.
+- A copy of a stub has a new handle, by which `stubs.Table` would take its zeros for content.
+
+The worker's filter therefore pauses each rename and link, and the fork server calls `prepare` and
+`cross`. The kernel also copies files up unseen, as for `chmod`. Such a copy still has its original
+name and the attribute `_ORIGIN`, and it stands for the lower file until `adopt` is called.
+
+Two differences can't be hidden: a memory map keeps showing the lower file after a write, and a
+process loses its working folder if that is rebuilt. The fork server reports both as interruptions,
+so the task runs again in a plain copy (see `grid.api.session.interruptions`).
+
+The kernel caches names, so a name that a program may have looked up is changed only through the
+mount, and never in the upper layer directly.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable
+from typing import Final
+
+UPPER: Final = "/grid-work"
+"""A sandbox shows the job's folder `work` here once more, without the overlays on top of it."""
+_ORIGIN: Final = "user.overlay.origin"
+"""The kernel sets this attribute on each copy, and hides it from the users of the mount."""
+_ADOPTED: Final = "user.overlay.adopted"
+"""Our own attribute, which is hidden too. It holds the path of the lower file."""
+
+
+class Overlays:
+    """The overlays in one workspace. The methods take real paths, and raise OSError.
+
+    `on_copied` is called with the paths of a lower file and of its adopted copy.
+    """
+
+    def __init__(self, workspace: str, on_copied: Callable[[str, str], None]) -> None:
+        self.work = f"{workspace}/work/"
+        self.snapshot, self._on_copied = f"{workspace}/code/", on_copied
+
+    def upper(self, path: str) -> str:
+        """Return the path that a name in an overlay has in the upper layer."""
+        return f"{UPPER}/{path.removeprefix(self.work)}"
+
+    def _lower(self, path: str) -> str:
+        return self.snapshot + path.removeprefix(self.work).partition("/")[2]
+
+    def underlying(self, path: str) -> str:
+        """Return the path of the file for which a file in an overlay stands, or "" for others."""
+        if not path.startswith(self.work):
+            return ""
+        return self._lower(path) if self.is_lower(path) else self.upper(path)
+
+    def is_lower(self, path: str) -> bool:
+        """Return True if an existing file comes from the lower layer, and was not adopted."""
+        upper = self.upper(path)
+        return not os.path.lexists(upper) or is_unadopted(upper)
+
+    def is_original(self, path: str) -> bool:
+        """Return True unless the lower file at `path` was replaced. It may have been changed."""
+        with contextlib.suppress(OSError):
+            lower = os.fsencode(self._lower(path))
+            return self.is_lower(path) or os.getxattr(self.upper(path), _ADOPTED) == lower
+        return False
+
+    def adopt(self, path: str) -> None:
+        """Give a file of the lower layer an identity of its own in the upper one."""
+        if self.is_lower(path):
+            # This call copies the file up, but changes nothing that inotify would report.
+            os.chown(path, -1, -1)
+            self._on_copied(self._lower(path), upper := self.upper(path))
+            # Only a writable file can get an attribute.
+            mode = os.stat(upper).st_mode
+            os.chmod(upper, mode | 0o200)
+            os.setxattr(upper, _ADOPTED, os.fsencode(self._lower(path)))
+            os.chmod(upper, mode)
+
+    def copy_entries_up(self, folder: str) -> None:
+        """Copy a folder's direct entries up, if it comes from the lower layer of an overlay."""
+        if folder.startswith(self.work) and os.path.isdir(self._lower(folder)):
+            for name in os.listdir(self._lower(folder)):
+                path = f"{folder}/{name}"
+                if os.path.lexists(path) and not os.path.lexists(self.upper(path)):
+                    os.chown(path, -1, -1)
+
+    def prepare(self, path: str) -> None:
+        """Enable the file or folder at `path`, if there is one, to get another name."""
+        if os.path.isfile(path):
+            self.adopt(path)
+        elif os.path.isdir(path) and self.is_lower(path):
+            self._move(path, rebuilt := _unused_name(os.path.dirname(path)))
+            os.rename(rebuilt, path)
+
+    def _move(self, source: str, target: str) -> None:
+        """Move a lower folder's entries into the new folder `target`, and remove the former."""
+        status = os.stat(source)
+        os.mkdir(target)
+        os.chmod(source, 0o700)
+        for name in os.listdir(source):
+            self.prepare(f"{source}/{name}")
+            os.rename(f"{source}/{name}", f"{target}/{name}")
+        os.rmdir(source)
+        os.chmod(target, status.st_mode)
+        os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+    def cross(self, root: str, source: str, target: str, is_link: bool) -> None:
+        """Rename or link a file into or out of the overlay at `root`, and keep its inode."""
+        os.mkdir(folder := _unused_name(root))
+        arrival = departure = f"{folder}/entry"
+        if source.startswith(f"{root}/"):
+            departure, target = self.upper(departure), self.upper(target)
+        else:
+            source, arrival = self.upper(source), self.upper(arrival)
+        try:
+            (os.link if is_link else os.rename)(source, arrival)
+            os.rename(departure, target)
+        except OSError:
+            with contextlib.suppress(FileNotFoundError):
+                # Renaming a second link onto the first leaves both in place.
+                os.rename(arrival, source)
+                os.unlink(arrival)
+            raise
+        finally:
+            os.rmdir(folder)
+
+
+def is_unadopted(upper: str) -> bool:
+    """Return True if a file in an upper layer still stands for the lower one. Raises OSError."""
+    names = os.listxattr(upper, follow_symlinks=False)
+    return _ORIGIN in names and _ADOPTED not in names
+
+
+def _unused_name(folder: str) -> str:
+    return f"{folder}/.grid-{os.urandom(8).hex()}"

@@ -1,0 +1,45 @@
+"""A script that mounts an overlay on one worker's folder, inside a running sandbox.
+
+    python -I -S mount_overlay.py INIT SNAPSHOT ROOT STAGING
+
+INIT is the sandbox's first process. The folder ROOT is both the upper layer and the mount point, so
+the peer finds the worker's own files there. Removing it outside the sandbox ends the mount. STAGING
+is the kernel's work folder. A job can't mount anything itself, but the user who has created its
+sandbox can, from Linux 5.11 on. The script fails if the kernel or the file system lacks the means.
+"""
+
+import os
+import sys
+
+# Importing `grid` or `typing` would take longer than the rest of a worker's start.
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from grid.worker.sandbox import mount_guard as guard
+else:
+    sys.path.append(os.path.dirname(__file__))
+    import mount_guard as guard
+
+
+def mount(init: str, snapshot: str, root: str, staging: str) -> None:
+    """Create the two folders, and mount the overlay. Raises OSError."""
+    os.mkdir(root)
+    os.mkdir(staging)
+    descriptors = os.open("/proc/self/fd", os.O_PATH)
+    inside = os.open(f"/proc/{init}/ns/mnt", os.O_RDONLY)
+    guard.checked(guard.libc.setns(guard.libc.ioctl(inside, guard.NS_GET_USERNS), 0))
+    guard.checked(guard.libc.setns(inside, 0))
+    # The job could put links in the folders' places, so the kernel is given their descriptors.
+    lower, upper, work = (
+        os.open(path, os.O_DIRECTORY | os.O_NOFOLLOW) for path in (snapshot, root, staging)
+    )
+    os.chdir(descriptors)
+    # Without extended attributes, the kernel would mount an overlay that works only in part.
+    os.setxattr(work, "user.probe", b"")
+    # Without `volatile`, the end of each worker would flush the whole disk.
+    options = f"lowerdir={lower},upperdir={upper},workdir={work},userxattr,volatile"
+    guard.checked(guard.mount(str(upper), guard.MS_NOSUID | guard.MS_NODEV, "overlay", options))
+
+
+if __name__ == "__main__":
+    sys.meta_path.clear()  # See `launcher.forbid_imports`.
+    mount(*sys.argv[1:])

@@ -1,0 +1,42 @@
+"""Gives a new worker an overlay on the base snapshot, so that it needs no copy of it.
+
+`grid.platform.overlays` has the design. A worker that gets no overlay copies the snapshot.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from grid.ipc import wire
+from grid.platform import open_log, processes
+from grid.storage import trees
+from grid.worker.sandbox import usage
+
+COPIED_BYTES_MAX: Final = 512 << 10
+"""A snapshot that takes at most this much disk space is copied, which is as fast as a mount."""
+SCRIPT: Final = Path(__file__).with_name("mount_overlay.py")
+
+
+async def mount(bwrap: int, setup: wire.Setup) -> None:
+    """Try to mount the folder of a worker that is about to start below the process `bwrap`."""
+    # An overlay acts like a plain folder only for a worker whose calls are paused.
+    if not setup.placeholders or os.access(open_log.interrupted_path(setup.code), os.F_OK):
+        return
+    with suppress(OSError, trees.TooDeepError):
+        size, _ = usage.disk(Path(setup.base_snapshot), {}, COPIED_BYTES_MAX, ())
+        if size > COPIED_BYTES_MAX and (inner := processes.children(bwrap)):
+            command = [sys.executable, "-I", "-S", str(SCRIPT), str(inner[0])]
+            command += setup.base_snapshot, setup.code, f"{setup.code}.staging"
+            await trio.run_process(command, capture_stderr=True, check=False)
+
+
+def remove(root: str) -> None:
+    """Remove the folder of a worker that has exited, with its overlay if it had one."""
+    trees.remove(Path(root))
+    trees.remove(Path(f"{root}.staging"))
