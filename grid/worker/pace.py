@@ -53,12 +53,13 @@ from the workers. Long bundles can't unbalance the end of a stage, because they 
 """
 UNSHARED_S: Final = 0.4
 """This takes the place of `LONG_S` for repeatable tasks while no other job uses the machine."""
-BUNDLES_PER_S: Final = 40
-LONGEST_S: Final = 0.8
-"""Bundles grow beyond `LONG_S`, up to `LONGEST_S`, if the machine's workers would otherwise finish
-more than `BUNDLES_PER_S` of them. Results still arrive, and slots still become free for other jobs,
-as often as on a machine with four slots. `LONGEST_S` is below the time after which a leader copies
-the tasks of a machine that has finished none.
+FEW_SLOTS: Final = 4
+BUNDLES_PER_S: Final = 32
+LONGEST_S: Final = 0.95
+"""With more than `FEW_SLOTS`, bundles grow up to `LONGEST_S`, so that all workers together finish
+`BUNDLES_PER_S` of them. Results still arrive, and slots still become free for other jobs, about as
+often as on a small machine. `LONGEST_S` is below the time after which a leader copies the tasks of
+a machine that has finished none.
 
 This applies only to tasks that may be repeated, since a crash loses a bundle's unreported results.
 """
@@ -135,7 +136,7 @@ class Pace:
         share = remaining / max(workers, 1)
         long_s = UNSHARED_S if is_repeatable and is_alone else LONG_S
         aim_s = min(long_s, max(limits.GRAIN_S, LONG_SHARE * share * per_task_s))
-        if is_repeatable and workers > BUNDLES_PER_S * LONG_S:
+        if is_repeatable and workers > FEW_SLOTS:
             aim_s = max(aim_s, min(LONGEST_S, workers / BUNDLES_PER_S))
         wanted = (
             min(aim_s / per_task_s, self.largest * GROWTH) if known else EXPECTED_S / per_task_s

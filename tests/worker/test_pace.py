@@ -147,10 +147,10 @@ def test_one_stall_does_not_keep_long_tasks_from_spreading() -> None:
     assert pace.grain(4, 4) == 1
 
 
-@pytest.mark.parametrize("workers", [4, 8, 16, 32])
+@pytest.mark.parametrize("workers", [8, 16, 24])
 def test_more_slots_do_not_mean_more_bundles_each_second(workers) -> None:
     pace = Pace()
     pace.record(100, 1.0)
-    assert workers / (0.01 * pace.grain(10**6, workers, is_repeatable=True)) == pytest.approx(40)
+    assert workers / (0.01 * pace.grain(10**6, workers, is_repeatable=True)) == pytest.approx(32)
     assert pace.grain(10**6, workers, is_repeatable=False) == 10
     assert pace.grain(2 * workers, workers, is_repeatable=True) == 1

@@ -170,8 +170,9 @@ class Stopwatch:
         `error` is None unless the task has failed, and empty if the task's report will say why.
         """
         elapsed_ns = end_ns - self._since_ns
-        self._was_slow = elapsed_ns >= self._slow_ns
-        if error is not None or self._was_slow:
+        is_slow = elapsed_ns >= self._slow_ns
+        self._was_slow = is_slow and not self._run.slow_us
+        if error is not None or is_slow:
             cpu_us = cpu_us or own_cpu_us()
             self._tell(
                 elapsed_ns,

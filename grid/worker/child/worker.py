@@ -37,7 +37,10 @@ output, or the answer to a `wire.Revoke` (the peer's request to return a queued 
 """
 TICK_SHARE: Final = 0.05
 TICK_S_MAX: Final = 0.5
-"""While one bundle keeps running, each interval is longer by this share, up to this limit."""
+"""While one bundle keeps running, each interval is longer by this share, up to this limit. The
+interval is also at least the time that the bundle should take, up to the same limit. On busy cores,
+each turn of the clock thread with the GIL can hold the task up for milliseconds.
+"""
 NESTED_TICK_S: Final = 0.02
 """The clock thread's interval once a task has started subtasks. A task that waits for its subtasks
 must give up its core, because the subtasks may need that core in order to run. The shorter interval
@@ -81,6 +84,7 @@ class Worker:
         """The bundles' numbers in the order of arrival, including those of revoked bundles."""
         self._running: int | None = None
         """The number of the bundle that is running."""
+        self._expected_s = 0.0
         self._tasks = TaskLoop(channel, setup, cell, self._take)
         self._session = self._tasks.session
 
@@ -114,8 +118,9 @@ class Worker:
             return
         loader = self._tasks.loader
         loader.forked, self._running = False, number
+        self._expected_s = queued[0].expected_us / 1e6
         self._tasks.run(*queued)
-        self._running = None
+        self._running, self._expected_s = None, 0.0
         if queued[0].shared:
             self._channel.send(wire.Unmapped(number, loader.unmap()))
 
@@ -150,7 +155,8 @@ class Worker:
                 self._tasks.stopwatch.watch(NESTED_TICK_S if self._session.nested else tick_s)
                 self._tasks.prints.tick()
                 is_same = before is not None and before == self._running
-                tick_s = min(tick_s * (1 + TICK_SHARE), TICK_S_MAX) if is_same else TICK_S
+                tick_s = tick_s * (1 + TICK_SHARE) if is_same else TICK_S
+                tick_s = min(max(tick_s, self._expected_s), TICK_S_MAX)
                 if self._running is None:
                     continue
                 if time.monotonic() > checked_s + interruptions.CHECK_S:

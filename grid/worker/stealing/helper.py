@@ -416,8 +416,14 @@ class Helper:
                 helped.shunned_until_s = trio.current_time() + NO_ROOM_PAUSE_S
             elif may_refuse and remote.surrender() and is_borrowed and slots.working:
                 helped.shunned_until_s = trio.current_time() + TOO_LONG_PAUSE_S
-        if self._policy.jobs():
+        if not all(map(self._has_plenty, self._policy.jobs())):
             self._wake.unpark_all()
+
+    def _has_plenty(self, job: JobId) -> bool:
+        """Return True if so many of the job's tasks are queued that no request can be due."""
+        helped = self.jobs.get(job)
+        low_water_s = limits.STEAL_LOW_WATER_S * self._services.slots.total
+        return bool(helped and helped.remote and helped.remote.runner.remaining_s() > low_water_s)
 
     def _stop_asking(self, job: JobId) -> None:
         self._policy.job_gone(job)
@@ -445,8 +451,6 @@ class Helper:
         if helped is None or helped.remote is None:
             return wanted
         runner = helped.remote.runner
-        if runner.remaining_s() >= limits.STEAL_LOW_WATER_S * slots.total:
-            return 0
         wanted = min(wanted, max(0, runner.throttle.openings))
         # Among many helpers, the last queued tasks would keep moving between busy machines, faster
         # than the leader can refer idle ones to them. Tasks are thus fetched ahead only once timed.

@@ -141,6 +141,7 @@ class RemoteScheduler:
         self._print_dropped = 0
         self._interval_s = limits.HEARTBEAT_S
         self._claimed_s = -math.inf
+        self._collecting = trio.lowlevel.ParkingLot()
         self._has_answers = False
         """True if the current leader has told a task here something that may rest on an actor."""
         self._relays = Relays(data, self._relay, self._end_child)
@@ -352,6 +353,8 @@ class RemoteScheduler:
         # A leader frees the arguments of settled tasks, so its successor couldn't check the result.
         if segment or not self.runner.is_retired:
             self.completions.result(stage, function, segment, lo, hi, body, elapsed_us)
+        if self._collecting and not self._may_collect():
+            self._collecting.unpark()
 
     def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:
         """Queue a task's failure for sending to the leader, cut down to the protocol's limits."""
@@ -369,6 +372,8 @@ class RemoteScheduler:
         )
         if report.segment or not self.runner.is_retired:
             self.completions.failure(report)
+        if self._collecting and not self._may_collect():
+            self._collecting.unpark()
 
     def _segment(self, stage: int, index: int) -> bytes:
         """Return the id of the segment that holds a task's arguments.
@@ -648,9 +653,13 @@ class RemoteScheduler:
         if not self.is_crowded:
             queued_s = self.runner.remaining_s() / max(1, self.runner.slots.total)
             pause_s = min(QUEUED_S_MAX, queued_s)
-        with trio.move_on_after(COLLECTING_SHARE * pause_s):
-            while self.runner.queue and self.runner.slots.working and not self.completions.is_full:
-                await self.completions.filled.park()
+        if self._may_collect():
+            with trio.move_on_after(COLLECTING_SHARE * pause_s):
+                await self._collecting.park()
+
+    def _may_collect(self) -> bool:
+        has_work = self.runner.queue and self.runner.slots.working
+        return bool(has_work) and not self.completions.is_full
 
     # ---- the tasks that this peer holds ----
 
