@@ -81,7 +81,8 @@ def run_commands(leader: Peer, plan: Plan, meter: Meter) -> Times:
     """Measure a job of commands, after a short one that fills the caches."""
 
     def work(count: int = plan.tasks) -> None:
-        words = "--array", f"1-{count}", "--", "sleep", str(TASK_S[plan.workload])
+        # `sleep` adds up its arguments, so each command's number counts as nanoseconds.
+        words = "--array", f"1-{count}", "--", "sleep", str(TASK_S[plan.workload]), "{}e-9"
         runs(leader("submit", *words, within_s=RUN_S_MAX), "")
 
     work(plan.helpers * plan.slots)
