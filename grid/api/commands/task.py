@@ -16,12 +16,13 @@ import contextlib
 import os
 import sys
 import time
+from collections.abc import Callable
 from functools import partial
 from io import FileIO
 from os import unlink  # The patches would take longer than a small program does.
 from typing import Final, NamedTuple
 
-from grid.api.commands import plan, process, slurm
+from grid.api.commands import plan, process
 from grid.api.errors import GridError
 from grid.api.folders import large_files, observer, opens
 from grid.api.session.current import current
@@ -72,7 +73,12 @@ def run(settings: plan.Settings, line: str) -> Result:
         if os.path.basename(program).startswith("python"):
             # With -c or -m, Python lists the working folder in order to import modules.
             observer.expect_listing(os.getcwd())
-        execute = partial(slurm.execute, call) if call.slurm else process.execute
+        execute: Callable[..., process.Ended] = process.execute
+        if call.slurm:
+            # This import would take a third of the start of every other job's workers.
+            from grid.api.commands import slurm
+
+            execute = partial(slurm.execute, call)
         words = [fetch(word) if word.startswith(plan.SCRIPTS) else word for word in call.argv[1:]]
         ended = execute([program, *words], stdin, settings.timeout_s)
     finally:
