@@ -691,7 +691,8 @@ class CopyManager:
         elapsed_s = trio.current_time() - self._began_s
         done = sum(size * self.counted(blob) for blob, size in self.inputs.items())
         missing = sum(size * len(self.expected(blob)) for blob, size in self.inputs.items())
-        share = 0.05 if done < SLOW_BYTES_PER_S * elapsed_s else 0.5
+        # Small inputs say nothing about the speed of the network.
+        share = 0.05 if SLOW_BYTES_PER_S / 4 < done < SLOW_BYTES_PER_S * elapsed_s else 0.5
         limit_s = min(FINISH_INPUTS_S_MAX, share * elapsed_s)
         # Copying may be twice as fast once the tasks have ended.
         if missing and missing * elapsed_s <= 2 * done * limit_s:

@@ -135,7 +135,7 @@ class Throttle:
                 text = (
                     "runs fewer tasks at a time, because they don't fit into its memory together: "
                     f"one has reached {format_size(largest)}. The youngest were "
-                    f"stopped, and run again. To avoid that, use {MEMORY_OPTION}"
+                    f"stopped, and run again. To avoid such restarts, use {MEMORY_OPTION}"
                 )
                 self._tell(worker, wire.FEWER_TASKS_FD, text)
             if task.has_effects:

@@ -138,7 +138,7 @@ async def test_tasks_wait_for_their_function(make: Make, scheduler: FakeSchedule
 async def test_second_bundle_ahead_only_while_tasks_are_short(make: Make) -> None:
     place = make()
     known_pace(place, 1e-5)
-    child = await started(place, 1_000_000, 100_000)
+    child = await started(place, 40_000, 10_000)
     assert len(child.runs) >= limits.BUNDLES_AHEAD
     slow = make()
     known_pace(slow, 1.0)
@@ -434,7 +434,7 @@ async def test_long_task_that_is_dropped_is_ended_and_nobody_blamed(
 async def test_drop_in_pieces_ends_a_long_bundle_too(make: Make) -> None:
     place = make()
     known_pace(place, 0.04)
-    child = await started(place, 100)
+    child = await started(place, 12)
     run = child.runs[0]
     assert run.hi == 2
     place.runner.store.stages[0].pace.record(10, 1000.0)
@@ -524,13 +524,13 @@ async def test_tasks_behind_a_slow_one_are_taken_from_a_worker_that_never_answer
 ) -> None:
     place = make()
     known_pace(place, 1e-4)
-    child = await started(place, 10_000)
+    child = await started(place, 4_000)
     run, ahead = child.runs
     child.begun, child.cell = run.bundle, (run.lo + 40, 0)
     nursery.start_soon(place.runner.slots.watch)
     await trio.sleep(4 * recall.INTERVAL_S)
     assert child.recalled == (run.bundle, ahead.bundle)
-    assert place.runner.queue.ranges() == [TaskRange(0, run.lo + 41, 10_000)]
+    assert place.runner.queue.ranges() == [TaskRange(0, run.lo + 41, 4_000)]
     assert child.runs == [run, ahead], "the worker gets nothing more while it is stuck"
     assert place.runner.stuck == 1
 
@@ -538,7 +538,7 @@ async def test_tasks_behind_a_slow_one_are_taken_from_a_worker_that_never_answer
     child.say(wire.Returned(run.bundle, run.lo + 41))
     child.say(wire.Returned(ahead.bundle))
     await settle()
-    assert held(place.runner) == [(run.lo + 41, 10_000)]
+    assert held(place.runner) == [(run.lo + 41, 4_000)]
     assert (child.runs[2].lo, child.why) == (run.lo + 41, "")
 
 
@@ -547,7 +547,7 @@ async def test_bundle_sent_after_a_recall_is_recalled_too(
 ) -> None:
     place = make()
     known_pace(place, 1e-4)
-    child = await started(place, 10_000)
+    child = await started(place, 4_000)
     first, second = child.runs
     # The worker has moved on to a slow task, but its report arrives only after the recall.
     child.begun, child.cell = second.bundle, (second.lo, 0)
@@ -557,7 +557,22 @@ async def test_bundle_sent_after_a_recall_is_recalled_too(
     child.finish(first)
     await trio.sleep(5 * recall.INTERVAL_S)
     assert len(child.runs) == 3
-    assert place.runner.queue.ranges() == [TaskRange(0, second.lo + 1, 10_000)]
+    assert place.runner.queue.ranges() == [TaskRange(0, second.lo + 1, 4_000)]
+
+
+async def test_long_bundle_has_none_behind_it_and_is_recalled_only_when_overdue(
+    autojump_clock: object, make: Make, nursery: trio.Nursery
+) -> None:
+    place = make()
+    known_pace(place, 0.04)
+    child = await started(place, 100)
+    (run,) = child.runs
+    child.begun, child.cell = run.bundle, (3, 0)
+    nursery.start_soon(place.runner.slots.watch)
+    await trio.sleep(1.4 * run.expected_us / 1e6)
+    assert (run.hi, child.recalled) == (10, (0, 0))
+    await trio.sleep(3 * recall.INTERVAL_S)
+    assert place.runner.queue.ranges() == [TaskRange(0, 4, 100)]
 
 
 async def test_worker_that_has_begun_nothing_keeps_its_first_task(
