@@ -133,9 +133,12 @@ LATE_INPUTS: Final = "late-inputs"
 `grid.packing.commands.late` and `grid.peer.reuse.retries`.
 """
 
+AS_IS: Final = "as-is"
+"""The job's standard process pools run on the grid. See `grid.api.as_is`."""
+
 SUPPORTED: Final = (
     *(PREPARE, NEEDS, FORGET, FORMAT_1, PATHS, DESCRIBE, REST, USAGE, SUPPLY, TRACE, PACKS, HUBS),
-    *(TASK_CHECKPOINTS, LONE_FAILURES, KEEPING, SILENT_SHARES, DORMANT, SEALS, QUEUE),
+    *(TASK_CHECKPOINTS, LONE_FAILURES, KEEPING, SILENT_SHARES, DORMANT, SEALS, QUEUE, AS_IS),
     *(COMMANDS, TABLES, MODELS, GPUS, ACTORS, FUTURES, OUTPUTS, HISTORY, RECORDS, LATE_INPUTS),
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),
