@@ -165,11 +165,14 @@ def _finish() -> None:
 
 
 def _imported(module: Any) -> None:
-    """Adapt joblib or Dask to the grid, if the newly imported `module` is one of theirs."""
+    """Adapt joblib, Dask or a standard pool to the grid, if the new `module` is one of theirs."""
     if module.__name__ == "joblib.memory":
         importlib.import_module("grid.data.joblib_memory").install()
     if module.__name__ in ("joblib.parallel", "dask.base"):
         importlib.import_module("grid.data.hooks").register(module)
+    as_is: Any = sys.modules.get("grid.api.as_is")
+    if module.__name__ in getattr(as_is, "MODULES", ()):
+        as_is.adapt(module)
 
 
 atexit.register(_finish)

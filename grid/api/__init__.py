@@ -21,6 +21,7 @@ Internal parts:
 - `session/` holds the process's connection to its job.
 - `stages/` batches calls and collects their results, and `channel/` exchanges the messages.
 - `actors/` makes actors, calls them, and runs them in their workers.
+- `as_is/` runs the standard pools of an unedited program on the grid.
 - `reuse/` decides which calls can take an earlier job's results.
 - `pickling/` turns functions and data into bytes.
 - `settings/` and `folders/` give a task the same process settings and files as its caller.

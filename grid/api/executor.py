@@ -39,6 +39,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeAlias, TypedDict, TypeVar, Un
 
 import msgspec
 
+from grid.api.as_is import hints
 from grid.api.call_types import Args, Deadline, Function, Iterables, Kwargs, deadline_after
 from grid.api.calls import DEFAULT, Options, identity_of, slots
 from grid.api.pickling.main_module import INITIALIZED
@@ -343,14 +344,14 @@ class Executor(concurrent.futures.Executor):
                 _limited.pop(self._limit_number, None)
                 self._limit_number = -1
 
-    def _abort(self) -> int:
+    def _abort(self, wait: bool = True) -> int:
         """Shut down, and cancel the running calls too. Return the number of cancelled calls."""
         with self._lock:
             self._closed = True
             futures = list(self._futures.values())
         # The backlog goes first, so that none of it takes the place of a cancelled call.
         count = sum(map(GridFuture.cancel, reversed(futures)))
-        self.shutdown(cancel_futures=True)
+        self.shutdown(wait, cancel_futures=wait)
         return count
 
     def _check(self) -> None:
@@ -415,6 +416,7 @@ class Executor(concurrent.futures.Executor):
         if has_room:
             self._send(session, call)
         elif starts_feeding:
+            hints.calls_wait(self._limit)
             session.start_threads()
             session.callbacks.begin_backlog()
             feed = partial(contextvars.copy_context().run, partial(self._feed, session))

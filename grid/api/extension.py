@@ -61,6 +61,14 @@ _HOMES = {
     "observe": "grid.api.patches",
     "Call": "grid.api.patches",
     "joined": "grid.api.pickling.paths",
+    # With `--as-is`, the calls of joblib's default backend stay local unless they can travel.
+    "is_active": "grid.api.as_is",
+    "Scan": "grid.api.as_is.inherited",
+    "StaysLocal": "grid.api.as_is.inherited",
+    "checksums": "grid.api.as_is.inherited",
+    "per_machine": "grid.api.as_is.router",
+    "say_local": "grid.api.as_is.router",
+    "MODULES": "grid.api.settings.modules",
     # Warnings and errors use the same words as the rest of the grid, also for the sandbox's limits.
     "warn": "grid.api.errors",
     "plural": "grid.ipc.phrases",
@@ -87,6 +95,12 @@ def job_copy_root() -> str | None:
 if TYPE_CHECKING:
     from grid.api.analysis.loop_state import Forgotten as Forgotten
     from grid.api.analysis.loop_state import LoopState as LoopState
+    from grid.api.as_is import is_active as is_active
+    from grid.api.as_is.inherited import Scan as Scan
+    from grid.api.as_is.inherited import StaysLocal as StaysLocal
+    from grid.api.as_is.inherited import checksums as checksums
+    from grid.api.as_is.router import per_machine as per_machine
+    from grid.api.as_is.router import say_local as say_local
     from grid.api.calls import tagged as tagged
     from grid.api.checkpoints import Loop as Loop
     from grid.api.errors import warn as warn
@@ -107,6 +121,7 @@ if TYPE_CHECKING:
     from grid.api.session.current import attached as attached
     from grid.api.session.current import current as current
     from grid.api.session.current import is_embedded as is_embedded
+    from grid.api.settings.modules import MODULES as MODULES
     from grid.api.settings.threads import overridden as overridden
     from grid.ipc import secrets as secrets
     from grid.ipc.control_client import NoPeer as NoPeer

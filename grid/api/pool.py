@@ -27,10 +27,10 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, NoReturn, Self
+from typing import Any, Final, Self
 
 from grid.api.analysis.uses import is_own, uses_of
-from grid.api.call_types import Args, Function, Kwargs
+from grid.api.call_types import Args, Function, Kwargs, Reduced
 from grid.api.calls import Options, slots, submit
 from grid.api.errors import tell, warn
 from grid.api.executor import PREPARED_MAX, Executor
@@ -121,6 +121,11 @@ class Pool:
     def _processes(self) -> int:
         """The number of calls that can run at once. Libraries read this attribute of a pool."""
         return self._limit or slots()
+
+    @property
+    def _pool(self) -> list[None]:
+        """A list of that length, which stands in for the standard pool's list of processes."""
+        return [None] * self._processes
 
     def apply(
         self, func: Callable[..., Any], args: Iterable[Any] = (), kwds: Mapping[str, Any] = {}
@@ -234,8 +239,10 @@ class Pool:
     def __exit__(self, *_: object) -> None:
         self.terminate()
 
-    def __reduce__(self) -> NoReturn:
-        raise NotImplementedError("pool objects cannot be passed between processes or pickled")
+    def __reduce__(self) -> Reduced:
+        # A global may hold the pool beside things that tasks need. They get a closed pool, which
+        # workers of every release can load.
+        return object.__new__, (Pool,), {"_is_running": False, "_limit": self._limit}
 
     def _check_running(self) -> None:
         if not self._is_running:

@@ -11,6 +11,7 @@ ones that `grid.api.extension` declares. import-linter checks that.
 - `sql/` runs SQL queries with DataFusion (`grid.sql`).
 - `streams/` aggregates event streams in time windows (`grid.windows`).
 - `dask/` is a scheduler for Dask (`grid.dask`), and `joblib.py` is a backend for joblib.
+- `joblib_as_is.py` takes the place of joblib's default backend in a job with `--as-is`.
 - `sharing.py` lets the Dask and joblib integrations store a large argument once for many tasks.
 - `hooks.py` and `startup/` register the name "grid" with Dask and joblib.
 - `filesystem.py` is the fsspec filesystem for `grid://` URLs, which name the files that all

@@ -152,12 +152,14 @@ class Options(Message, frozen=True):
     """An executor with `max_workers` sets this to its own number and that limit."""
     pool: tuple[int, ...] = ()
     """The key of the executor that makes the calls. Only the caller's own process uses it."""
+    per_machine: tuple[int, int] | None = None
+    """The value for `StageOptions.per_machine`."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         # A task's function may refer to the result of `grid.options`, and be unpickled by a release
         # that has no field `gpus`. The field is therefore left out unless it is used. Only an
-        # executor's private options have a `limit` or a `pool`.
-        fields = msgspec.structs.astuple(self)[:-2]
+        # executor's private options have the last three fields.
+        fields = msgspec.structs.astuple(self)[:-3]
         return Options, fields if self.gpus is not None else fields[:-1]
 
 

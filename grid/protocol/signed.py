@@ -74,6 +74,10 @@ class StageOptions(msgspec.Struct, array_like=True, frozen=True):
     """If not 0, the tasks' seeds are derived from this number instead of from the stage's, which is
     new when a nested stage's parent runs again. Only jobs that need the feature `ACTORS` set it.
     """
+    per_machine: tuple[int, int] | None = None
+    """The number of a pool, and how many of its calls each machine may run at once. Only jobs that
+    need the feature `AS_IS` set it.
+    """
 
     @property
     def needs(self) -> Resources:

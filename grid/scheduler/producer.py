@@ -476,6 +476,7 @@ def merged(
         memory_bytes=memory_bytes,
         tags=tags,
         pure=options.pure,
+        per_machine=options.per_machine,
         gpus=min(gpus, float(gpus_max)) if gpus > 0 else 0.0,
     )
 

@@ -22,6 +22,7 @@ has been downloaded. `supervisor.py` starts the workers and handles their result
 from __future__ import annotations
 
 import math
+import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from operator import attrgetter
@@ -362,7 +363,7 @@ class TaskRunner:
         If the task must wait for a new worker or for its arguments, `demand.promised` is raised.
         Only `Slots` may call this method, and only if the resources for the task are free.
         """
-        if self.throttle.openings <= demand.promised + len(self.supervisor.reruns):
+        if self.openings <= demand.promised + len(self.supervisor.reruns):
             return False
         kind, supervisor = self._kind_for(demand.needs), self.supervisor
         if worker := self._idle_worker(kind):
@@ -377,6 +378,25 @@ class TaskRunner:
             demand.awaits_exits = not supervisor.start_worker(kind)
         demand.promised += 1
         return True
+
+    @property
+    def openings(self) -> int:
+        """The number of further tasks that memory and the sizes of the queued pools allow."""
+        pools = set()
+        for stage in self.queue.stages():
+            if (pool := self.store.stages[stage].options.per_machine) is None:
+                return self.throttle.openings
+            pools.add(pool)
+        room = sum(map(self._room_in, pools)) if pools else sys.maxsize
+        return min(room, self.throttle.openings)
+
+    def _room_in(self, pool: tuple[int, int]) -> int:
+        """Return how many more workers may get calls of a pool (see `StageOptions.per_machine`)."""
+        stages = self.store.stages
+        return pool[1] - sum(
+            any(stages[each.stage].options.per_machine == pool for each in worker.bundles.values())
+            for worker in self.workers
+        )
 
     def has_gpus_for(self, demand: Demand) -> bool:
         """Return True if one of the workers has the GPUs for a task, or a new one can get them."""
@@ -459,6 +479,8 @@ class TaskRunner:
             if known.function.body is None or known.needs != needs:
                 return 0
             if (ahead and self._runs_long(stage)) or self.would_outlast(stage):
+                return 0
+            if (pool := known.options.per_machine) and (ahead or self._room_in(pool) <= 0):
                 return 0
             if not self.room.admits(stage, sum(map(bool, map(_BUNDLES, self.workers)))):
                 return 0

@@ -926,3 +926,12 @@ async def test_closed_site_starts_nothing(make: Make, scheduler: FakeScheduler) 
     await settle()
     assert scheduler.failures == []
     assert len(place.children) == 1
+
+
+async def test_machine_keeps_to_the_size_of_a_pool_and_starts_no_further_workers(make) -> None:
+    place = make(8, per_machine=(0, 3))
+    child = await started(place, 100)
+    assert (len(place.children), place.runner.busy, place.runner.openings) == (3, 3, 0)
+    child.finish(child.runs[0])
+    await settle()
+    assert (len(place.children), place.runner.busy, len(child.runs)) == (3, 3, 2)

@@ -117,15 +117,17 @@ class Functions:
         """
         uses, is_fixed = uses_of(function), type(function) is Fixed
         is_direct = _is_direct_call()
-        states = {
-            **process_state.capture(),
-            **lost_updates.watched(function, given, is_direct, is_fixed, uses),
-        }
+        check = getattr(function, "check", None) if is_fixed else None
+        states = {**process_state.capture()}
+        if check is None:
+            states |= lost_updates.watched(function, given, is_direct, is_fixed, uses)
         if pool:
             states[initializers.FRESH] = pool
         if type(function) is Fixed and function.pool:
             states[initializers.POOL] = function.pool
         data = pickled = dump_function(function, states)
+        if check is not None:
+            check()
         refs: BlobNames = ()
         name = function_name(function)
         own_files, tail = None, b""
@@ -171,6 +173,12 @@ class Fixed(functools.partial[Any]):
 
     pool: tuple[int, ...] = ()
     """The key of its pool's initializer, if there is one."""
+    __slots__ = ("check",)
+    check: Callable[[], None] | None
+    """For `--as-is`, a function that raises an error if what was just pickled must not be sent.
+    Such tasks do what they would in the standard pool, so they are neither watched nor reseeded.
+    The attribute is a slot, which keeps it out of the pickle.
+    """
 
     def __reduce__(self) -> Reduced:
         return functools.partial, *super().__reduce__()[1:]

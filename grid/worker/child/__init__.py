@@ -10,7 +10,6 @@ Starting a process:
 - `bootstrap.py` is the zygote's entry point, and sets up imports.
 - `zygote.py` forks and kills processes, following the messages in `orders.py`.
 - `start.py` sets up each new process, which then runs `driver.py` or `worker.py`.
-- `pool_hint.py` points scripts with a `multiprocessing.Pool` to `grid.Pool`.
 - `import_path.py` puts the folders of the user's own code on `sys.path`.
 - `stacks.py` lets the peer ask where the process's threads are.
 

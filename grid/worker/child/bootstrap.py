@@ -86,8 +86,8 @@ class Spawning:
         from grid.api import patches
 
         def add(call: patches.Call) -> None:
-            if pool_hint := sys.modules.get("grid.worker.child.pool_hint"):
-                pool_hint.check()
+            if hints := sys.modules.get("grid.api.as_is.hints"):
+                hints.process_starts()
             if call.error is None:
                 # The argument `name` is "ignore" when multiprocessing starts its fork server. That
                 # server would import the job's script before our finders are installed, so remove

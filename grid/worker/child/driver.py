@@ -22,6 +22,8 @@ import threading
 import types
 from typing import Any
 
+from grid.api import as_is
+from grid.api.as_is import hints
 from grid.api.errors import tell
 from grid.api.folders import folder, unsent_messages
 from grid.api.folders.private import Private
@@ -35,7 +37,7 @@ from grid.api.stages import ordered_wait
 from grid.ipc import wire
 from grid.ipc.channel import Channel
 from grid.platform import open_filter
-from grid.worker.child import import_path, pool_hint, stacks
+from grid.worker.child import import_path, stacks
 from grid.worker.child.prints import errors_of
 from grid.worker.child.seeding import Seeder
 from grid.worker.child.start import start_child
@@ -46,7 +48,12 @@ def main(sock: socket.socket) -> int:
     channel, setup = start_child(sock)
     _renew_streams()
     ordered_wait.install()
-    pool_hint.watch(_attach(channel, setup))
+    _attach(channel, setup)
+    as_is.script_pid, as_is.is_wanted = os.getpid(), wire.AS_IS in setup.env
+    for name in sorted(sys.modules.keys() & as_is.MODULES):
+        as_is.adapt(sys.modules[name])
+    # `bootstrap.py` reports the processes that start in other ways.
+    os.register_at_fork(before=hints.process_starts)
     seeder = Seeder(setup.seed)
     seed = stage_seed(setup.seed, -1)
     seeder.seed(seed)

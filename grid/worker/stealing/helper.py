@@ -451,7 +451,7 @@ class Helper:
         if helped is None or helped.remote is None:
             return wanted
         runner = helped.remote.runner
-        wanted = min(wanted, max(0, runner.throttle.openings))
+        wanted = min(wanted, max(0, runner.openings))
         # Among many helpers, the last queued tasks would keep moving between busy machines, faster
         # than the leader can refer idle ones to them. Tasks are thus fetched ahead only once timed.
         is_timed = any(stage.pace.per_task_s for stage in runner.store.stages.values())

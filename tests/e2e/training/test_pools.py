@@ -96,15 +96,30 @@ def test_random_pools_equal_those_of_multiprocessing(three: list[Peer], seed: in
     [
         ("multiprocessing.get_context('fork').Pool", 1),
         ("multiprocessing.get_context('spawn').Pool", 1),
+        ("concurrent.futures.ProcessPoolExecutor", 1),
         ("multiprocessing.pool.ThreadPool", 0),
     ],
 )
-def test_script_with_another_pool_is_told_once(one: Peer, pool: str, hints: int) -> None:
-    done = one.job(f"""
-import multiprocessing.pool
+def test_script_with_another_pool_is_told_once(three: list[Peer], pool: str, hints: int) -> None:
+    done = three[0].job(f"""
+import concurrent.futures, multiprocessing.pool
 if __name__ == "__main__":
     with {pool}(2) as pool:
-        print(pool.map(abs, [-1]))
+        print([*pool.map(abs, [-1])])
 """)
     runs(done, "[1]\n")
-    assert done.err.count("from grid import Pool") == hints
+    assert done.err.count("--as-is") == hints
+
+
+def test_global_that_holds_the_pool_travels_and_waiting_calls_get_one_hint(three) -> None:
+    done = three[0].job("""
+import types, grid
+kit = types.SimpleNamespace(factor=2)
+def score(n):
+    return kit.factor * n
+with grid.Pool(2) as pool:
+    kit.map = pool.map
+    print(sum(kit.map(score, range(400), 1)), len(pool._pool))
+""")
+    runs(done, "159600 2\n")
+    assert done.err.count("at most 2 at a time") == 1

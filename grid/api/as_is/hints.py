@@ -1,0 +1,60 @@
+"""Tells a job once that its pool leaves other machines idle, and that `--as-is` would use them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from types import FrameType
+from typing import Final
+
+from grid.api import as_is, patches
+from grid.api.errors import GridError, tell
+from grid.api.session.current import current
+from grid.ipc import wire
+
+_STARTERS: Final = {
+    ("multiprocessing.pool", "__init__"),
+    ("multiprocess.pool", "__init__"),
+    ("concurrent.futures.process", "submit"),
+}
+"""The modules and functions in which the standard pools start their processes."""
+_has_checked = False
+
+
+def process_starts() -> None:
+    """Give the hint if it is a pool that starts the process."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if (str(frame.f_globals.get("__name__")), frame.f_code.co_name) in _STARTERS:
+            pool_is_local()
+        frame = frame.f_back
+
+
+def watch_joblib() -> None:
+    """Notice joblib's pools, whose processes start without Python's hooks for a fork."""
+    patches.notify("joblib._parallel_backends.get_memmapping_executor", pool_is_local)
+
+
+def pool_is_local() -> None:
+    _hint("this program's process pool uses only one machine. To use all: grid submit --as-is")
+
+
+def calls_wait(size: int) -> None:
+    """Give the hint for a pool of the grid whose calls have to wait for its `size`."""
+    text = (
+        f"calls are waiting, because their pool runs at most {size} at a time on the whole grid. "
+        f"Leave its size out, or use a standard pool and --as-is to run {size} on each machine"
+    )
+    if size > 1:
+        _hint(text, size)
+
+
+def _hint(text: str, used: int = 0) -> None:
+    global _has_checked
+    if _has_checked or as_is.is_wanted or as_is.script_pid != os.getpid():
+        return
+    _has_checked, session = True, current()
+    with contextlib.suppress(GridError):
+        if int(session.requests.ask(wire.CountSlots).text) > max(used, session.setup.slots):
+            tell(text)

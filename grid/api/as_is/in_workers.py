@@ -1,0 +1,86 @@
+"""The functions that wrap a pool's calls, in the grid's workers and in the pool's own processes."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from concurrent.futures import BrokenExecutor
+from typing import Any, Final
+
+from grid.api.as_is import inherited
+from grid.api.call_types import Args, Function, Kwargs
+
+POOLS_MAX: Final = 64
+"""The number of pools for which a worker keeps the states of the random generators."""
+GENERATORS: Final = {"random": ("getstate", "setstate"), "numpy.random": ("get_state", "set_state")}
+"""The modules with a global random generator, and their functions that read and set its state."""
+
+# ---- in the pool's own processes ----
+
+_postponed: list[functools.partial[Any]] = []
+
+
+def postpone(initializer: Function, args: Args) -> None:
+    """Stand in for a pool's initializer, which must not run in a process that gets no call."""
+    _postponed[:] = [functools.partial(initializer, *args)]
+
+
+def run_locally(function: Function, args: Args, kwargs: Kwargs) -> Any:
+    """Make a call in one of the pool's processes, after the postponed initializer."""
+    if _postponed:
+        _postponed[0]()
+        _postponed.clear()
+    return function(*args, **kwargs)
+
+
+def describe(code: list[Any]) -> tuple[inherited.Checksums, Any]:
+    """Return what the code would take from this process, and the state of numpy's generator."""
+    scan = inherited.Scan()
+    scan.collect(_postponed)
+    return inherited.checksums([*scan.code.values(), *code]), _state("numpy.random")
+
+
+# ---- in the grid's workers ----
+
+
+def run_on_grid(
+    pool: int, numpy_state: Any, code: list[Any], prepared: Function, call: tuple[Any, Args, Kwargs]
+) -> Any:
+    """Make a call of the pool with this number. `prepared` makes it after the initializer.
+
+    `code` only carries the functions and classes that calls name, with their variables.
+
+    The grid reseeds the random generators before each task. In a standard pool, a generator that
+    was inherited or that the initializer has seeded goes on from call to call, and so it does here.
+    """
+    states = _generators_of(pool)
+    is_first = not states
+    if is_first:
+        states.update({"random": None, "numpy.random": numpy_state})
+    for name, state in states.items():
+        if state is not None:
+            __import__(name)
+            getattr(sys.modules[name], GENERATORS[name][1])(state)
+    kept = [name for name, state in states.items() if state is not None]
+    try:
+        if is_first:
+            before = {name: repr(_state(name)) for name in GENERATORS}
+            prepared(int)
+            kept += [name for name in GENERATORS if repr(_state(name)) != before[name]]
+        function, args, kwargs = call
+        return prepared(functools.partial(function, *args, **kwargs))
+    except BrokenExecutor as error:
+        from concurrent.futures.process import BrokenProcessPool
+
+        raise BrokenProcessPool(str(error)) from error
+    finally:
+        states.update({name: _state(name) for name in kept})
+
+
+@functools.lru_cache(POOLS_MAX)
+def _generators_of(pool: int) -> dict[str, Any]:
+    return {}
+
+
+def _state(name: str) -> Any:
+    return getattr(sys.modules.get(name), GENERATORS[name][0], lambda: None)()

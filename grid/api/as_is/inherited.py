@@ -1,0 +1,206 @@
+"""Finds the state that a pool's call takes from its process, so that processes can be compared.
+
+A standard pool sends functions and classes by name. They then use the variables of the pool's
+process, which are as they were at the fork, or as a fresh import has made them. The grid sends the
+script's present values instead, and none of a library's. The results are the same only if those
+variables are equal, so each process computes their checksums.
+
+The search follows all of the user's own code. In a library it stays within the module of the
+function that it has reached, since any large library has caches that differ between processes.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import importlib
+import io
+import os
+import sys
+import types
+from collections.abc import Callable, Iterable, Iterator
+from pickle import PickleBuffer
+from typing import Any, Final, TypeAlias
+
+import cloudpickle
+from cloudpickle.cloudpickle import _extract_code_globals
+
+from grid.api.analysis.hidden_state import _writes_through
+from grid.api.analysis.kinds import is_cache_name
+from grid.api.errors import type_name
+from grid.api.pickling import fingerprint, paths
+from grid.api.pickling.definitions import mentioned
+from grid.api.pickling.module_origin import is_user_code
+
+Checksums: TypeAlias = dict[tuple[str, str], bytes]
+"""The checksums of variables, by their module and name."""
+
+LOCAL_NAMES: Final = frozenset({"current_process", "SharedMemory", "ShareableList"})
+"""Code that names one of these tells the pool's processes apart, or attaches to shared memory."""
+_SHARING_PACKAGES: Final = frozenset({"multiprocessing", "multiprocess", "mmap"})
+
+
+class StaysLocal(Exception):
+    """A call could give another result on the grid. The message is a clause that says why."""
+
+
+class Scan:
+    """Computes checksums of values, and collects the functions and classes that they contain."""
+
+    def __init__(self) -> None:
+        self.code: dict[int, Any] = {}
+        """The functions and the user's classes. Closures with the same code count once."""
+
+    def collect(self, value: Any, write: Callable[[Any], object] = id) -> None:
+        """Raises StaysLocal for a means of sharing, and whatever pickling the value raises."""
+        policy = fingerprint.Policy(self._reduce, cloudpickle.Pickler.dispatch_table)
+        fingerprint.dump(value, policy, write)
+
+    def checksum(self, value: Any) -> bytes:
+        """Do the same as `collect`, and return a checksum of the value."""
+        digest = hashlib.sha256()
+        self.collect(
+            paths.portable_file(value), lambda data: digest.update(PickleBuffer(data).raw())
+        )
+        return digest.digest()
+
+    def _reduce(self, part: Any) -> Any:
+        kind = type(part)
+        if part is list:
+            return NotImplemented
+        # Code is written as a list, which pickle can handle even if it contains itself.
+        if kind is types.FunctionType:
+            self.code.setdefault(id(part.__code__), part)
+            held = (part.__closure__, part.__defaults__) if _is_own(part) else ()
+            return list, (), None, iter([part.__qualname__.encode(), held])
+        if issubclass(kind, type | types.ModuleType):
+            if isinstance(part, type) and _is_own(part):
+                self.code[id(part)] = part
+            return list, ([part.__name__.encode()],)
+        if kind is types.MethodType:
+            return list, (), None, iter([part.__func__, part.__self__])
+        if kind is functools.cached_property:
+            return list, ([part.func],)
+        if kind.__name__ == "_lru_cache_wrapper":
+            return list, ([part.__wrapped__],)
+        if part is sys.stdout or part is sys.stderr:
+            return list, ()
+        # cloudpickle would read such a file, and move the position that forked processes share.
+        if kind is io.TextIOWrapper:
+            raise StaysLocal(f"its calls share the open file {part.name}")
+        if _is_shared_array(part):
+            raise StaysLocal("its calls can write to an array in shared memory or in a mapped file")
+        if any(
+            str(each.__module__).partition(".")[0] in _SHARING_PACKAGES for each in kind.__mro__
+        ):
+            raise StaysLocal(f"its calls share a {type_name(kind)}")
+        return NotImplemented
+
+
+def _is_shared_array(part: Any) -> bool:
+    """Return True for a tensor or an array whose changes other processes may see."""
+    if hasattr(type(part), "share_memory_"):
+        return bool(part.is_shared())
+    if type(part) is not memoryview and not hasattr(type(part), "__array_interface__"):
+        return False
+    base = part.obj if type(part) is memoryview else getattr(part, "base", None)
+    # The arrays of multiprocessing are ctypes objects that don't own their memory.
+    is_borrowed = not getattr(base, "_b_needsfree_", True)
+    return is_borrowed or _writes_through(part) or _is_shared_array(base)
+
+
+def checksums(code: Iterable[Any]) -> Checksums:
+    """Return the checksums of all that these functions and classes take from this process.
+
+    Raises StaysLocal, and whatever pickling one of the user's variables raises.
+    """
+    settings = os.getcwd(), sorted(os.environ.items())
+    found = {("__main__", "os.environ or the working folder"): repr(settings).encode()}
+    left = list(code)
+    seen = set(map(id, left))
+    for thing in left:
+        scan = Scan()
+        for module, name, value in _variables(thing):
+            if (module, name) in found:
+                continue
+            if is_user_code(module):
+                found[module, name] = scan.checksum(value)
+            elif type(value) is types.FunctionType:
+                scan.collect(value)
+            elif not is_cache_name(name) and (checksum := _of_library(value)):
+                found[module, name] = checksum
+        for each in scan.code.values():
+            if id(each) not in seen and (_is_own(thing) or each.__module__ == thing.__module__):
+                seen.add(id(each))
+                left.append(each)
+    return found
+
+
+def of_libraries(names: list[tuple[str, str]]) -> Checksums:
+    """Return the checksums of these variables of libraries, which are imported if necessary."""
+    return {
+        (module, name): _of_library(getattr(importlib.import_module(module), name, None))
+        for module, name in names
+    }
+
+
+def _of_library(value: Any) -> bytes:
+    """Return the checksum of a library's variable, or b"" if it holds no data yet, or only code."""
+    is_empty = value is None or (type(value) in (dict, list, set) and not value)
+    # Modules, classes and compiled or decorated functions have names.
+    if is_empty or hasattr(value, "__name__"):
+        return b""
+    try:
+        return Scan().checksum(sorted(map(repr, value)) if type(value) is set else value)
+    except StaysLocal:
+        raise
+    # Such a value, like a thread's lock, is equal enough if the library has made one too.
+    except Exception:
+        return type(value).__name__.encode()
+
+
+def _variables(thing: Any) -> Iterator[tuple[str, str, Any]]:
+    """Yield the module, the name and the value of each variable that a function or class uses."""
+    if isinstance(thing, type):
+        for name, value in {**vars(thing), "its bases": thing.__bases__}.items():
+            is_internal = name.startswith(("__", "_abc_")) and type(value) is not types.FunctionType
+            if not is_internal:
+                yield _home(thing.__module__), f"{thing.__name__}.{name}", value
+        return
+    values, names = thing.__globals__, mentioned([thing.__code__])
+    home = _home(values.get("__name__"))
+    if _is_standard(home):
+        return
+    local = names & LOCAL_NAMES
+    if "globals" in names and is_user_code(home):
+        local.add("globals()")
+    if local:
+        raise StaysLocal(f"{thing.__name__} uses {min(local)}")
+    used = {name: values[name] for name in _extract_code_globals(thing.__code__) if name in values}
+    yield from ((home, name, value) for name, value in used.items() if name[:2] != "__")
+    if not is_user_code(home):
+        return
+    imported = [sys.modules[name] for name in names if name in sys.modules and is_user_code(name)]
+    modules = [each for each in (*used.values(), *imported) if isinstance(each, types.ModuleType)]
+    for module in modules:
+        for name in () if _is_standard(module.__name__) else sorted(names & vars(module).keys()):
+            value = vars(module)[name]
+            if isinstance(value, types.ModuleType):
+                modules += [value] if value not in modules else []
+            elif name[:2] != "__":
+                yield _home(module.__name__), name, value
+
+
+def _home(module: Any) -> str:
+    """Return a module's name as the script knows it. A spawned process renames `__main__`."""
+    return "__main__" if module == "__mp_main__" else str(module)
+
+
+def _is_own(thing: Any) -> bool:
+    return is_user_code(_home(thing.__module__))
+
+
+def _is_standard(module: str) -> bool:
+    package = module.partition(".")[0]
+    is_known = package in sys.stdlib_module_names or package in ("grid", "multiprocess")
+    return is_known or module not in sys.modules

@@ -1,0 +1,173 @@
+"""Connects the pools of `multiprocessing`, `multiprocess` and `concurrent.futures` to a `Router`.
+
+A `Pool` has one thread that writes every call to its processes, through the attribute `_quick_put`.
+We replace that attribute, and give each result to the object that waits in the pool's `_cache`. An
+executor makes every call through `submit`.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from types import ModuleType, SimpleNamespace
+from typing import Any, Final
+
+from grid.api import as_is, patches
+from grid.api.as_is import in_workers
+from grid.api.as_is.inherited import StaysLocal
+from grid.api.as_is.router import Router, say_local
+from grid.api.call_types import Function
+
+CHUNKS_MAX: Final = 256
+"""The number of chunks in a map of plain values. The standard number suits one machine only."""
+AHEAD_MAX: Final = 2_000
+"""The number of a `Pool`'s unfinished calls at which it stops reading its input."""
+POLL_S: Final = 0.1
+"""The interval at which a waiting thread of a `Pool` checks whether the pool was terminated."""
+_SIZE, _ROUTER = "_grid_size", "_grid_router"
+"""Our attributes of a pool: the size that the program has given, if any, and the router."""
+
+
+def patch(module: ModuleType) -> None:
+    """Patch the class of pools in `module`."""
+    if hasattr(module, "Pool"):
+        name = f"{module.__name__}.Pool"
+        patches.observe(f"{name}.__init__", before=partial(_note_size, "processes"))
+        patches.observe(f"{name}._repopulate_pool", before=partial(_divert, module))
+        patches.replace(f"{name}._map_async", lambda standard: partial(_map_async, standard))
+    else:
+        name = f"{module.__name__}.ProcessPoolExecutor"
+        patches.observe(f"{name}.__init__", after=_prepare_executor)
+        patches.replace(f"{name}.submit", lambda standard: partial(_submit, standard))
+        patches.observe(f"{name}.shutdown", after=_shut_down)
+
+
+def _note_size(parameter: str, call: patches.Call) -> None:
+    setattr(call.args[0], _SIZE, call.argument(1, parameter))
+
+
+def _attach_router(pool: Any, context: Any, calls_max: int | None) -> Router | None:
+    """Give a router to a pool whose processes have not started, unless it must stay local."""
+    size, forks = getattr(pool, _SIZE, None), context.get_start_method() == "fork"
+    try:
+        if size == 1:
+            raise StaysLocal("it has only one process")
+        if calls_max is not None:
+            raise StaysLocal("it replaces its processes after a number of calls (maxtasksperchild)")
+        if not forks and not type(context).__module__.startswith("multiprocessing."):
+            raise StaysLocal(f"{type(context).__module__} starts its processes without a fork")
+        router = Router(size, pool._initializer, tuple(pool._initargs), forks)
+    except Exception as error:
+        say_local(error)
+        return None
+    if pool._initializer is not None:
+        pool._initializer, pool._initargs = in_workers.postpone, (pool._initializer, pool._initargs)
+    setattr(pool, _ROUTER, router)
+    return router
+
+
+# ---- Pool ----
+
+
+def _divert(module: Any, call: patches.Call) -> None:
+    pool = call.args[0]
+    if not as_is.is_active() or isinstance(pool, module.ThreadPool) or pool._pool:
+        return
+    if type(pool)._setup_queues is not module.Pool._setup_queues:
+        say_local(f"{type(pool).__name__} has its own way of sending calls")
+    elif router := _attach_router(pool, pool._ctx, pool._maxtasksperchild):
+        pool._quick_put = _Sender(module, router, pool._cache, pool._quick_put).put
+
+
+def _map_async(
+    standard: Function,
+    pool: Any,
+    func: Any,
+    items: Any,
+    mapper: Any,
+    chunksize: Any = None,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    """Make smaller chunks, unless the calls of a chunk could share an object that they change."""
+    from grid.api.pool import _has_objects, _is_immutable
+
+    if chunksize is None and hasattr(pool, _ROUTER) and not _has_objects(func):
+        items = items if hasattr(items, "__len__") else list(items)
+        if type(items) in (list, range, tuple) and all(map(_is_immutable, items)):
+            chunksize = math.ceil(len(items) / max(CHUNKS_MAX, 4 * len(pool._pool)))
+    return standard(pool, func, items, mapper, chunksize, *args, **kwargs)
+
+
+class _Sender:
+    """Sends the calls of one `Pool`. It doesn't refer to the pool, which ends when it is unused."""
+
+    def __init__(self, module: Any, router: Router, waiting: Any, put: Function) -> None:
+        self._module = module
+        self._router = router
+        self._waiting = waiting
+        self._put_locally = put
+        self._room = threading.Semaphore(AHEAD_MAX)
+
+    def put(self, task: tuple[Any, ...] | None) -> None:
+        """Send a task. The pool sends None when all its calls have ended, or are unwanted."""
+        if task is None:
+            self._router.executor._abort(wait=False)
+            self._put_locally(None)
+            return
+        job, index, call = task[0], task[1], task[2:]
+        # The pool raises the errors of an input by a call of this function.
+        if call[0] is self._module._helper_reraises_exception:
+            self._put_locally(task)
+            return
+        if not self._router.is_local:
+            self._wait(partial(self._room.acquire, timeout=POLL_S))
+        if self._router.submit(call, self._ask, partial(self._deliver, job, index)) is None:
+            self._put_locally((job, index, in_workers.run_locally, call, {}))
+
+    def _ask(self, function: Function, argument: Any) -> Any:
+        result = self._module.ApplyResult(SimpleNamespace(_cache=self._waiting), None, None)
+        try:
+            self._put_locally((result._job, 0, function, (argument,), {}))
+        except Exception as error:
+            result._set(0, (False, error))
+        self._wait(partial(result._event.wait, POLL_S))
+        return result.get()
+
+    def _wait(self, poll: Callable[[], bool]) -> None:
+        while not poll():
+            if vars(threading.current_thread())["_state"] != self._module.RUN:
+                raise InterruptedError("the pool was terminated")
+
+    def _deliver(self, job: int, index: int, future: Future[Any]) -> None:
+        self._room.release()
+        if not future.cancelled() and (result := self._waiting.get(job)) is not None:
+            error = future.exception()
+            result._set(index, (True, future.result()) if error is None else (False, error))
+
+
+# ---- ProcessPoolExecutor ----
+
+
+def _prepare_executor(call: patches.Call) -> None:
+    if call.error is None and as_is.is_active():
+        pool = call.args[0]
+        _note_size("max_workers", call)
+        _attach_router(pool, pool._mp_context, pool._max_tasks_per_child)
+
+
+def _submit(standard: Function, pool: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    router = getattr(pool, _ROUTER, None)
+    if router is None or pool._shutdown_thread:
+        return standard(pool, function, *args, **kwargs)
+    call = function, args, kwargs
+    future = router.submit(call, lambda *question: standard(pool, *question).result())
+    return future or standard(pool, in_workers.run_locally, *call)
+
+
+def _shut_down(call: patches.Call) -> None:
+    if call.error is None and (router := getattr(call.args[0], _ROUTER, None)):
+        router.executor.shutdown(*call.args[1:], **call.kwargs)

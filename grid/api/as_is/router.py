@@ -1,0 +1,164 @@
+"""Decides whether the calls of one standard pool run on the grid or in the pool's own processes.
+
+A call goes to the grid if it shares nothing with other processes, if it can be pickled, and if its
+code would find the same variables there (see `inherited.py`). One of the pool's own processes says
+what those variables should be. It is asked once for each new function or class, and its answer is
+checked again whenever the grid pickles that code anew.
+
+The decision is made before a call runs. After the first call that can't travel, all of the pool's
+further calls stay local too. That is correct at any time, since a pool never promises which of its
+processes gets a call.
+"""
+
+from __future__ import annotations
+
+import itertools
+import operator
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from grid.api.analysis.uses import uses_of
+from grid.api.as_is import in_workers, inherited
+from grid.api.as_is.inherited import Checksums, Scan, StaysLocal
+from grid.api.call_types import Args, Function, Kwargs
+from grid.api.calls import DEFAULT, Options, submit
+from grid.api.errors import GridError, tell
+from grid.api.executor import PREPARED_MAX, Executor
+from grid.api.pickling.module_origin import is_user_code
+from grid.api.session.function_table import Fixed
+from grid.api.stages.futures import OnDone
+
+REASONS_MAX: Final = 10
+"""The number of different reasons for local pools that one job prints."""
+_PLUMBING: Final = ("multiprocess", "concurrent.", "copyreg", "pathos.")
+"""The beginnings of the modules whose functions merely wrap the one that a pool was given."""
+
+_pools = itertools.count()
+_told: set[str] = set()
+_confirmed: Checksums = {}
+"""The variables of libraries, as a worker of the grid has last reported them."""
+
+
+def say_local(reason: Exception | str) -> None:
+    """Tell the user why a pool stays on the script's machine, once for each reason."""
+    if not isinstance(reason, StaysLocal | str):
+        reason = f"its calls can't be sent ({type(reason).__name__}: {reason})"
+    line = str(reason).partition("\n")[0]
+    if line not in _told and len(_told) < REASONS_MAX:
+        _told.add(line)
+        tell(f"a process pool stays local, on one machine, because {line}")
+
+
+def per_machine(size: int | None) -> Options:
+    """Return the options for a new pool that runs at most `size` calls on each machine."""
+    limit = None if size is None else (next(_pools), int(size))
+    return Options(msgspec.structs.replace(DEFAULT._options, per_machine=limit))
+
+
+class LostStateError(GridError):
+    """A call needs what earlier calls have left in their processes, so it can't run anywhere."""
+
+
+class Router:
+    """The way to the grid for one pool. Raises an exception if the initializer can't travel."""
+
+    def __init__(
+        self, size: int | None, initializer: Function | None, initargs: Args, forks: bool
+    ) -> None:
+        scan = Scan()
+        scan.collect((initializer, initargs))
+        self._initial_code = [*scan.code.values()]
+        inherited.checksums(self._initial_code)
+        self.executor = Executor(None, initializer, initargs, options=per_machine(size))
+        self.is_local = False
+        self._number = next(_pools)
+        self._forks = forks
+        self._initialized = uses_of(initializer).bound
+        """The variables that the initializer assigns, which a fresh process need not have."""
+        self._functions: dict[str, tuple[dict[int, Any], Fixed]] = {}
+        """By the name of a call's function, all code that such calls have had, and its carrier."""
+        self._assigned: set[str] = set()
+        """The variables that the calls on the grid may have assigned in their workers."""
+        self._lock = threading.RLock()
+
+    def submit(
+        self,
+        call: tuple[Any, Args, Kwargs],
+        ask_pool: Callable[..., Any],
+        on_done: OnDone | None = None,
+    ) -> Future[Any] | None:
+        """Start a call on the grid, or return None if the pool must run it by itself.
+
+        `ask_pool(function, argument)` returns the result of a call in the pool's own processes.
+        Raises LostStateError.
+        """
+        with self._lock:
+            if self.is_local:
+                return None
+            try:
+                function = self._function_for(call, ask_pool)
+                return self.executor._start(function, (call,), {}, on_done, may_raise=True)
+            except LostStateError:
+                raise
+            # If the call is at fault, the pool itself will report that in its usual way.
+            except Exception as error:
+                self.is_local = True
+                if not isinstance(error, InterruptedError):
+                    say_local(error)
+                return None
+
+    def _function_for(self, call: Any, ask_pool: Callable[..., Any]) -> Fixed:
+        scan = Scan()
+        scan.collect(call)
+        given = (
+            each for each in scan.code.values() if not str(each.__module__).startswith(_PLUMBING)
+        )
+        name = next((each.__qualname__ for each in given), "pool")
+        code, function = self._functions.get(name, ({}, None))
+        if function is not None and scan.code.keys() <= code.keys():
+            return function
+        code = code | scan.code
+        things = [*code.values()]
+        expected, numpy_state = ask_pool(in_workers.describe, things)
+        assigned = {variable for each in things for variable in uses_of(each).bound}
+        if lost := {variable for _, variable in expected} & self._assigned - assigned:
+            raise LostStateError(
+                f"{name} reads {min(lost)}, which earlier calls of its pool have assigned in only "
+                "some of the grid's workers: assign it in the pool's initializer, or omit --as-is"
+            )
+        self._assigned |= assigned
+        self._check_libraries(expected)
+        prepared = self.executor._prepare(operator.call)
+        inherited_state = numpy_state if self._forks else None
+        function = Fixed(in_workers.run_on_grid, self._number, inherited_state, things, prepared)
+        vars(function).update(__name__=name, __qualname__=name)
+        function.pool = self.executor._number
+        function.check = partial(self._check_script, things, expected)
+        if len(self._functions) >= PREPARED_MAX:
+            self._functions.clear()
+        self._functions[name] = code, function
+        return function
+
+    def _check_script(self, code: list[Any], expected: Checksums) -> None:
+        """Raise StaysLocal unless the user's variables here are those of the pool's processes."""
+        here = inherited.checksums([*self._initial_code, *code])
+        for module, name in here | expected:
+            is_set_later = name in self._initialized and (module, name) not in expected
+            differs = here.get((module, name)) != expected.get((module, name))
+            if differs and is_user_code(module) and not is_set_later:
+                raise StaysLocal(f"its processes don't have the script's present value of {name}")
+
+    @staticmethod
+    def _check_libraries(expected: Checksums) -> None:
+        """Raise StaysLocal unless the grid's workers have the libraries' `expected` variables."""
+        names = sorted(key for key in expected if not is_user_code(key[0]))
+        if any(_confirmed.get(key) != expected[key] for key in names):
+            _confirmed.update(submit(inherited.of_libraries, names).result())
+        for key in names:
+            if _confirmed[key] != expected[key]:
+                raise StaysLocal(f"its calls use {'.'.join(key)}, which differs on other machines")

@@ -1,0 +1,99 @@
+"""Runs the calls of joblib's default backend on the grid, for `grid submit --as-is`.
+
+Like the grid, that backend sends the script's functions with their present variables. Its processes
+import all modules afresh, though, and may share mapped files with the script. If either matters,
+the calls go to those processes after all. joblib itself still chooses threads where it would.
+"""
+
+from __future__ import annotations
+
+import copy
+from concurrent.futures import Future
+from typing import Any
+
+from joblib._parallel_backends import LokyBackend
+from joblib.parallel import BACKENDS
+
+import grid
+from grid.api.extension import (
+    MODULES,
+    Scan,
+    StaysLocal,
+    checksums,
+    is_active,
+    per_machine,
+    say_local,
+)
+from grid.data.joblib import AHEAD_CALLS, Callback, _Run
+
+
+class AsIsBackend(LokyBackend):  # type: ignore[misc]
+    """joblib's default backend, which starts its own processes only for calls that stay local."""
+
+    _run: _Run | None = None
+    _is_local = False
+
+    def configure(self, n_jobs: int = 1, parallel: Any = None, **given: Any) -> int:
+        """Give `parallel` a backend of its own, because several `Parallel`s may run at once."""
+        count: int = super().configure(n_jobs, parallel, **given)
+        options = getattr(self, "backend_kwargs", {}) | given
+        self._initializer = options.get("initializer"), options.get("initargs", ())
+        self._size = n_jobs if n_jobs > 0 else None
+        self._shares_arrays = options.get("mmap_mode") in ("r+", "w+")
+        if str(parallel.pre_dispatch).replace(" ", "") == "2*n_jobs":
+            parallel.pre_dispatch = AHEAD_CALLS
+        parallel._backend = copy.copy(self)
+        return count
+
+    def compute_batch_size(self) -> int:
+        """Return 1 on the grid, since a restarted script must make the same calls again."""
+        return super().compute_batch_size() if self._is_local else 1
+
+    def submit(self, func: Any, callback: Callback = None) -> Future[Any] | None:
+        if not self._is_local:
+            try:
+                self._send(func, callback)
+                return None
+            except Exception as error:
+                self._is_local = True
+                say_local(error)
+        future: Future[Any] = self._workers.submit(func)
+        future.add_done_callback(callback)
+        return future
+
+    apply_async = submit
+    """The method's name before joblib 1.5."""
+
+    def _send(self, batch: Any, callback: Callback) -> None:
+        if self._run is None:
+            if self._shares_arrays:
+                raise StaysLocal("its calls share arrays through mmap_mode")
+            if MODULES.capture() is not None:
+                raise StaysLocal("the script has changed a module that its processes import afresh")
+            self._scan, self._checked = Scan(), 0
+            self._scan.collect(self._initializer)
+            calls = grid.Executor(None, *self._initializer, options=per_machine(self._size))
+            self._run = _Run(calls, None, self.inner_max_num_threads)
+        self._scan.collect(batch.items)
+        if len(self._scan.code) > self._checked:
+            self._checked = len(self._scan.code)
+            checksums(self._scan.code.values())
+        self._run.add(batch, callback)
+
+    def stop_call(self) -> None:
+        run, self._run = self._run, None
+        if run is not None:
+            run.close()
+
+    def abort_everything(self, ensure_ready: bool = True) -> None:
+        self.stop_call()
+        super().abort_everything(ensure_ready)
+
+
+# joblib prints the backend's class name when `verbose` is set.
+AsIsBackend.__name__ = LokyBackend.__name__
+
+
+def install() -> None:
+    """Replace joblib's default backend, except in processes that the script forks."""
+    BACKENDS["loky"] = lambda **options: (AsIsBackend if is_active() else LokyBackend)(**options)

@@ -1,0 +1,244 @@
+"""With `--as-is`, programs print what they do in plain Python, and use the grid if they can."""
+
+import random
+import re
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+from tests.e2e.grids import runs
+
+pytestmark = pytest.mark.slow
+
+LIBRARY = """
+TABLE, LIMIT = None, 5
+def look_up(n):
+    return TABLE[n]
+def clip(n):
+    return min(n, LIMIT)
+"""
+HEAD = """
+import multiprocessing as mp, os, random, sys
+from concurrent.futures import ProcessPoolExecutor, as_completed
+from functools import partial
+import numpy, settings
+sys.path.append("site-packages")
+import library
+
+factor, table, rng = 1, [1], random.Random(1)
+Pool = mp.get_context("fork").Pool
+Executor = partial(ProcessPoolExecutor, mp_context=mp.get_context("fork"))
+
+class Box:
+    scale = 1
+    def __init__(self):
+        self.calls = 0
+    def count(self, n):
+        self.calls += 1
+        return self.calls * n * self.scale * factor
+
+def times(n):
+    return n * factor + sum(table) + settings.OFFSET
+def through(box):
+    return box.count(1)
+def invert(n):
+    return 1 / n
+def keep(value):
+    global kept
+    kept = value
+def use_kept(n):
+    return n + kept
+def bump(_):
+    with kept.get_lock():
+        kept.value += 1
+def fill(n, target=None):
+    (shared if target is None else target)[n] = n
+def draw():
+    return random.random(), numpy.random.random(), rng.random()
+def is_main(_):
+    return mp.current_process().name == "MainProcess"
+def place(_):
+    return "grid" if mp.parent_process() is None else "local"
+def places(pool):
+    print("place", case, *{*pool.map(place, range(4))}, file=sys.stderr)
+def attempt(function, *args):
+    try:
+        return function(*args)
+    except Exception as error:
+        return type(error).__name__
+"""
+ON_GRID = {
+    "methods": """
+        with Pool(2) as pool:
+            print(pool.map(times, range(9)), pool.starmap(pow, [(2, 3)]), len(pool._pool))
+            print([*pool.imap(times, range(9), 2)], sorted(pool.imap_unordered(times, range(9))))
+            pool.apply_async(times, (4,), callback=print).wait()
+            print(attempt(pool.map, invert, [1, 0]), pool.map(times, []))
+            print(attempt(list, pool.imap(times, map(invert, [1, 0]))))""",
+    "object_in_chunks": """
+        with Pool(2) as pool:
+            print(pool.map(Box().count, range(20)), pool.map(through, [Box()] * 20))""",
+    "initializer": """
+        with Pool(2, keep, (7,)) as pool:
+            print(pool.map(use_kept, range(5)))""",
+    "seeded_generators": """
+        numpy.random.seed(3)
+        with Pool(2, random.seed, (4,)) as pool:
+            print(pool.apply(draw))""",
+    "spawn": """
+        with mp.get_context("spawn").Pool(2, keep, (7,)) as pool:
+            print(pool.map(times, range(5)), pool.map(use_kept, [1]))
+            print(pool.map(through, [Box()]))""",
+    "executor": """
+        with Executor(2, initializer=keep, initargs=(2,)) as pool:
+            futures = [pool.submit(use_kept, n=n) for n in range(5)]
+            print(sorted(each.result() for each in as_completed(futures)))
+            print([*pool.map(times, range(9), chunksize=2)])
+            print(attempt(pool.submit(invert, 0).result))""",
+    "library_constant": """
+        with Pool(2) as pool:
+            print(pool.map(library.clip, range(9)))""",
+}
+LOCAL = {
+    "one_process": """
+        with Pool(1) as pool:
+            print(pool.map(times, range(3)))""",
+    "replaced_processes": """
+        with Pool(2, maxtasksperchild=1) as pool:
+            print(pool.map(times, range(3)))""",
+    "shared_value": """
+        with Pool(2, keep, (value := mp.Value("i"),)) as pool:
+            print(pool.map(bump, range(9)), value.value)""",
+    "manager_in_a_later_call": """
+        with mp.Manager() as manager, Pool(2, keep, (7,)) as pool:
+            print(pool.map(times, range(3)))
+            pool.map(partial(fill, target=(found := manager.dict())), range(3))
+            print(sorted(found.items()), pool.map(use_kept, [1]))""",
+    "raw_array": """
+        shared = mp.RawArray("d", 3)
+        with Pool(2) as pool:
+            print(pool.map(fill, range(3)), [*shared])""",
+    "array_in_shared_memory": """
+        shared = numpy.frombuffer(mp.RawArray("d", 3))
+        with Pool(2) as pool:
+            print(pool.map(fill, range(3)), shared)""",
+    "process_names": """
+        with Pool(2) as pool:
+            print(pool.map(is_main, range(3)))""",
+    "global_after_the_fork": """
+        with Pool(2) as pool:
+            factor += 1
+            print(pool.map(through, [Box()]))""",
+    "global_that_spawn_lacks": """
+        with mp.get_context("spawn").Pool(2) as pool:
+            print(pool.map(times, range(3)))""",
+    "library_variable": """
+        exec("TABLE = 'abc'", vars(library))
+        with Pool(2) as pool:
+            print(pool.map(library.look_up, range(3)))""",
+    "lambda": """
+        with Pool(2) as pool:
+            print(attempt(pool.map, lambda n: n, range(3)))""",
+}
+CHANGES = ["factor += 1", "table.append(2)", "settings.OFFSET += 3", "Box.scale *= 2"]
+CALLS = ["times, range({n})", "through, [Box() for _ in range({n})]", "Box().count, range({n})"]
+
+
+def both(peer, body):
+    """Return the stdout of plain Python and the job, for the program with this main part."""
+    (peer.folder / "site-packages").mkdir(exist_ok=True)
+    peer.script(LIBRARY, "site-packages/library.py")
+    peer.script("OFFSET = 0", "settings.py")
+    name = peer.script(HEAD + 'if __name__ == "__main__":\n' + textwrap.indent(body, "    "))
+    plain = subprocess.check_output([sys.executable, name], cwd=peer.folder, text=True)
+    return plain, peer(
+        "submit", "--env", "GRID_AS_IS=zzqq", "--file", "site-packages/library.py", name
+    )
+
+
+def test_each_pool_gives_the_standard_results_in_the_right_place(three):
+    cases = (ON_GRID | LOCAL).items()
+    parts = [f"case = {name!r}{textwrap.dedent(text)}\n    places(pool)\n" for name, text in cases]
+    plain, done = both(three[0], "".join(parts))
+    runs(done, plain)
+    expected = dict.fromkeys(ON_GRID, "grid") | dict.fromkeys(LOCAL, "local")
+    assert dict(re.findall(r"^place (\w+) (.*)", done.err, re.MULTILINE)) == expected, done.err
+    assert "stays local, on one machine, because its calls share a multiprocessing." in done.err
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_random_changes_around_pools_are_seen_as_in_plain_python(three, seed):
+    rng, lines = random.Random(seed), []
+    for _ in range(12):
+        lines += [rng.choice(CHANGES), f"with {rng.choice(['Pool', 'Executor'])}(2) as pool:"]
+        for _ in range(5):
+            call = f"print([*pool.map({rng.choice(CALLS).format(n=rng.randrange(1, 12))})])"
+            lines.append(f"    {rng.choice(CHANGES) if rng.random() < 0.3 else call}")
+    plain, done = both(three[0], "\n".join(lines))
+    runs(done, plain)
+
+
+def test_pools_end_as_the_standard_ones_do(three):
+    plain, done = both(
+        three[0],
+        """
+import itertools, time
+pool, found = Pool(2), []
+for n in range(9):
+    pool.apply_async(times, (n,), callback=found.append)
+pool.close()
+pool.join()
+print(sorted(found), attempt(pool.map, times, [1]))
+with Pool(2) as pool:
+    print(next(pool.imap(times, itertools.count())))
+with Executor(2) as pool:
+    futures = [pool.submit(times, n) for n in range(9)]
+print([each.done() for each in futures], attempt(pool.submit, times, 1))
+with Executor(2, initializer=invert, initargs=(0,)) as pool:
+    print(attempt(pool.submit(times, 1).result))
+pool = Pool(2)
+pool.apply_async(time.sleep, (10_000,))
+print(pool.apply(times, (1,)))
+""",
+    )
+    runs(done, plain)
+
+
+def test_joblib_uses_the_grid_unless_it_shares_memory(three):
+    plain, done = both(
+        three[0],
+        """
+from joblib import Parallel, delayed
+print(Parallel(2)(delayed(times)(n) for n in range(9)))
+print(attempt(Parallel(2), (delayed(invert)(n) for n in range(3))))
+print("place", *{*Parallel(2)(delayed(place)(n) for n in range(4))}, file=sys.stderr)
+for options in {}, {"n_jobs": 2, "prefer": "threads"}, {"n_jobs": 2, "require": "sharedmem"}:
+    found = {}
+    Parallel(**options)(delayed(fill)(n, found) for n in range(3))
+    print(sorted(found))
+mapped = numpy.memmap("mapped", mode="w+", shape=3)
+Parallel(2)(delayed(fill)(n, mapped) for n in range(3))
+print(mapped)
+os.remove("mapped")
+settings.OFFSET = 100
+print(Parallel(2)(delayed(times)(n) for n in range(3)))
+""",
+    )
+    runs(done, plain)
+    assert "place grid\n" in done.err
+
+
+def test_call_that_needs_what_earlier_calls_have_assigned_is_refused(three):
+    _, done = both(
+        three[0],
+        """
+kept = 0
+with Pool(2) as pool:
+    pool.map(keep, [5] * 8)
+    print(pool.map(use_kept, [1]))
+""",
+    )
+    assert (done.status, done.out) == (1, "")
+    assert "use_kept reads kept, which earlier calls of its pool have assigned" in done.err
