@@ -121,7 +121,7 @@ class Job:
     command: Command | None = None
     """The command to run, or None if `script` is a Python script that runs as the job's script."""
     module: Runnable | None = None
-    """The module that `-m` names. `script` is then its file."""
+    """The module that `-m` names, or the tool of `--as-is`. `script` is then its file."""
     reuse: str | None = None
     kept: Sequence[str] = ()
     """The values of `--keep-results-of`."""
@@ -180,6 +180,15 @@ def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> J
         job.after.extend(steps.parse(flags.dependency))
     if flags.module:
         return _as_module(job, words[0], bool(flags.sources))
+    if flags.as_is and words and not flags.sources:
+        from grid.packing.own_code import runnable
+
+        # Only the pools in a Python job's own process can use the grid.
+        match runnable.without_python(words):
+            case ["-m", name, *arguments]:
+                return _as_module(replace(job, arguments=arguments), name, has_items=False)
+            case words if tool := runnable.find_tool(words[0]):
+                return replace(job, script=tool.file, module=tool, arguments=words[1:])
     found = command_jobs.command_of(words, before == "--", flags, line, job.notes)
     job.notes.extend(gnu_parallel.warnings(words, found if isinstance(found, Command) else None))
     found = slurm_scripts.adapt(found, flags, options, job.notes, job.after)
@@ -206,12 +215,17 @@ def _dry_run(job: Job) -> int:
     """Print the job's commands, or the command that would start a Python job."""
     if job.command:
         command_jobs.print_commands(job.command)
-    elif job.script.is_file():
+    elif job.module and job.module.tool:
+        console.raw(os.fsencode(shlex.join([job.module.name, *job.arguments]) + "\n"))
+    elif job.module or job.script.is_file():
         start = ["-m", job.module.name] if job.module else [str(job.script)]
         console.raw(os.fsencode(shlex.join(["python", *start, *job.arguments]) + "\n"))
         job.notes.append("the calls of a Python job are known only when it runs")
     else:
         raise UsageError(f"no such script: {job.script}", "put the options before the script")
+    if "as-is" in job.options:
+        with staging_folder(Path(tempfile.gettempdir())) as staging:
+            pack_job(replace(job, stdin=None), staging)
     job.print_notes()
     return 0
 
@@ -520,8 +534,15 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
         submission.env.update(urls.for_submission())
     if "stdin-path" in options:
         submission.needs.append(features.LATE_INPUTS)
+    # The peer puts these variables into the job's spec, without encrypting them.
+    variables = locale.variables()
+    if "as-is" in options:
+        from grid.ipc import wire
+
+        submission.needs.append(features.AS_IS)
+        variables[wire.AS_IS] = "1"
     job.notes.extend(submission.notes)
-    return plain(submission) | {"locale": locale.variables()}
+    return plain(submission) | {"locale": variables}
 
 
 def _send_replaceable(job: Job, options: OptionValues) -> None:
@@ -543,8 +564,10 @@ def _is_given_input(job: Job) -> bool:
     submit job.py`. It is not sent if the script's header (its `# /// script` comment) names another
     input.
     """
-    if job.command:
-        return command_jobs.is_given_input(job.command, job.notes)
+    if "dry-run" in job.options or (job.command and job.command.items is not None):
+        return False
+    if job.command or (job.module and job.module.tool):
+        return command_jobs.is_given_input(job.notes)
     if not command_jobs.is_stdin_redirected():
         return False
     try:

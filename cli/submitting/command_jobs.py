@@ -145,9 +145,9 @@ def is_stdin_redirected() -> bool:
     return stat.S_ISREG(mode) or stat.S_ISFIFO(mode)
 
 
-def is_given_input(command: Command, notes: Notes) -> bool:
+def is_given_input(notes: Notes) -> bool:
     """Return whether to send this process's stdin with a command, although `--stdin` is absent."""
-    if command.items is not None or not is_stdin_redirected():
+    if not is_stdin_redirected():
         return False
     if select.select([sys.stdin], [], [], STDIN_SILENT_S)[0]:
         return True

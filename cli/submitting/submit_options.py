@@ -39,6 +39,9 @@ class SubmitFlags(Flags, frozen=True):
     detach: bool = option(
         "--detach", "-d", help="Return as soon as this machine can be switched off."
     )
+    as_is: bool = option(
+        help="Run an unchanged program: its process pools use the grid, and its project is sent."
+    )
     name: str | None = option(metavar="NAME", help="The job's name (default: the script's).")
     notify: str | None = option(
         metavar="COMMAND",
@@ -100,7 +103,7 @@ class SubmitFlags(Flags, frozen=True):
         "--jobs", "-j", metavar="N", min=0, help="Run at most N at once in the whole grid."
     )
     fail_fast: bool = _items(help="Stop all commands when the first one fails.")
-    dry_run: bool = _items(help="Print the commands, and send nothing.")
+    dry_run: bool = _items(help="Print the commands and the files of --as-is, and send nothing.")
     timeout: str | None = _limit(metavar="TIME", help="Stop the job after this long, e.g. 2h.")
     task_timeout: str | None = _limit(metavar="TIME", help="Stop a task after this long, e.g. 90s.")
     retries: int | None = _limit(
@@ -273,6 +276,8 @@ class SubmitFlags(Flags, frozen=True):
             "verify": _verify_mode(self.verify),
             "name": self.name,
             "in-place": self.in_place or None,
+            "as-is": self.as_is or None,
+            "dry-run": self.dry_run or None,
         }
         return {key: value for key, value in options.items() if value is not None}
 

@@ -99,6 +99,8 @@ def walk(
     appears in the modules. Raises PackError for a syntax error or a local module named `grid`.
     """
     search = [collector.script.parent if module is None else collector.cwd]
+    if module and module.tool:
+        search, module = [module.tool.parent], None
     packages = {*map(name_of, declared)}
     # The user's module that `-m` names is never replaced by a package.
     own = top_level(module.name) if module and module.package is not None else ""

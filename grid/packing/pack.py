@@ -35,6 +35,7 @@ from grid.packing import (
     sent_line,
     tarball,
     unsent,
+    whole_project,
 )
 from grid.packing.auto_files import FileCollector, Group
 from grid.packing.own_code.runnable import Runnable
@@ -45,6 +46,9 @@ from grid.packing.submission import TARBALL, Submission, assemble, with_header
 from grid.packing.terms import FileSpec, InputPaths, JobOptions, Notes, Sizes
 
 __all__ = ["PackError", "Submission", "pack"]
+
+LAUNCHERS = ".grid/bin"
+"""The folder in the tarball for a job's script that is none of the project's files."""
 
 
 def pack(
@@ -67,21 +71,22 @@ def pack(
 
     Raises PackError if the script can't be submitted as it is.
     """
-    text, collector, found, code, specs, submission, _ = prepare(
+    text, collector, found, code, specs, submission, _, launcher = prepare(
         Path(script), args, options, staging, recipient, module
     )
     real, notes = collector.script, submission.notes
     for word in submission.argv:
         collector.take_argument(word)
     words = dict.fromkeys(word.partition("=")[0] for word in submission.argv)
-    checks.check_misplaced([word for word in words if word in option_names], code, notes)
+    # The options of an installed tool or module are unknown.
+    if real in code:
+        checks.check_misplaced([word for word in words if word in option_names], code, notes)
 
     input_files = inputs.find(specs, real.parent, notes)
     placed = inputs.placed(input_files)
     if script_header.seeds_generator(text) and "seed" not in submission.options:
         notes.append(script_header.UNSEEDED)
     checks.check_dotenv(collector, submission.env, placed)
-    checks.check_outside(collector, placed, notes)
     checks.check_absolute(collector, notes)
     checks.check_variables(collector, submission.options | {"env": submission.env}, notes)
 
@@ -91,20 +96,21 @@ def pack(
     large |= copies.into_tarball(snapshot)
     scan = unsent.Scan(snapshot, collector.bases, [*large, *copies.superseded], oversized=oversized)
     submission.unsent = scan.write(staging)
-    notes += sent_line.describe(sent, scan, collector)
+    notes += sent_line.describe(sent, scan, collector, submission)
     job_path.add(snapshot, collector, found, staging)
     snapshot.hide_header_urls(real, staging)
+    name = add_launcher(snapshot, launcher) if launcher else snapshot.name(real)
     snapshot.write(staging / TARBALL)
     submission = dataclasses.replace(
         submission,
-        script=snapshot.name(real),
+        script=name,
         cwd=snapshot.name(collector.cwd),
         lay_out=_must_lay_out(collector, large),
         models=inputs.models(specs),
         platforms=libraries.platforms([*snapshot.files, *placed]),
     )
     if specs or large:
-        files = copies.among_inputs(_by_name(input_files, large, real.parent))
+        files = copies.among_inputs(_by_name(input_files, large, (snapshot.root / name).parent))
         add_inputs(submission, files, staging, recipient)
     return submission
 
@@ -123,6 +129,8 @@ class Prepared(NamedTuple):
     submission: Submission
     """The submission so far. In a Python job, its `script` is still an absolute path."""
     has_conda: bool
+    launcher: Path | None = None
+    """The script that runs a tool or a notebook."""
 
 
 def prepare(
@@ -135,23 +143,47 @@ def prepare(
 ) -> Prepared:
     """Take the steps of `pack` that a job with `--in-place` needs too. Raises PackError."""
     is_installed = module is not None and module.package is None
-    text, tree = ("", ast.parse("")) if is_installed else _read_script(path)
+    tool = module.tool if module else None
+    text, tree = ("", ast.parse("")) if is_installed and not tool else _read_script(tool or path)
     header = script_header.read(path, text)
     merged, specs = with_header(header, options, path.absolute().parent)
     real = path.resolve() if module is None else module.file
-    collector = FileCollector(Path.cwd(), real, module.name if module else "")
+    collector = FileCollector(Path.cwd(), real, module.name if module and not tool else "")
     found = imports.walk(tree, collector, declared_by(header, options), module)
     code = list(found.files) if is_installed else [real, *found.files]
     typed = collector.typed if module else ""
     needed = implied.requirements(code)
     wanted = Wanted(path, header, options, found, needed, typed=typed, runs_script=True)
+    wanted.whole_environment = tool is not None
     shipment = pack_packages(
         wanted, staging, peers_index=recipient.peers_index, show=recipient.show
     )
-    name = str(merged.get("name") or collector.module or path.name)
+    name = str(merged.get("name") or (module or path).name)
     submission = assemble(name, str(real), list(args), merged, shipment, staging)
     submission.notes += found.notes
-    return Prepared(text, collector, found, code, specs, submission, shipment.has_conda)
+    return Prepared(text, collector, found, code, specs, submission, shipment.has_conda, tool)
+
+
+def add_launcher(snapshot: tarball.FolderSnapshot, launcher: Path) -> str:
+    """Add the script that runs a tool or a notebook to the tarball, and return its name there."""
+    name = f"{LAUNCHERS}/{launcher.name}"
+    snapshot.substitutes[name] = launcher
+    return name
+
+
+def add_project(
+    collector: FileCollector, packed: list[str], large: Iterable[str], submission: Submission
+) -> Sizes:
+    """Return the files that `--as-is` adds to those `packed` in the tarball and the `large` ones.
+
+    They all go into the tarball, so that the job may change them. Raises PackError.
+    """
+    if "as-is" not in submission.options:
+        return {}
+    room = tarball.BYTES_MAX - sum(map(os.path.getsize, packed))
+    files, line = whole_project.choose(collector, {*packed, *large}, room)
+    submission.notes.append(line)
+    return files
 
 
 def add_inputs(
@@ -161,6 +193,8 @@ def add_inputs(
 
     Raises PackError.
     """
+    if "dry-run" in submission.options:
+        return
     if submission.models:
         from grid.packing.models.attach import attach
 
@@ -173,9 +207,12 @@ def _by_name(named: InputPaths, large: Iterable[str], folder: Path) -> InputPath
 
     These are the `large` files, and those of `named` that have no place beside the script.
     """
-    names = {path: name for name, path in named.items() if inputs.has_place(name)}
+    below = f"{folder}/"
     return {name: path for name, path in named.items() if not inputs.has_place(name)} | {
-        names.get(path) or patterns.manifest_name(os.path.relpath(path, folder)): path
+        patterns.manifest_name(
+            # The shortcut saves seconds for a large data set.
+            path.removeprefix(below) if path.startswith(below) else os.path.relpath(path, folder)
+        ): path
         for path in large
     }
 
@@ -217,6 +254,9 @@ def _snapshot(
     large = {path: size for path, size in placed.items() if path not in known}
     large |= {path: mentioned[path] for path in sorted(bulky)}
     chosen += add_libraries(collector, {*known, *chosen}, placed, included, omitted, notes)
+    project = add_project(collector, [*known, *chosen], large, submission)
+    chosen += project
+    checks.check_outside(collector, placed | project, notes)
     if included:
         sent.append(auto_files.listed(included))
     for group in omitted:

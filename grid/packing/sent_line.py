@@ -23,9 +23,11 @@ from typing import Final
 
 from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import plural
-from grid.packing import unsent
+from grid.packing import unsent, whole_project
 from grid.packing.auto_files import FileCollector
+from grid.packing.submission import Submission
 from grid.packing.terms import Notes
+from grid.protocol.job import JobKind
 
 COMPANIONS_MAX: Final = 6
 """The line names this many files that share a stem with an input. An index of bwa has six."""
@@ -36,6 +38,15 @@ OF_TOOLS: Final = re.compile(
     r"|__pycache__|node_modules|[^/]*\.egg-info)(/|\Z)"
 )
 """Matches a path of version control, an editor or a package manager. The line ignores these."""
+FOR_READERS: Final = re.compile(
+    r"/(readme|(un)?licen[cs]e|copying|copyright|notice|authors|changelog|contributing)"
+    r"([-_.][\w.-]+(?=\.(md|rst)\Z)|(?-i:[-_.][A-Z][A-Z\d.-]*))?"
+    r"(\.(md|markdown|rst|txt|org|adoc|html|pdf|rmd))?\Z|/(?-i:LICENSES)/",
+    re.IGNORECASE,
+)
+"""Matches a README, a licence or the like, as in LICENSE-MIT but not license_plates.csv."""
+SCRIPTS: Final = (".py", ".pyw", ".pyi", ".ipynb", ".sh", ".bash", ".bat", ".sbatch", ".slurm")
+"""The suffixes of scripts. A Python job already has those that it imports or names."""
 
 
 class _Rank(enum.IntEnum):
@@ -50,15 +61,27 @@ class _Rank(enum.IntEnum):
     OTHER = enum.auto()
 
 
-def describe(sent: Sequence[str], scan: unsent.Scan, collector: FileCollector) -> Notes:
+def describe(
+    sent: Sequence[str], scan: unsent.Scan, collector: FileCollector, submission: Submission
+) -> Notes:
     """Return the line as a list of notes, which is empty if there is nothing to say.
 
-    `sent` describes the files that are sent although the user has not asked for them.
+    `sent` describes the files that are sent although the user has not asked for them. With
+    `--as-is`, the project's line has said that, and only the files that the job likely needs count.
+    For `--dry-run`, the notes list all files that would be sent.
     """
-    parts = [f"sent with the job: {', '.join(sent)}"] if sent else []
+    if "dry-run" in submission.options:
+        return sorted(f"  {collector.shown(path)}" for path in scan.sent)
+    is_whole = "as-is" in submission.options
+    scripts = () if submission.kind is JobKind.COMMANDS else SCRIPTS
+    parts = [f"sent with the job: {', '.join(sent)}"] if sent and not is_whole else []
     ranks: dict[str, _Rank] = {}
     count, is_partial = 0, False
     for path, shown, rank in _ranked(scan, collector):
+        if FOR_READERS.search(path) or path.endswith(scripts):
+            continue
+        if is_whole and (rank > _Rank.MENTIONED or whole_project.is_secret(path)):
+            continue
         # A partly sent folder has no name to show, and what is too large has a note of its own.
         if not (shown.endswith("/") or path in scan.oversized or shown in scan.oversized):
             ranks[shown] = min(rank, ranks.get(shown, rank))

@@ -134,7 +134,7 @@ class Scan:
     def lacks(self, path: str) -> bool:
         """Return whether nothing of a file or folder is sent, although it could be."""
         absent = _with_parents([path]) - self._occupied
-        return bool(absent) and path not in self.sent and not any(map(_is_private, absent))
+        return bool(absent) and path not in self.sent and not any(map(is_private, absent))
 
     def outermost(self, path: str) -> str:
         """Return the highest folder above `path` of which nothing is sent, or else `path`."""
@@ -162,7 +162,7 @@ class Scan:
             if (
                 parent in found
                 and not name.startswith((".", "__pycache__"))
-                and not _is_private(path)
+                and not is_private(path)
             ):
                 found[path] = None
         return [folder for folder in found if folder != root or folder in self._bases]
@@ -200,7 +200,7 @@ class Scan:
                 self._names.append(("./", entry.path, ""))
             elif not entry.is_dir():
                 self._names.append((prefix, entry.path, ""))
-            elif not _is_private(entry.path):
+            elif not is_private(entry.path):
                 self._names.append((prefix, entry.path, ""))
                 if prefix or entry.is_symlink():
                     self._names.append((prefix, entry.path, "/"))
@@ -244,7 +244,7 @@ def _with_parents(paths: Iterable[str]) -> set[str]:
     return found
 
 
-def _is_private(folder: str) -> bool:
+def is_private(folder: str) -> bool:
     """Return whether the folder is a virtual environment or a peer's home. Neither is ever sent."""
     marks = f"{folder}/pyvenv.cfg", f"{folder}/conda-meta"
     return any(map(os.path.exists, marks)) or is_peer_home(folder)

@@ -44,7 +44,7 @@ from grid.packing.commands import placeholders, programs, shell_lines, shells
 from grid.packing.commands.command import Command
 from grid.packing.commands.placeholders import Template
 from grid.packing.commands.programs import Program
-from grid.packing.pack import Prepared, add_inputs, add_libraries
+from grid.packing.pack import Prepared, add_inputs, add_libraries, add_project
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
@@ -100,7 +100,7 @@ def pack_command(
     The other arguments are as for `pack`, and `options` must include the job's "name". Raises
     PackError.
     """
-    _, collector, found, code, specs, submission, has_conda = prepare(
+    _, collector, found, code, specs, submission, has_conda, _ = prepare(
         command, options, staging, recipient
     )
     program, cwd = command.program, collector.cwd
@@ -125,6 +125,9 @@ def pack_command(
     bulky = inputs.bulky(sizes, cwd) - {*map(str, code)}
     linked += [path for path in in_tarball if path in bulky]
     in_tarball = [path for path in in_tarball if path not in bulky]
+    project = add_project(collector, in_tarball, [*large, *bulky], submission)
+    in_tarball += project
+    checks.check_outside(collector, sizes | project, notes)
     own = _OwnFiles({*in_tarball, *linked}, collector.hidden)
     calls = [*calls_of(command, lambda call, words: own.call(call, [*words, *copied]))]
     if "after" in merged:
@@ -150,7 +153,7 @@ def pack_command(
     own_folders = map(os.path.abspath, own.folders)
     scan = unsent.Scan(snapshot, [cwd], apart, folders=own_folders, logs=command.logs)
     submission.unsent = scan.write(staging)
-    notes += sent_line.describe(sent, scan, collector)
+    notes += sent_line.describe(sent, scan, collector, submission)
     add_script(snapshot, staging)
     if plan.RECIPE in generated:
         snapshot.folders.update(Path(os.path.abspath(path)) for path in own.folders)
@@ -259,7 +262,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     """Take the steps of `pack_command` that a job with `--in-place` needs too. Raises PackError.
 
     A Python script brings its modules, and the packages, files and options in its header. Any other
-    program gets only the packages of `--with` and `-r`.
+    program gets only the packages of `--with` and `-r`, or with `--as-is` those of the environment.
     """
     program, cwd = command.program, Path.cwd()
     script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
@@ -276,6 +279,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
             )
     merged, specs = with_header(header, options, script.parent)
     wanted = Wanted(Path(os.path.relpath(script)), header, options, found)
+    wanted.whole_environment = "as-is" in options and not program.is_python
     shipment = pack_packages(
         wanted, staging, peers_index=recipient.peers_index, show=recipient.show
     )
@@ -378,7 +382,6 @@ def _choose(
             f"a command can't open {absolute[0]} on another machine",
             "give --file a relative path, or share the folder with: grid set --share",
         )
-    checks.check_outside(collector, sizes, notes)
     sizes |= {str(path): path.stat().st_size for path in code}
     in_tarball, room = tarball.fit(sizes, tarball.BYTES_MAX)
     chosen, included, omitted = collector.choose(room, sizes)

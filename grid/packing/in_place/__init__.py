@@ -21,7 +21,7 @@ from grid.packing import inputs, job_path
 from grid.packing.commands import pack as commands
 from grid.packing.commands.command import Command
 from grid.packing.own_code.runnable import Runnable
-from grid.packing.pack import Prepared, add_inputs, prepare
+from grid.packing.pack import Prepared, add_inputs, add_launcher, prepare
 from grid.packing.staging import Recipient
 from grid.packing.submission import TARBALL, Submission
 from grid.packing.tarball import FolderSnapshot
@@ -52,7 +52,10 @@ class InPlacePacker:
         """Return the submission of a Python job. Raises PackError."""
         prepared = prepare(path, args, self.options, self.staging, self.recipient, module)
         prepared.submission.notes += _outside(prepared.code)
-        return self._finish(prepared, _Folders(), {})
+        snapshot = _Folders()
+        if prepared.launcher:
+            prepared.submission.script = add_launcher(snapshot, prepared.launcher)
+        return self._finish(prepared, snapshot, {})
 
     def command(self, command: Command) -> Submission:
         """Return the submission of a job of commands. Raises PackError."""

@@ -1,19 +1,27 @@
-"""Finds the file that `python -m NAME` would run, without importing anything."""
+"""Finds the file that `python -m NAME` or a Python tool would run, without importing anything."""
 
 from __future__ import annotations
 
 import os
+import re
+import shutil
 import sys
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from grid.ipc.errors import PackError
+from grid.packing import project, tarball
 from grid.packing.own_code import misplaced
 from grid.packing.own_code.import_path import ImportPath, has_python, is_regular
+from grid.packing.terms import Words
+
+PYTHON_SHEBANG: Final = re.compile(rb"#!(/bin/sh\n'''exec' )?.*\bpython[\d.]*['\"]?\s")
+"""Matches the start of a Python tool. Installers go through sh if Python's path is unusual."""
+SHEBANG_BYTES_MAX: Final = 4096
 
 
 class Runnable(NamedTuple):
-    """The module that `-m` names."""
+    """The module that `-m` names, or a Python tool such as pylint."""
 
     name: str
     """The name as the user has typed it."""
@@ -23,6 +31,27 @@ class Runnable(NamedTuple):
     """
     package: str | None = None
     """The module's `__package__`, or None for an installed module."""
+    tool: Path | None = None
+    """The tool's script in the user's environment. A copy of it is the job's script."""
+
+
+def without_python(words: Words) -> Words:
+    """Return a command without its leading `python`, if a script or `-m` follows that."""
+    rest = words[2:] if words[1:2] == ["-u"] else words[1:]
+    is_script = bool(rest) and rest[0].endswith(".py")
+    is_module = len(rest) > 1 and rest[0] == "-m"
+    return rest if words[0] in ("python", "python3") and (is_script or is_module) else words
+
+
+def find_tool(word: str) -> Runnable | None:
+    """Return the Python tool that `word` names in one of the user's environments, or None."""
+    folders = [each.prefix / "bin" for each in project.environments(None)]
+    found = word if os.path.isfile(word) else shutil.which(word) or folders[0] / word
+    path = Path(os.path.abspath(found))
+    head = tarball.first_bytes(path, SHEBANG_BYTES_MAX)
+    if path.parent.resolve() in map(Path.resolve, folders) and PYTHON_SHEBANG.match(head):
+        return Runnable(path.name, Path.cwd() / f"-- {path.name}", tool=path)
+    return None
 
 
 def find(name: str, *, has_packages: bool = False) -> Runnable:

@@ -10,6 +10,9 @@
 4. If none of these files does, the imported packages and their dependencies are taken from the
    environment in which the user works.
 
+With `--as-is`, nothing shows what a command or a tool will import. Unless it has `-r`, it gets all
+packages of the environment in which the user works.
+
 A file of `-r` may also be a conda environment file. If its packages include Python, they replace
 the project and the user's environment, and only `--with`, `-r` and the header add to them.
 """
@@ -76,6 +79,8 @@ class Wanted:
     """The script as it is given to `grid submit`, if that is not its path."""
     runs_script: bool = False
     """True for a Python job, whose processes import peergrid. False for a job of commands."""
+    whole_environment: bool = False
+    """True if the job may import any package of the user's environment."""
 
 
 def declared_by(header: Header, options: JobOptions) -> list[str]:
@@ -201,6 +206,8 @@ class _Chooser:
             )
         for file in self._files:
             settings.text_of(file)
+        if wanted.whole_environment and not self._files and _is_chosen(self._environments[0]):
+            return self._all_of(self._environments[0])
         is_named = self._named or self._files
         if not is_named and not self._imports.foreign:
             return Choice(resolver)
@@ -384,6 +391,20 @@ class _Chooser:
             return (absent if is_certain and not self._files else {}), is_certain
 
     # ---- packages from the project or the environment ----
+
+    def _all_of(self, environment: Installed) -> Choice:
+        """Return all packages of an environment that other machines can get, and the named ones."""
+        resolver = self._resolver
+        resolver.settings = self._settings()
+        self._choose_python(environment)
+        names = environment.distributions.keys() - self._specified
+        found = environment.packages(names, resolver, required=False)
+        self._notes.append(f"packages come from the environment {environment.environment.prefix}")
+        if lacking := sorted(names - names_in(found)):
+            self._notes.append(f"warning: PyPI can't supply {series(lacking)} to the job")
+        if self._named:
+            found = self._add_named(found, keep_all=True)
+        return Choice(resolver, found, self._notes)
 
     def _from_surroundings(self, absent: ImportSites, is_certain: bool) -> Packages:
         """Return packages that provide the `absent` modules, or [] if none are found."""

@@ -123,16 +123,23 @@ class Installed:
                         queue += sorted(new)
         return {name for name, _ in seen}
 
-    def packages(self, names: Collection[str], resolver: Resolver) -> Packages:
+    def packages(
+        self, names: Collection[str], resolver: Resolver, required: bool = True
+    ) -> Packages:
         """Return the packages with these names, exactly as they are installed.
 
-        Raises PackError if one is not on the index, and can't travel either.
+        One that is not on the index and can't travel either raises PackError if the packages are
+        `required`, and is left out otherwise.
         """
         public = self._on_index(names, resolver)
         others = sorted({*names} - public.keys())
-        if stuck := [name for name in others if not self._is_from_wheel(name)]:
+        stuck = [name for name in others if not self._is_from_wheel(name)]
+        if stuck and required:
             raise self.not_on_index(f"{name} {self.distributions[name].version}" for name in stuck)
-        return [*public.values(), *(self._own(name, resolver) for name in others)]
+        return [
+            *public.values(),
+            *(self._own(name, resolver) for name in others if name not in stuck),
+        ]
 
     def private(self, names: Collection[str], resolver: Resolver) -> Packages:
         """Return those of the named packages that pip or uv has installed from elsewhere.

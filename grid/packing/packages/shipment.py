@@ -65,6 +65,8 @@ def pack_packages(
 
     Raises PackError also if no package provides a module that the script imports.
     """
+    if "dry-run" in wanted.options:
+        return Shipment(Resolver.python)
     choice = choose(wanted, cache, show)
     if choice.absent:
         typed = wanted.typed or str(wanted.script)
