@@ -62,7 +62,7 @@ _HOMES = {
     "Call": "grid.api.patches",
     "joined": "grid.api.pickling.paths",
     # With `--as-is`, the calls of joblib's default backend stay local unless they can travel.
-    "is_active": "grid.api.as_is",
+    "as_is": "grid.api",
     "Scan": "grid.api.as_is.inherited",
     "StaysLocal": "grid.api.as_is.inherited",
     "checksums": "grid.api.as_is.inherited",
@@ -93,9 +93,9 @@ def job_copy_root() -> str | None:
 
 
 if TYPE_CHECKING:
+    from grid.api import as_is as as_is
     from grid.api.analysis.loop_state import Forgotten as Forgotten
     from grid.api.analysis.loop_state import LoopState as LoopState
-    from grid.api.as_is import is_active as is_active
     from grid.api.as_is.inherited import Scan as Scan
     from grid.api.as_is.inherited import StaysLocal as StaysLocal
     from grid.api.as_is.inherited import checksums as checksums

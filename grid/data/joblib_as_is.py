@@ -19,8 +19,8 @@ from grid.api.extension import (
     MODULES,
     Scan,
     StaysLocal,
+    as_is,
     checksums,
-    is_active,
     per_machine,
     say_local,
 )
@@ -96,4 +96,6 @@ AsIsBackend.__name__ = LokyBackend.__name__
 
 def install() -> None:
     """Replace joblib's default backend, except in processes that the script forks."""
-    BACKENDS["loky"] = lambda **options: (AsIsBackend if is_active() else LokyBackend)(**options)
+    BACKENDS["loky"] = lambda **options: (AsIsBackend if as_is.is_active() else LokyBackend)(
+        **options
+    )

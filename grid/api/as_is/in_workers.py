@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import importlib
 import sys
 from concurrent.futures import BrokenExecutor
 from typing import Any, Final
@@ -59,8 +60,7 @@ def run_on_grid(
         states.update({"random": None, "numpy.random": numpy_state})
     for name, state in states.items():
         if state is not None:
-            __import__(name)
-            getattr(sys.modules[name], GENERATORS[name][1])(state)
+            getattr(importlib.import_module(name), GENERATORS[name][1])(state)
     kept = [name for name, state in states.items() if state is not None]
     try:
         if is_first:
@@ -75,6 +75,11 @@ def run_on_grid(
         raise BrokenProcessPool(str(error)) from error
     finally:
         states.update({name: _state(name) for name in kept})
+
+
+def seed(module: str, *args: Any) -> None:
+    """Stand in for the initializer `random.seed` or numpy's, whose pickle would seed a copy."""
+    importlib.import_module(module).seed(*args)
 
 
 @functools.lru_cache(POOLS_MAX)

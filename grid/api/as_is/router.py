@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import itertools
 import operator
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -74,6 +75,9 @@ class Router:
         scan.collect((initializer, initargs))
         self._initial_code = [*scan.code.values()]
         inherited.checksums(self._initial_code)
+        for module in in_workers.GENERATORS if forks else ():
+            if initializer is getattr(sys.modules.get(module), "seed", ...):
+                initializer = partial(in_workers.seed, module)
         self.executor = Executor(None, initializer, initargs, options=per_machine(size))
         self.is_local = False
         self._number = next(_pools)

@@ -32,12 +32,14 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Any
 
+from grid.api.as_is.checked_table import CheckedTable
 from grid.api.call_types import BlobNames, Function, Iterables
 from grid.api.channel import open_stages
 from grid.api.channel.condition import Condition
 from grid.api.errors import GridError
 from grid.api.pickling import serialize
 from grid.api.pickling.class_table import ClassTable
+from grid.api.session.function_table import Fixed
 from grid.api.session.session import Session
 from grid.ipc import wire
 
@@ -105,6 +107,8 @@ class Stage(open_stages.Stage):
         self.over = False
         """True once the stage has finished, failed or been cancelled."""
         self.classes = ClassTable(defined.script, capture)
+        if type(function) is Fixed and (check := getattr(function, "check", None)):
+            self.classes = CheckedTable(check, defined.script, capture)
         self.classes.joins_arrays = defined.is_direct
         self._lock = RLock()
         self.changed = Condition()

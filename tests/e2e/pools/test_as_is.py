@@ -8,8 +8,6 @@ import textwrap
 
 import pytest
 
-from tests.e2e.grids import runs
-
 pytestmark = pytest.mark.slow
 
 LIBRARY = """
@@ -153,16 +151,14 @@ def both(peer, body):
     peer.script("OFFSET = 0", "settings.py")
     name = peer.script(HEAD + 'if __name__ == "__main__":\n' + textwrap.indent(body, "    "))
     plain = subprocess.check_output([sys.executable, name], cwd=peer.folder, text=True)
-    return plain, peer(
-        "submit", "--env", "GRID_AS_IS=zzqq", "--file", "site-packages/library.py", name
-    )
+    return plain, peer("submit", "--as-is", "--file", "site-packages/library.py", name)
 
 
 def test_each_pool_gives_the_standard_results_in_the_right_place(three):
     cases = (ON_GRID | LOCAL).items()
     parts = [f"case = {name!r}{textwrap.dedent(text)}\n    places(pool)\n" for name, text in cases]
     plain, done = both(three[0], "".join(parts))
-    runs(done, plain)
+    assert (done.status, done.out) == (0, plain), done.err
     expected = dict.fromkeys(ON_GRID, "grid") | dict.fromkeys(LOCAL, "local")
     assert dict(re.findall(r"^place (\w+) (.*)", done.err, re.MULTILINE)) == expected, done.err
     assert "stays local, on one machine, because its calls share a multiprocessing." in done.err
@@ -177,7 +173,7 @@ def test_random_changes_around_pools_are_seen_as_in_plain_python(three, seed):
             call = f"print([*pool.map({rng.choice(CALLS).format(n=rng.randrange(1, 12))})])"
             lines.append(f"    {rng.choice(CHANGES) if rng.random() < 0.3 else call}")
     plain, done = both(three[0], "\n".join(lines))
-    runs(done, plain)
+    assert (done.status, done.out) == (0, plain), done.err
 
 
 def test_pools_end_as_the_standard_ones_do(three):
@@ -203,7 +199,7 @@ pool.apply_async(time.sleep, (10_000,))
 print(pool.apply(times, (1,)))
 """,
     )
-    runs(done, plain)
+    assert (done.status, done.out) == (0, plain), done.err
 
 
 def test_joblib_uses_the_grid_unless_it_shares_memory(three):
@@ -226,7 +222,7 @@ settings.OFFSET = 100
 print(Parallel(2)(delayed(times)(n) for n in range(3)))
 """,
     )
-    runs(done, plain)
+    assert (done.status, done.out) == (0, plain), done.err
     assert "place grid\n" in done.err
 
 
