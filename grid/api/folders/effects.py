@@ -12,6 +12,7 @@ form packs several meanings into each field. Only `to_wire` and `from_wire` know
 | notice   | text or folder | -2                   |          | machine          |                 |
 | leftover | name           | -3                   |          | last bytes       | version as JSON |
 | read     |                | -1                   | its kind |                  | text            |
+| copy     |                | -1                   | 4        | hash and bytes   | report          |
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class Reading(enum.IntEnum):
     LISTED = 3
     """The text is a pattern."""
     TEMPORARY = 4
-    """The text is a report of `temporary.Entries`."""
+    """This number marks a `Temporary` on the wire."""
     READ_ANY = 5
     """A program ran on a machine without inotify. There is no text."""
     # Release 0.10.0 sends 6 for a program that may have missed any file.
@@ -70,6 +71,17 @@ class Read(NamedTuple):
 
     kind: int
     text: str = ""
+
+
+class Temporary(NamedTuple):
+    """A file that may be a copy of one of the script's (see `merging/temporary.py`)."""
+
+    report: str
+    """The hash of its name, a space, and a text that identifies the file on its machine."""
+    before: str = ""
+    """Describes the contents that the task started from. It is "" if the file can't be returned."""
+    data: bytes | None = None
+    """The new contents, if they have changed."""
 
 
 class Notice(NamedTuple):
@@ -95,6 +107,7 @@ class TaskEffects:
     notices: list[Notice] = field(default_factory=list)
     leftovers: list[Leftover] = field(default_factory=list)
     """The changes to a sandbox's /tmp and home."""
+    temporaries: list[Temporary] = field(default_factory=list)
 
     def extend(self, later: TaskEffects) -> None:
         """Add further effects of the same task."""
@@ -110,6 +123,7 @@ class TaskEffects:
         pieces = [*self.printed, *self.warnings]
         pieces += [file.data for file in self.files]
         pieces += [leftover.data for leftover in self.leftovers]
+        pieces += [each.data for each in self.temporaries if each.data]
         inline = (each for each in pieces if not isinstance(each, tuple))
         return sum(
             len(each) if isinstance(each, str) else memoryview(each).nbytes for each in inline
@@ -132,6 +146,8 @@ def to_wire(effects: TaskEffects) -> list[Change]:
     found += [
         Change("", _PRINTED, int(kind), b"", os.fsencode(text)) for kind, text in effects.reads
     ]
+    for report, *contents in effects.temporaries:
+        found.append(Change("", _PRINTED, int(Reading.TEMPORARY), contents, os.fsencode(report)))
     return found
 
 
@@ -161,6 +177,8 @@ def from_wire(found: Iterable[Change]) -> TaskEffects:
             effects.leftovers.append(Leftover(each.name, version, each.data))
         elif each.name:
             effects.files.append(_file_from_wire(each))
+        elif each.mode == Reading.TEMPORARY:
+            effects.temporaries.append(Temporary(os.fsdecode(each.before), *each.data))
         elif each.mode:
             effects.reads.append(Read(each.mode, os.fsdecode(each.before)))
         else:

@@ -142,7 +142,7 @@ class Folder:
         """
         if self.copy.since_task or self.copy.watch.listings.found or outside_writes.current.new:
             return True
-        return not self.copy.quiet() or opens.has_news()
+        return not self.copy.quiet() or opens.has_news() or bool(temporary.opened)
 
     def changed(self) -> Changed:
         """Return the state of each name that has changed since the last `take`. Undo nothing."""
@@ -729,6 +729,7 @@ def arrive(effects: TaskEffects, key: changes.Key) -> None:
         log_files.redirect(effects, current.copy.root)
     if arrivals is not None:
         lookups.receive(effects.reads, key, arrivals)
+    temporary.receive(effects)
     outside_writes.current.arrive(effects, key[0])
     if arrivals is not None and effects.files:
         arrivals.make(effects.files, key, keep_links=current is None)

@@ -20,8 +20,9 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NoReturn
 
+from grid.api.errors import GridError
 from grid.api.folders.effects import Notice, TaskEffects
 from grid.ipc import wire
 
@@ -58,6 +59,7 @@ class Outside:
         self._journal: Journal | None = None
         self._leftovers: Leftovers | None = None
         self._removed: set[str] = set()
+        self._loss = ""
         self._lock = threading.Lock()
 
     def begin(self, setup: wire.Setup, private: Private | None, journal: Journal | None) -> None:
@@ -77,6 +79,14 @@ class Outside:
     def warn(self, text: str) -> None:
         """Make the script print this warning, unless this process has already reported it."""
         self._add(Notice(text))
+
+    def fail(self, text: str) -> NoReturn:
+        """Raise GridError for a task's lost write, now and again when a job's script ends.
+
+        The script may never ask for that task's result, as is common with `apply_async`.
+        """
+        self._loss = text
+        raise GridError(text)
 
     def note(self, path: str) -> None:
         """Record that a task has opened the file at this absolute path for writing."""
@@ -199,6 +209,8 @@ class Outside:
         if own or self._leftovers is not None:
             leftovers, self._leftovers = self.leftovers(), None
             leftovers.deliver(own, os.getcwd() if self._setup is None else self._setup.workdir)
+        if self._loss and self._setup is not None:
+            raise GridError(self._loss)
 
     def own(self) -> dict[str, str]:
         """Return the files to deliver from this process's own sandbox, as a map of name to path."""
@@ -246,16 +258,18 @@ class Outside:
             return self._leftovers
 
     def arrive(self, effects: TaskEffects, call: int) -> None:
-        """Handle the notices and leftovers among a task's effects.
+        """Handle the notices, leftovers and temporary files among a task's effects.
 
         `call` is the number of the call that started the task. If this process is itself a worker,
         it forwards them to its own caller.
         """
         for notice in effects.notices:
             self._add(notice)
+        if self._is_worker and effects.temporaries:
+            self.unsent().temporaries += effects.temporaries
         for leftover in effects.leftovers:
             if self._is_worker:
-                self._unsent().leftovers.append(leftover)
+                self.unsent().leftovers.append(leftover)
             else:
                 sandbox = self._private.sandbox.id if self._private else ""
                 self.leftovers(leftover.version is not None).arrive(leftover, sandbox, call)
@@ -264,7 +278,8 @@ class Outside:
     def _is_worker(self) -> bool:
         return self._setup is not None and self._setup.role == "worker"
 
-    def _unsent(self) -> TaskEffects:
+    def unsent(self) -> TaskEffects:
+        """Return the effects that this worker will send with its next result."""
         self.new = self.new or TaskEffects()
         return self.new
 
@@ -274,7 +289,7 @@ class Outside:
             return
         self._known.add(notice)
         if self._is_worker:
-            self._unsent().notices.append(notice)
+            self.unsent().notices.append(notice)
         else:
             print(line(notice), file=sys.stderr)
 

@@ -32,7 +32,7 @@ from typing import Any, Final
 
 from grid.api.errors import GridError
 from grid.api.folders import changes, effects, log_files, outside_writes, touches, unsent_messages
-from grid.api.folders.effects import Read, Reading, TaskEffects
+from grid.api.folders.effects import Read, TaskEffects, Temporary
 from grid.api.folders.folder import Folder
 from grid.api.folders.merging import lookups, temporary
 from grid.api.pickling import paths, serialize
@@ -149,7 +149,9 @@ class Reporter:
         self._temporary = None
         """Finds the temporary files that tasks have left."""
         if folder is not None:
-            self._temporary = temporary.Entries(os.stat(folder.copy.base_snapshot).st_mtime_ns)
+            self._temporary = temporary.Entries(
+                session.setup, os.stat(folder.copy.base_snapshot).st_mtime_ns
+            )
         self._files_taken_until = 0
         """All tasks before this index have ended, and their files have been collected."""
 
@@ -244,6 +246,7 @@ class Reporter:
         any file changed.
         """
         assert self._folder is not None
+        assert self._temporary is not None
         # The lock keeps the clock thread out between taking the changes and attaching them.
         # Otherwise that thread could find no changes, and send the result without its files.
         with self._lock:
@@ -251,6 +254,7 @@ class Reporter:
             try:
                 found = self._folder.take()
                 found.extend(self._take_outside(index))
+                found.temporaries += self._temporary.take()
             finally:
                 self._folder.store_file = lambda path, size: None
             reads, found.reads = found.reads, [*log_files.reports(found, touches.current.logs)]
@@ -383,9 +387,7 @@ class Reporter:
     def _make_done(self, count: int, now_ns: int) -> None:
         """Put the `count` pickled results and their tasks' effects into one `wire.Done`."""
         if self._temporary is not None and (reports := self._temporary.new()):
-            self._attach_reads(
-                self._first_unreported, [Read(Reading.TEMPORARY, each) for each in reports]
-            )
+            self.attach(self._first_unreported, TaskEffects(temporaries=reports))
         lo, self._first_unreported = self._first_unreported, self._first_unreported + count
         elapsed_us = (now_ns - self._since_ns) // 1000
         self._since_ns = now_ns
@@ -521,6 +523,7 @@ class Reporter:
         )
         self._session.channel.send(wire.Print(self._run.stage, index, 2), text.encode())
         found.files = stored
+        found.temporaries = [Temporary(each.report) for each in found.temporaries]
         found.leftovers = [each._replace(data=b"") for each in found.leftovers]
 
     def _make_failed(

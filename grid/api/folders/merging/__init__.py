@@ -6,5 +6,5 @@ Where that is impossible, no data is dropped and the user is told. Start with `a
 - `arrivals.py` applies the changes of many tasks to their caller's folder, in the order of calls.
 - `lookups.py` tells the caller which files each task has read, missed or listed.
 - `siblings.py` warns of a task that did not see another task's change to such a file.
-- `temporary.py` warns of tasks that write into the script's temporary folder on another machine.
+- `temporary.py` returns what tasks on other machines write to the script's temporary files.
 """

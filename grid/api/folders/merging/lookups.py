@@ -4,7 +4,6 @@ Only the caller can tell whether a task saw what it would have seen in a plain l
 
 - It knows which files other tasks have changed meanwhile (`siblings.py`).
 - After `grid.connect`, it works in the user's own folder, of which the tasks have nothing.
-- It knows its own temporary files (`temporary.py`).
 
 A worker therefore attaches these reads to its results (see `grid.api.folders.effects`).
 """
@@ -19,7 +18,7 @@ from typing import Final
 from grid.api.folders import opens, outside_writes, unsent_messages
 from grid.api.folders.changes import Key
 from grid.api.folders.effects import Read, Reading
-from grid.api.folders.merging import siblings, temporary
+from grid.api.folders.merging import siblings
 from grid.api.folders.merging.arrivals import Arrivals
 from grid.ipc import patterns
 from grid.platform import open_log
@@ -57,9 +56,7 @@ def receive(reads: Iterable[Read], key: Key, arrivals: Arrivals) -> None:
         is_inside = text.startswith(arrivals.below) and ".." not in name.split("/")
         is_pattern = kind == Reading.LISTED
         with arrivals.lock:
-            if kind == Reading.TEMPORARY:
-                temporary.check(text)
-            elif kind == Reading.READ_ANY:
+            if kind == Reading.READ_ANY:
                 arrivals.siblings.read(siblings.ANY_FILE, key)
             elif kind == Reading.LOGGED:
                 continue

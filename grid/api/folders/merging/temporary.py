@@ -1,12 +1,19 @@
-"""Warns if tasks on another machine write into a temporary folder that the script has made.
+"""Returns what tasks on other machines write to the script's temporary files, or fails the job.
 
 The folder for temporary files is not part of the job's folder, and each machine has its own. A
-script may create a `TemporaryDirectory` and pass its path to tasks. Those on the script's machine
-then write into it, but the others create a folder of the same name on their own disks.
+script may call `mkstemp` and pass the path to a task. On the script's machine the task fills that
+file, but elsewhere it creates a *copy*, which is a file of the same name on another disk.
 
-Each worker therefore reports the new entries of its machine's temporary folder. The script's
-process knows the random names that `tempfile` has given it, and compares them. Without a sandbox,
-other programs use that folder too, so only hashes of the names leave the machine.
+Only the script knows which random names `tempfile` has given it. Workers therefore report all that
+may be a copy, and the script ignores the rest:
+
+- If a task's Python code has opened the file, its contents go with the task's result. The script
+  takes them if the task has overwritten the file, or has started from the script's contents.
+- Of any other new entry, such as a folder or a program's output, only a hash of the name is sent.
+  It may belong to a task that is still running, or to another program. The job then fails.
+
+The workers of a machine share the copies. Each copy of the first kind therefore has a marker file,
+whose modification time says until when results account for the copy's changes.
 """
 
 from __future__ import annotations
@@ -14,21 +21,41 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import re
+from io import FileIO
 from os import listdir, lstat  # These are the functions without the grid's patches.
 from typing import Final
 
-from grid.api.errors import tell
-from grid.api.folders import observer
+from grid.api.folders import observer, outside_writes
+from grid.api.folders.changes import open_inodes
+from grid.api.folders.effects import TaskEffects, Temporary
+from grid.ipc import wire
 
 NAMES_MAX: Final = 10_000
 """The number of temporary files and folders that a script's process remembers."""
+BYTES_MAX: Final = 256 << 20
+"""The size of the largest copy that is returned. It travels inside a result."""
+_FOREVER_NS: Final = (2**31 - 1) * 10**9
+"""The time of a marker while a task has the copy. Every file system can store it."""
+_OVERWRITTEN: Final = "overwritten"
 
+opened: dict[str, str] = {}
+"""The copies that the running task has opened, each with its hash before, or `_OVERWRITTEN`."""
 _own: dict[str, tuple[str, str]] = {}
 """The path and the `_identity` of each of the script's temporary files, by its name's hash."""
 
 
-def _hash(name: str) -> str:
-    return hashlib.sha256(os.fsencode(name)).hexdigest()[:16]
+def _hash(data: str | bytes) -> str:
+    return hashlib.sha256(os.fsencode(data)).hexdigest()[:16]
+
+
+def _read(path: str) -> bytes:
+    """Return a file's contents unobserved, or b"" if it is absent. The read stops soon after
+    `BYTES_MAX`.
+    """
+    with contextlib.suppress(FileNotFoundError), FileIO(path) as file:
+        return file.read(BYTES_MAX + 1)
+    return b""
 
 
 def _identity(status: os.stat_result) -> str:
@@ -51,29 +78,89 @@ def watch_script() -> None:
     observer.subscribe(observer.Action.OPEN_DESCRIPTOR, after=note)
 
 
-def check(report: str) -> None:
-    """Warn if a report from `Entries.new` names a copy of one of the script's temporary files."""
-    name, _, identity = report.partition(" ")
-    if name in _own and _own[name][1] != identity:
-        path, _ = _own.pop(name)
-        tell(
-            f"tasks on another machine wrote to their own copy of the temporary {path}, "
-            "so the script can't see that data: create it in the job's folder, "
-            'as with TemporaryDirectory(dir=".")'
-        )
+def receive(effects: TaskEffects) -> None:
+    """Fill the script's temporary files from a task's copies. Raises GridError if data is lost."""
+    for report, before, data in effects.temporaries:
+        name, _, identity = report.partition(" ")
+        path, own_identity = _own.get(name, ("", identity))
+        if identity == own_identity or not os.access(path, os.F_OK):
+            continue
+        if not before or (before != _OVERWRITTEN and before != _hash(_read(path))):
+            outside_writes.current.fail(
+                f"tasks on another machine used their own copy of the temporary {path}, "
+                "so the script can't see their data: create it in the job's folder, "
+                'as with TemporaryDirectory(dir=".") or mkstemp(dir=".")'
+            )
+        if data is not None:
+            # The file is written in place, because the script may still have it open.
+            with open(path, "wb") as file:
+                file.write(data)
+        effects.leftovers = [each for each in effects.leftovers if f"/{each.name}" != path]
 
 
 class Entries:
     """The entries of a worker's folder for temporary files that were made after `since_ns`."""
 
-    def __init__(self, since_ns: int) -> None:
-        self._folder = os.environ.get("TMPDIR") or "/tmp"
+    def __init__(self, setup: wire.Setup, since_ns: int) -> None:
+        self._setup = setup
+        self._folder = os.path.abspath(os.environ.get("TMPDIR") or "/tmp")
         self._since_ns = since_ns
         self._version: tuple[int, int] | None = None
         self._known: set[str] = set()
+        self._pid = os.getpid()
+        # A name from `tempfile` has a prefix and eight random characters. To allow any prefix is
+        # to send some of the tasks' own files in vain.
+        self._pattern = r".*[a-z0-9_]{8}" if wire.AS_IS in setup.env else r"tmp[a-z0-9_]{8}"
+        for action in observer.Action.OPEN, observer.Action.OPEN_DESCRIPTOR:
+            observer.subscribe(action, self._before_open, self._after_open)
 
-    def new(self) -> list[str]:
-        """Return a report on each entry that has appeared since the last call."""
+    def _marker(self, name: str) -> str:
+        return f"{self._setup.spool}/copy-{_hash(name)}"
+
+    def _mark(self, name: str, until_ns: int) -> None:
+        FileIO(self._marker(name), "a").close()
+        os.utime(self._marker(name), ns=(until_ns, until_ns))
+
+    def _before_open(self, event: observer.Event) -> None:
+        path = event.path
+        folder, _, name = path.rpartition("/")
+        if folder not in (self._folder, "/tmp") or not re.match(self._pattern, name):
+            return
+        # `tempfile` creates the task's own files with O_EXCL, and a forked child sends no result.
+        if path in opened or event.flags & os.O_EXCL or os.getpid() != self._pid:
+            return
+        is_new = event.flags & os.O_CREAT and not os.access(path, os.F_OK)
+        if is_new or os.access(self._marker(name), os.F_OK):
+            with contextlib.suppress(OSError):
+                opened[path] = _OVERWRITTEN if event.flags & os.O_TRUNC else _hash(_read(path))
+                self._mark(name, _FOREVER_NS)
+
+    def _after_open(self, event: observer.Event) -> None:
+        """Report the missing parts of a path that can't be written. The error may go unread."""
+        path = event.path
+        if event.is_missing and event.flags & os.O_ACCMODE:
+            while path and not os.access(path, os.F_OK):
+                path, _, name = path.rpartition("/")
+                outside_writes.current.unsent().temporaries.append(Temporary(_hash(name)))
+
+    def take(self) -> list[Temporary]:
+        """Return the copies that the finished task has opened."""
+        found = []
+        while opened:
+            path, before = opened.popitem()
+            folder, name = os.path.split(path)
+            with contextlib.suppress(OSError):
+                status, data = lstat(path), _read(path)
+                report = f"{_hash(name)} {_identity(status)}"
+                if len(data) > BYTES_MAX or status.st_ino in open_inodes(os.path.realpath(folder)):
+                    found.append(Temporary(report))
+                else:
+                    found.append(Temporary(report, before, None if _hash(data) == before else data))
+                self._mark(name, status.st_ctime_ns)
+        return found
+
+    def new(self) -> list[Temporary]:
+        """Return a report on each new entry, except for the copies that `take` accounts for."""
         try:
             status = lstat(f"{self._folder}/.")
             if self._version == (version := (status.st_mtime_ns, status.st_nlink)):
@@ -86,6 +173,11 @@ class Entries:
         for name in sorted(self._known - known):
             with contextlib.suppress(OSError):
                 entry = lstat(f"{self._folder}/{name}")
-                if entry.st_uid == os.geteuid() and entry.st_ctime_ns >= self._since_ns:
-                    reports.append(f"{_hash(name)} {_identity(entry)}")
+                marker = self._marker(name)
+                if os.access(marker, os.F_OK) and lstat(marker).st_mtime_ns >= entry.st_ctime_ns:
+                    # A program may yet change the copy, so the next call must look again.
+                    self._known.remove(name)
+                    self._version = None
+                elif entry.st_uid == os.geteuid() and entry.st_ctime_ns >= self._since_ns:
+                    reports.append(Temporary(f"{_hash(name)} {_identity(entry)}"))
         return reports
