@@ -116,7 +116,8 @@ class _Search:
             _add_unique(self.others, OBJECT, function.__self__)
             self._add((), partial(getattr, function, "__self__"))
             return function.__func__
-        if isinstance(function, types.BuiltinFunctionType) and not isinstance(
+        # The functions of Boost.Python claim this class, but have no `__self__`.
+        if issubclass(type(function), types.BuiltinFunctionType) and not isinstance(
             function.__self__, types.ModuleType | None
         ):
             self.variables.setdefault(OBJECT, partial(getattr, function, "__self__"))
