@@ -23,6 +23,10 @@ their size or counts the output. inotify doesn't say which process has listed a 
 therefore locks and touches a marker before its walk, and closes it afterwards.
 """
 MEASURING, COUNTING = WALK_MARKERS
+_EXCL_UNLINK: Final = 0x4000000
+"""This flag ends a file's events when it is removed. A worker keeps a task's large file open until
+it is sent, and closing it would otherwise count as a read of the file that has taken its name.
+"""
 _EVENT: Final = struct.Struct("iIII")
 _READ_BYTES: Final = 64 << 10
 
@@ -53,7 +57,7 @@ class Notifications:
         Return the number that identifies the watch, or None on failure.
         """
         number = (
-            c_function("inotify_add_watch")(self._fd, os.fsencode(folder), kinds)
+            c_function("inotify_add_watch")(self._fd, os.fsencode(folder), kinds | _EXCL_UNLINK)
             if self.active
             else -1
         )

@@ -587,8 +587,6 @@ class Folder:
         sqlite_wal.lock(self._logs, self._locks)
         self.copy.adapt(self._base)
         self.copy.settle()
-        # Our own reads of the last task's files must not count as those of the next task.
-        self.copy.watch.closed.clear()
         self.layer_builder.begin(self._base, self._layers)
 
     def _with_shared_files(self, layer: list[Change], outdated: set[str]) -> list[Change]:
