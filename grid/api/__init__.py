@@ -22,6 +22,7 @@ Internal parts:
 - `stages/` batches calls and collects their results, and `channel/` exchanges the messages.
 - `actors/` makes actors, calls them, and runs them in their workers.
 - `as_is/` runs the standard pools of an unedited program on the grid.
+- `pool_hints.py` tells a job whose pool leaves machines idle of `--as-is`.
 - `reuse/` decides which calls can take an earlier job's results.
 - `pickling/` turns functions and data into bytes.
 - `settings/` and `folders/` give a task the same process settings and files as its caller.

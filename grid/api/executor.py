@@ -39,7 +39,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeAlias, TypedDict, TypeVar, Un
 
 import msgspec
 
-from grid.api.as_is import hints
+from grid.api import pool_hints
 from grid.api.call_types import Args, Deadline, Function, Iterables, Kwargs, deadline_after
 from grid.api.calls import DEFAULT, Options, identity_of, slots
 from grid.api.pickling.main_module import INITIALIZED
@@ -416,7 +416,7 @@ class Executor(concurrent.futures.Executor):
         if has_room:
             self._send(session, call)
         elif starts_feeding:
-            hints.calls_wait(self._limit)
+            pool_hints.calls_wait(self._limit)
             session.start_threads()
             session.callbacks.begin_backlog()
             feed = partial(contextvars.copy_context().run, partial(self._feed, session))

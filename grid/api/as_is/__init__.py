@@ -7,11 +7,9 @@ after all, and they have the very state that they would have had without the gri
 
 - `router.py` decides where each call of a pool runs. Start there.
 - `inherited.py` finds the state that a call takes from its process.
-- `checked_table.py` keeps later changes of that state out of a call's arguments.
 - `in_workers.py` has the functions that run in the grid's workers and in the pool's processes.
 - `pools.py` connects the router to `multiprocessing`, `multiprocess` and `concurrent.futures`.
   `grid.data.joblib_as_is` does that for joblib.
-- `hints.py` tells other jobs of the option.
 """
 
 from __future__ import annotations
@@ -20,25 +18,25 @@ import importlib
 import os
 from types import ModuleType
 
+from grid.api import pool_hints
+
 MODULES = ("multiprocessing.pool", "multiprocess.pool", "concurrent.futures.process", "joblib")
 """The modules that have pools."""
 script_pid = 0
-"""The id of the process that runs a submitted script. The driver sets this and `is_wanted`."""
-is_wanted = False
-"""True if the job has `--as-is`."""
+"""The id of the script's process if the job has `--as-is`. The driver sets it."""
 
 
 def is_active() -> bool:
     """Return True in the script's own process of a job with `--as-is`."""
-    return is_wanted and os.getpid() == script_pid
+    return os.getpid() == script_pid
 
 
 def adapt(module: ModuleType) -> None:
     """Divert the pools of a module that has just been imported, if the job asks for that."""
-    if module.__name__ != "joblib":
-        if is_active():
-            importlib.import_module("grid.api.as_is.pools").patch(module)
-    elif is_active():
+    is_joblib = module.__name__ == "joblib"
+    if is_active() and is_joblib:
         importlib.import_module("grid.data.joblib_as_is").install()
-    elif os.getpid() == script_pid:
-        importlib.import_module("grid.api.as_is.hints").watch_joblib()
+    elif is_active():
+        importlib.import_module("grid.api.as_is.pools").patch(module)
+    elif is_joblib and pool_hints.script_pid:
+        pool_hints.watch_joblib()

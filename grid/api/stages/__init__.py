@@ -16,4 +16,5 @@ creates the stages. Start with `stage.py`.
 - `stored_results.py` stands for the large results that have stayed on their machines.
 - `setup_hints.py` points to `grid.setup` in errors that look like missing set-up.
 - `ordered_wait.py` makes `wait` and `as_completed` repeatable when a script is run again.
+- `checked_table.py` keeps newer variables out of the arguments of a pool with `--as-is`.
 """

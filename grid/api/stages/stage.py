@@ -32,7 +32,6 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Any
 
-from grid.api.as_is.checked_table import CheckedTable
 from grid.api.call_types import BlobNames, Function, Iterables
 from grid.api.channel import open_stages
 from grid.api.channel.condition import Condition
@@ -41,6 +40,7 @@ from grid.api.pickling import serialize
 from grid.api.pickling.class_table import ClassTable
 from grid.api.session.function_table import Fixed
 from grid.api.session.session import Session
+from grid.api.stages.checked_table import CheckedTable
 from grid.ipc import wire
 
 PAGE_READS_MAX = 2048

@@ -86,7 +86,7 @@ class Spawning:
         from grid.api import patches
 
         def add(call: patches.Call) -> None:
-            if hints := sys.modules.get("grid.api.as_is.hints"):
+            if hints := sys.modules.get("grid.api.pool_hints"):
                 hints.process_starts()
             if call.error is None:
                 # The argument `name` is "ignore" when multiprocessing starts its fork server. That

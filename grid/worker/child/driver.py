@@ -22,8 +22,7 @@ import threading
 import types
 from typing import Any
 
-from grid.api import as_is
-from grid.api.as_is import hints
+from grid.api import as_is, pool_hints
 from grid.api.errors import tell
 from grid.api.folders import folder, unsent_messages
 from grid.api.folders.private import Private
@@ -49,11 +48,14 @@ def main(sock: socket.socket) -> int:
     _renew_streams()
     ordered_wait.install()
     _attach(channel, setup)
-    as_is.script_pid, as_is.is_wanted = os.getpid(), wire.AS_IS in setup.env
+    if wire.AS_IS in setup.env:
+        as_is.script_pid = os.getpid()
+    else:
+        pool_hints.script_pid = os.getpid()
     for name in sorted(sys.modules.keys() & as_is.MODULES):
         as_is.adapt(sys.modules[name])
     # `bootstrap.py` reports the processes that start in other ways.
-    os.register_at_fork(before=hints.process_starts)
+    os.register_at_fork(before=pool_hints.process_starts)
     seeder = Seeder(setup.seed)
     seed = stage_seed(setup.seed, -1)
     seeder.seed(seed)

@@ -1,7 +1,7 @@
 """Keeps the code among a call's arguments from bringing newer variables than its pool has.
 
 A function or class among the arguments is normally pickled with the script's present variables. A
-pool's calls must get those that were checked when their stage was opened (see `router.py`).
+pool's calls must get those that were checked when their stage was opened (see `grid.api.as_is`).
 """
 
 from __future__ import annotations

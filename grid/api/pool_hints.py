@@ -8,7 +8,7 @@ import sys
 from types import FrameType
 from typing import Final
 
-from grid.api import as_is, patches
+from grid.api import patches
 from grid.api.errors import GridError, tell
 from grid.api.session.current import current
 from grid.ipc import wire
@@ -19,7 +19,8 @@ _STARTERS: Final = {
     ("concurrent.futures.process", "submit"),
 }
 """The modules and functions in which the standard pools start their processes."""
-_has_checked = False
+script_pid = 0
+"""The id of a submitted script's process, until the hint was considered. The driver sets it."""
 
 
 def process_starts() -> None:
@@ -51,10 +52,10 @@ def calls_wait(size: int) -> None:
 
 
 def _hint(text: str, used: int = 0) -> None:
-    global _has_checked
-    if _has_checked or as_is.is_wanted or as_is.script_pid != os.getpid():
+    global script_pid
+    if script_pid != os.getpid():
         return
-    _has_checked, session = True, current()
+    script_pid, session = 0, current()
     with contextlib.suppress(GridError):
         if int(session.requests.ask(wire.CountSlots).text) > max(used, session.setup.slots):
             tell(text)
