@@ -34,11 +34,11 @@ def run_locally(function: Function, args: Args, kwargs: Kwargs) -> Any:
     return function(*args, **kwargs)
 
 
-def describe(code: list[Any]) -> tuple[inherited.Checksums, Any]:
-    """Return what the code would take from this process, and the state of numpy's generator."""
+def describe(call: Any) -> tuple[inherited.Checksums, Any]:
+    """Return what a call would take from this process, and the state of numpy's generator."""
     scan = inherited.Scan()
-    scan.collect(_postponed)
-    return inherited.checksums([*scan.code.values(), *code]), _state("numpy.random")
+    scan.collect((_postponed, call))
+    return inherited.checksums(scan.code.values()), _state("numpy.random")
 
 
 # ---- in the grid's workers ----

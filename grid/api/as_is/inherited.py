@@ -48,8 +48,8 @@ class Scan:
     """Computes checksums of values, and collects the functions and classes that they contain."""
 
     def __init__(self) -> None:
-        self.code: dict[int, Any] = {}
-        """The functions and the user's classes. Closures with the same code count once."""
+        self.code: dict[object, Any] = {}
+        """The functions and the user's classes. Closures with the same code and name count once."""
 
     def collect(self, value: Any, write: Callable[[Any], object] = id) -> None:
         """Raises StaysLocal for a means of sharing, and whatever pickling the value raises."""
@@ -70,7 +70,7 @@ class Scan:
             return NotImplemented
         # Code is written as a list, which pickle can handle even if it contains itself.
         if kind is types.FunctionType:
-            self.code.setdefault(id(part.__code__), part)
+            self.code.setdefault((id(part.__code__), part.__qualname__), part)
             held = (part.__closure__, part.__defaults__) if _is_own(part) else ()
             return list, (), None, iter([part.__qualname__.encode(), held])
         if issubclass(kind, type | types.ModuleType):

@@ -84,8 +84,8 @@ class Router:
         self._forks = forks
         self._initialized = uses_of(initializer).bound
         """The variables that the initializer assigns, which a fresh process need not have."""
-        self._functions: dict[str, tuple[dict[int, Any], Fixed]] = {}
-        """By the name of a call's function, all code that such calls have had, and its carrier."""
+        self._functions: dict[str, tuple[dict[object, Any], Checksums, Fixed]] = {}
+        """By the name of a function: its calls' code so far, what that uses, and their carrier."""
         self._assigned: set[str] = set()
         """The variables that the calls on the grid may have assigned in their workers."""
         self._lock = threading.RLock()
@@ -123,12 +123,13 @@ class Router:
             each for each in scan.code.values() if not str(each.__module__).startswith(_PLUMBING)
         )
         name = next((each.__qualname__ for each in given), "pool")
-        code, function = self._functions.get(name, ({}, None))
+        code, expected, function = self._functions.get(name, ({}, {}, None))
         if function is not None and scan.code.keys() <= code.keys():
             return function
         code = code | scan.code
         things = [*code.values()]
-        expected, numpy_state = ask_pool(in_workers.describe, things)
+        found, numpy_state = ask_pool(in_workers.describe, call)
+        expected = expected | found
         assigned = {variable for each in things for variable in uses_of(each).bound}
         if lost := {variable for _, variable in expected} & self._assigned - assigned:
             raise LostStateError(
@@ -138,14 +139,15 @@ class Router:
         self._assigned |= assigned
         self._check_libraries(expected)
         prepared = self.executor._prepare(operator.call)
+        carried = [each for each in things if each.__module__ == "__main__"]
         inherited_state = numpy_state if self._forks else None
-        function = Fixed(in_workers.run_on_grid, self._number, inherited_state, things, prepared)
+        function = Fixed(in_workers.run_on_grid, self._number, inherited_state, carried, prepared)
         vars(function).update(__name__=name, __qualname__=name)
         function.pool = self.executor._number
         function.check = partial(self._check_script, things, expected)
         if len(self._functions) >= PREPARED_MAX:
             self._functions.clear()
-        self._functions[name] = code, function
+        self._functions[name] = code, expected, function
         return function
 
     def _check_script(self, code: list[Any], expected: Checksums) -> None:

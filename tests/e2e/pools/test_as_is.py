@@ -20,7 +20,7 @@ def clip(n):
 HEAD = """
 import multiprocessing as mp, os, random, sys
 from concurrent.futures import ProcessPoolExecutor, as_completed
-from functools import partial
+from functools import cache, partial, wraps
 import numpy, settings
 sys.path.append("site-packages")
 import library
@@ -39,6 +39,12 @@ class Box:
 
 def times(n):
     return n * factor + sum(table) + settings.OFFSET
+def doubled(function):
+    return wraps(function)(lambda n: 2 * function(n))
+@doubled
+@cache
+def decorated(n):
+    return n + factor
 def through(box):
     return box.count(1)
 def invert(n):
@@ -78,6 +84,9 @@ ON_GRID = {
     "object_in_chunks": """
         with Pool(2) as pool:
             print(pool.map(Box().count, range(20)), pool.map(through, [Box()] * 20))""",
+    "decorators": """
+        with Pool(2) as pool:
+            print(pool.map(decorated, range(5)))""",
     "initializer": """
         with Pool(2, keep, (7,)) as pool:
             print(pool.map(use_kept, range(5)))""",
