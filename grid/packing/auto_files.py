@@ -26,7 +26,7 @@ import glob
 import itertools
 import os
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -126,6 +126,8 @@ class FileCollector:
     """The words and the parts of paths in all text that was searched, to rank the unsent files."""
     argument_paths: list[Path] = field(default_factory=list)
     """Paths in the script's arguments. They may be sent even from outside the base folders."""
+    is_withheld: Callable[[str], bool] = lambda path: False
+    """Says whether a file stays here although a mentioned folder or pattern includes it."""
     _known: dict[tuple[str, str], Sizes | None] = field(default_factory=dict)
     _listings: dict[str, list[tuple[str, str, int]] | None] = field(default_factory=dict)
 
@@ -427,7 +429,7 @@ class FileCollector:
                 self._note_link(path)
             if len(found) > FILES_MAX or looked_at > LOOKED_AT_MAX:
                 return None
-        return found
+        return {path: size for path, size in found.items() if not self.is_withheld(path)}
 
     def _listed(self, folder: str) -> list[tuple[str, str, int]] | None:
         """Return the relative path, absolute path and size of every file below `folder`.

@@ -10,11 +10,12 @@ from __future__ import annotations
 import ast
 import contextlib
 import re
-from collections.abc import Iterable
+from collections.abc import Collection
 from pathlib import Path
 
 from grid.data import sql
 from grid.ipc.errors import PackError
+from grid.packing import cells
 
 _ALIAS = re.compile(r"\bgrid\s+as\s+(\w+)")
 _IMPORTS_SQL = re.compile(r"\bfrom\s+grid\s+import\s+(\([^)]*|[^\n]*)\bsql\b")
@@ -29,7 +30,7 @@ _TABLE_URL = re.compile(r"\.(parquet|[ct]sv|xlsx|metadata\.json)(\.\w+)?(\?|$)")
 _CONVERTS = re.compile(r"\.to_(pandas|polars)\(")
 
 
-def requirements(modules: Iterable[Path]) -> list[str]:
+def requirements(modules: Collection[Path]) -> list[str]:
     """Return the packages that these source files need for `grid.sql` and its results.
 
     Raises PackError if the URL of a table contains a password or another credential.
@@ -37,6 +38,7 @@ def requirements(modules: Iterable[Path]) -> list[str]:
     sources = {
         path: path.read_text("utf-8", "replace") for path in modules if path.suffix in (".py", "")
     }
+    sources |= {path: ast.unparse(cells.parse(path)) for path in modules if path.suffix == ".ipynb"}
     code = "\n".join(sources.values())
     names = "|".join(["grid", *_ALIAS.findall(code)])
     if not (re.search(rf"\b({names})\.sql\b", code) or _IMPORTS_SQL.search(code)):

@@ -367,6 +367,12 @@ class _Walk:
 
 def parse(path: Path) -> tuple[str, ast.Module]:
     """Return a Python file's text and syntax tree. Raises PackError."""
+    # A notebook's JSON is valid Python, which would do nothing.
+    if path.suffix == ".ipynb":
+        raise PackError(
+            f"{path.name} is a notebook, which can only run as a job of its own",
+            f"type: grid submit {os.path.relpath(path)}",
+        )
     try:
         with tokenize.open(path) as file:
             text = file.read()

@@ -25,6 +25,7 @@ from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
 from grid.packing import (
     auto_files,
+    cells,
     checks,
     databases,
     implied,
@@ -44,11 +45,12 @@ from grid.packing.packages.shipment import pack_packages
 from grid.packing.staging import NOBODY, Recipient, stage
 from grid.packing.submission import TARBALL, Submission, assemble, with_header
 from grid.packing.terms import FileSpec, InputPaths, JobOptions, Notes, Sizes
+from grid.protocol import features
 
 __all__ = ["PackError", "Submission", "pack"]
 
 LAUNCHERS = ".grid/bin"
-"""The folder in the tarball for a job's script that is none of the project's files."""
+"""The folder in the tarball for the script of a Python tool."""
 
 
 def pack(
@@ -87,11 +89,11 @@ def pack(
     if script_header.seeds_generator(text) and "seed" not in submission.options:
         notes.append(script_header.UNSEEDED)
     checks.check_dotenv(collector, submission.env, placed)
-    checks.check_absolute(collector, notes)
-    checks.check_variables(collector, submission.options | {"env": submission.env}, notes)
 
     sent: list[str] = []
     snapshot, large, oversized = _snapshot(collector, code, placed, sent, submission)
+    checks.check_absolute(collector, notes)
+    checks.check_variables(collector, submission.options | {"env": submission.env}, notes)
     copies = databases.Copies([*map(str, snapshot.files), *large, *input_files.values()], staging)
     large |= copies.into_tarball(snapshot)
     scan = unsent.Scan(snapshot, collector.bases, [*large, *copies.superseded], oversized=oversized)
@@ -130,7 +132,7 @@ class Prepared(NamedTuple):
     """The submission so far. In a Python job, its `script` is still an absolute path."""
     has_conda: bool
     launcher: Path | None = None
-    """The script that runs a tool or a notebook."""
+    """The script of the Python tool that the job runs."""
 
 
 def prepare(
@@ -149,10 +151,14 @@ def prepare(
     merged, specs = with_header(header, options, path.absolute().parent)
     real = path.resolve() if module is None else module.file
     collector = FileCollector(Path.cwd(), real, module.name if module and not tool else "")
+    if "as-is" in options:
+        collector.is_withheld = whole_project.is_secret
     found = imports.walk(tree, collector, declared_by(header, options), module)
     code = list(found.files) if is_installed else [real, *found.files]
     typed = collector.typed if module else ""
     needed = implied.requirements(code)
+    if is_notebook := real.suffix == ".ipynb":
+        needed += cells.REQUIREMENTS
     wanted = Wanted(path, header, options, found, needed, typed=typed, runs_script=True)
     wanted.whole_environment = tool is not None
     shipment = pack_packages(
@@ -161,11 +167,13 @@ def prepare(
     name = str(merged.get("name") or (module or path).name)
     submission = assemble(name, str(real), list(args), merged, shipment, staging)
     submission.notes += found.notes
+    if is_notebook:
+        submission.needs.append(features.NOTEBOOKS)
     return Prepared(text, collector, found, code, specs, submission, shipment.has_conda, tool)
 
 
 def add_launcher(snapshot: tarball.FolderSnapshot, launcher: Path) -> str:
-    """Add the script that runs a tool or a notebook to the tarball, and return its name there."""
+    """Add a Python tool's script to the tarball, and return its name there."""
     name = f"{LAUNCHERS}/{launcher.name}"
     snapshot.substitutes[name] = launcher
     return name
@@ -345,4 +353,4 @@ def _read_script(path: Path) -> tuple[str, ast.Module]:
         )
     if not path.is_file():
         raise PackError(f"{path} is not a file", "give the path of the script's file")
-    return imports.parse(path)
+    return ("", cells.parse(path)) if path.suffix == ".ipynb" else imports.parse(path)

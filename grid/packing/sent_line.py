@@ -39,10 +39,8 @@ OF_TOOLS: Final = re.compile(
 )
 """Matches a path of version control, an editor or a package manager. The line ignores these."""
 FOR_READERS: Final = re.compile(
-    r"/(readme|(un)?licen[cs]e|copying|copyright|notice|authors|changelog|contributing)"
-    r"([-_.][\w.-]+(?=\.(md|rst)\Z)|(?-i:[-_.][A-Z][A-Z\d.-]*))?"
-    r"(\.(md|markdown|rst|txt|org|adoc|html|pdf|rmd))?\Z|/(?-i:LICENSES)/",
-    re.IGNORECASE,
+    r"/(?i:readme[^/]*|(licen[cs]e|copying|changelog|contributing)(\.(md|rst|txt))?)\Z"
+    r"|/[A-Z-]*(LICEN[CS]E|COPYING|COPYRIGHT|NOTICE|AUTHORS)(S/)?[^/]*\Z"
 )
 """Matches a README, a licence or the like, as in LICENSE-MIT but not license_plates.csv."""
 SCRIPTS: Final = (".py", ".pyw", ".pyi", ".ipynb", ".sh", ".bash", ".bat", ".sbatch", ".slurm")

@@ -136,10 +136,14 @@ LATE_INPUTS: Final = "late-inputs"
 AS_IS: Final = "as-is"
 """The job's standard process pools run on the grid. See `grid.api.as_is`."""
 
+NOTEBOOKS: Final = "notebooks"
+"""The job's script is a notebook. See `grid.worker.child.notebook`."""
+
 SUPPORTED: Final = (
     *(PREPARE, NEEDS, FORGET, FORMAT_1, PATHS, DESCRIBE, REST, USAGE, SUPPLY, TRACE, PACKS, HUBS),
     *(TASK_CHECKPOINTS, LONE_FAILURES, KEEPING, SILENT_SHARES, DORMANT, SEALS, QUEUE, AS_IS),
     *(COMMANDS, TABLES, MODELS, GPUS, ACTORS, FUTURES, OUTPUTS, HISTORY, RECORDS, LATE_INPUTS),
+    NOTEBOOKS,
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),
     *("libraries", "reuse", "setup", "slurm-signal", "sql-guards", "warnings", "wheels"),

@@ -153,3 +153,12 @@ def test_keys_are_not_sent_under_a_dotfiles_name(desk: Path) -> None:
         assert "secret key" in str(refused(desk, "", files=[name]))
     with pytest.raises(PackError, match="recovery key"):
         of_command(read("true"), files=[".key"])
+
+
+def test_readmes_licences_and_unused_scripts_are_not_offered(desk: Path) -> None:
+    fill(desk, "README.md", "docs/readme.en.txt", "LICENSE-MIT", "licence.txt", "LICENSES/a.txt")
+    fill(desk, "other.py", "tools/run.sh")
+    assert packed(desk, "").notes == []
+    assert {*offered(of_command(read("make")))[1]} == {"job.py", "other.py", "tools/"}
+    fill(desk, "license_plates.csv")
+    assert offered(packed(desk, "")) == ("1 file", ["license_plates.csv"])

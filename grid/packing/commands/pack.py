@@ -38,9 +38,10 @@ from grid.packing import (
     sent_line,
     tarball,
     unsent,
+    whole_project,
 )
 from grid.packing.auto_files import FileCollector
-from grid.packing.commands import placeholders, programs, shell_lines, shells
+from grid.packing.commands import placeholders, programs, python_files, shell_lines, shells
 from grid.packing.commands.command import Command
 from grid.packing.commands.placeholders import Template
 from grid.packing.commands.programs import Program
@@ -267,6 +268,8 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     program, cwd = command.program, Path.cwd()
     script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
     collector, found = FileCollector(cwd, script), imports.Imports()
+    if "as-is" in options:
+        collector.is_withheld = whole_project.is_secret
     text, header = "", script_header.Header(exists=False)
     if program.is_python:
         text, tree = imports.parse(script)
@@ -279,7 +282,12 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
             )
     merged, specs = with_header(header, options, script.parent)
     wanted = Wanted(Path(os.path.relpath(script)), header, options, found)
-    wanted.whole_environment = "as-is" in options and not program.is_python
+    if "as-is" in options and not program.is_python:
+        wanted.whole_environment = True
+        # These imports decide if the user works in no environment.
+        mentions = FileCollector(cwd, script)
+        _collect(command, mentions, lambda word: False)
+        wanted.imports = python_files.foreign_imports(mentions.groups)
     shipment = pack_packages(
         wanted, staging, peers_index=recipient.peers_index, show=recipient.show
     )

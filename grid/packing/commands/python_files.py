@@ -17,6 +17,7 @@ from grid.ipc.errors import PackError
 from grid.packing import imports
 from grid.packing.auto_files import FileCollector
 from grid.packing.own_code import runnable
+from grid.packing.terms import ForeignImports, ImportSites
 
 MODULE: Final = re.compile(r"\s-m\s+((\w+)[\w.]*)")
 """Matches the option `-m` with a module's name, and the first part of that name."""
@@ -42,6 +43,20 @@ def used_by_shell(paths: Iterable[str], text: str, directory: str = ".") -> list
                 module = runnable.find(name)
                 found += [os.path.relpath(module.file), *used_by(module.file, directory, module)]
     return found
+
+
+def foreign_imports(paths: Iterable[str]) -> ForeignImports:
+    """Return the foreign imports of the Python scripts among the absolute `paths`.
+
+    All of them count as conditional, because the shell may never start these scripts.
+    """
+    foreign: ImportSites = {}
+    scripts = [Path(path) for path in paths if path.endswith(".py")]
+    for script in scripts[:SCRIPTS_MAX]:
+        with contextlib.suppress(PackError):
+            collector = FileCollector(Path.cwd(), script)
+            foreign |= imports.walk(imports.parse(script)[1], collector).foreign
+    return ForeignImports(foreign, conditional={*foreign})
 
 
 def used_by(

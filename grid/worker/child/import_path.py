@@ -23,11 +23,13 @@ DESCRIPTION: Final = ".grid/imports.json"
 
 module = ""
 """The module that the job runs as `python -m` would, or "" if it runs a script."""
+notebook = ""
+"""The path of the job's script if that is a notebook, which `module` then runs."""
 
 
 def enter(setup: wire.Setup) -> None:
     """Set `sys.path` and PYTHONPATH. Call this when the process has its copy of the job's files."""
-    global module
+    global module, notebook
     # A script that the user has started has passed on its whole path. Such a script either has no
     # peer (whose id is then all zeros), or has called `grid.connect` and lies outside the tarball.
     is_submitted = setup.in_place or setup.script.startswith(setup.code + os.sep)
@@ -42,6 +44,8 @@ def enter(setup: wire.Setup) -> None:
     module = described["module"]
     folders = [os.path.normpath(os.path.join(setup.code, name)) for name in described["path"]]
     sys.path[:0] = [setup.workdir if module else os.path.dirname(setup.script), *folders]
+    if setup.script.endswith(".ipynb"):
+        module, notebook = "grid.worker.child.notebook", setup.script
     if folders:
         given = filter(None, [os.environ.get("PYTHONPATH")])
         os.environ["PYTHONPATH"] = os.pathsep.join([*folders, *given])

@@ -1,0 +1,88 @@
+"""Tests which files a job with `--as-is` gets."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from grid.ipc.patterns import RECOVERY_KEY
+from grid.packing import auto_files, tarball
+from tests.packing.test_commands import read
+from tests.packing.test_pack import desk, members, packed, refused, write
+from tests.packing.test_unsent import fill, of_command
+
+pytestmark = pytest.mark.slow
+
+__all__ = ["desk"]
+
+
+def track(folder: Path, *names: str) -> None:
+    fill(folder, *names)
+    subprocess.run(["git", "init", "-q"], cwd=folder, check=True)
+    subprocess.run(["git", "add", "-f", *names], cwd=folder, check=True)
+
+
+def sent(desk: Path, text: str = "", *args: str) -> set[str]:
+    return {*members(packed(desk, text, args, as_is=True))} - {"job.py"}
+
+
+def test_tracked_files_and_unignored_ones_below_the_working_folder_go(desk: Path) -> None:
+    track(desk.parent, "data/a", "desk/kept.log", "desk/deleted")
+    track(desk / "inner", "b")
+    (desk / "deleted").unlink()
+    write(desk, ".gitignore", "*.log")
+    fill(desk, "new", "ignored.log", "named.log", "../untracked")
+    expected = {"../data/a", "kept.log", "inner/b", "new"}
+    assert sent(desk, "open('named.log')") == {*expected, "named.log"}
+    assert expected < {*members(of_command(read("make"), **{"as-is": True}))}
+    (line,) = packed(desk, "open('../data/a')", as_is=True).notes
+    assert line == "the project is sent (5 files, 21 B), and all members can read its files"
+
+
+def test_private_files_and_links_to_them_stay(desk: Path) -> None:
+    fill(desk, "data/a", ".env", "venv/pyvenv.cfg", "venv/a", "conda/conda-meta/a", "../outside")
+    fill(desk, "home/identity", "home/machine.json", "id_rsa")
+    for number, target in enumerate(["data", ".", "..", "../outside", ".env", "venv/a", "id_rsa"]):
+        (desk / f"link{number}").symlink_to(target)
+    (desk / "loop").symlink_to("loop")
+    assert sent(desk) == {"data/a", "link0/a"}
+
+
+@pytest.mark.parametrize("args", [(), (".",), ("data",)])
+def test_credentials_stay_even_in_a_named_folder(desk: Path, args: tuple[str, ...]) -> None:
+    fill(desk / "data", "credentials.json", "server.key", "prod.env", "tokens.txt", "secrets.py")
+    write(desk, "data/deploy", "-----BEGIN OPENSSH PRIVATE KEY-----")
+    write(desk, "data/recovery", RECOVERY_KEY)
+    assert sent(desk, "", *args) == {"data/tokens.txt", "data/secrets.py"}
+
+
+def test_the_home_folder_is_no_project(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    track(desk.parent, "diary", "desk/a")
+    monkeypatch.setenv("HOME", str(desk.parent))
+    assert sent(desk) == {"a"}
+    for home in desk, desk / "below":
+        monkeypatch.setenv("HOME", str(home))
+        assert sent(desk) == set()
+
+
+@pytest.mark.parametrize("limit", [(tarball, "BYTES_MAX", 5), (auto_files, "FILES_MAX", 3)])
+def test_the_nearest_and_smallest_go(desk: Path, monkeypatch: pytest.MonkeyPatch, limit) -> None:
+    track(desk.parent, "far")
+    for name in "aaaa", "bbb", "cc":
+        write(desk, name, name)
+    monkeypatch.setattr(*limit)
+    assert sent(desk) == {"bbb", "cc"}
+    assert "stayed here, beyond the limits: aaaa, ../far" in packed(desk, "", as_is=True).notes[0]
+
+
+def test_a_repository_that_git_cannot_read_is_refused(desk: Path) -> None:
+    write(desk, ".git", "damaged")
+    assert "needs Git" in str(refused(desk, "", as_is=True))
+
+
+def test_a_dry_run_lists_the_files_and_resolves_no_package(desk: Path) -> None:
+    fill(desk, "data/a")
+    notes = packed(desk, "import absent_package", as_is=True, dry_run=True).notes
+    assert notes[1:] == ["  data/a", "  job.py"]
