@@ -160,7 +160,7 @@ def prepare(
     if is_notebook := real.suffix == ".ipynb":
         needed += cells.REQUIREMENTS
     wanted = Wanted(path, header, options, found, needed, typed=typed, runs_script=True)
-    wanted.whole_environment = tool is not None
+    wanted.whole_environment = is_installed and "as-is" in options
     shipment = pack_packages(
         wanted, staging, peers_index=recipient.peers_index, show=recipient.show
     )

@@ -27,7 +27,7 @@ from grid.worker.child import import_path
 COLOUR: Final = re.compile(r"\x1b\[[\d;]*m")
 
 
-class _RunningKernel(AsyncKernelManager):
+class _RunningKernel(AsyncKernelManager):  # type: ignore[misc]
     """Tells nbclient that it need not start a kernel."""
 
     has_kernel = True
@@ -38,7 +38,7 @@ class _RunningKernel(AsyncKernelManager):
     is_alive = _async_is_alive
 
 
-class _Client(NotebookClient):
+class _Client(NotebookClient):  # type: ignore[misc]
     """Also shows what the cells print as the job's output."""
 
     def output(self, outs: Any, msg: Any, display_id: Any, cell_index: int) -> Any:

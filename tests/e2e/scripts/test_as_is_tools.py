@@ -26,6 +26,7 @@ if __name__ == "__main__":
 """
 FILES = {
     "labtool.py": TOOL,
+    "labtool-1.dist-info/RECORD": "",
     "labtool-1.dist-info/METADATA": "Metadata-Version: 2.1\nName: labtool\nVersion: 1\n",
     "labtool-1.dist-info/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
     "labtool-1.dist-info/entry_points.txt": "[console_scripts]\nlab-tool = labtool:main\n",
