@@ -142,7 +142,7 @@ class Folder:
         """
         if self.copy.since_task or self.copy.watch.listings.found or outside_writes.current.new:
             return True
-        return not self.copy.quiet() or opens.has_news()
+        return not self.copy.quiet() or opens.has_news() or bool(temporary.opened)
 
     def changed(self) -> Changed:
         """Return the state of each name that has changed since the last `take`. Undo nothing."""
@@ -587,8 +587,6 @@ class Folder:
         sqlite_wal.lock(self._logs, self._locks)
         self.copy.adapt(self._base)
         self.copy.settle()
-        # Our own reads of the last task's files must not count as those of the next task.
-        self.copy.watch.closed.clear()
         self.layer_builder.begin(self._base, self._layers)
 
     def _with_shared_files(self, layer: list[Change], outdated: set[str]) -> list[Change]:
@@ -729,6 +727,7 @@ def arrive(effects: TaskEffects, key: changes.Key) -> None:
         log_files.redirect(effects, current.copy.root)
     if arrivals is not None:
         lookups.receive(effects.reads, key, arrivals)
+    temporary.receive(effects)
     outside_writes.current.arrive(effects, key[0])
     if arrivals is not None and effects.files:
         arrivals.make(effects.files, key, keep_links=current is None)

@@ -38,7 +38,9 @@ from grid.api.channel.condition import Condition
 from grid.api.errors import GridError
 from grid.api.pickling import serialize
 from grid.api.pickling.class_table import ClassTable
+from grid.api.session.function_table import Fixed
 from grid.api.session.session import Session
+from grid.api.stages.checked_table import CheckedTable
 from grid.ipc import wire
 
 PAGE_READS_MAX = 2048
@@ -105,6 +107,8 @@ class Stage(open_stages.Stage):
         self.over = False
         """True once the stage has finished, failed or been cancelled."""
         self.classes = ClassTable(defined.script, capture)
+        if type(function) is Fixed and (check := getattr(function, "check", None)):
+            self.classes = CheckedTable(check, defined.script, capture)
         self.classes.joins_arrays = defined.is_direct
         self._lock = RLock()
         self.changed = Condition()
