@@ -216,13 +216,12 @@ def _by_name(named: InputPaths, large: Iterable[str], folder: Path) -> InputPath
     These are the `large` files, and those of `named` that have no place beside the script.
     """
     below = f"{folder}/"
-    return {name: path for name, path in named.items() if not inputs.has_place(name)} | {
-        patterns.manifest_name(
-            # The shortcut saves seconds for a large data set.
-            path.removeprefix(below) if path.startswith(below) else os.path.relpath(path, folder)
-        ): path
-        for path in large
-    }
+    names = {name: path for name, path in named.items() if not inputs.has_place(name)}
+    for path in large:
+        # The shortcut saves seconds for a large data set.
+        name = path.removeprefix(below) if path.startswith(below) else os.path.relpath(path, folder)
+        names[patterns.manifest_name(name)] = path
+    return names
 
 
 def _snapshot(
