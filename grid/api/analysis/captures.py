@@ -20,7 +20,7 @@ import io
 import pickle
 import sys
 import types
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from itertools import repeat
 from operator import attrgetter, is_
 from typing import Any
@@ -76,6 +76,15 @@ class Captures:
     """
 
     def __init__(self, thing: Any) -> None:
+        self._is_unknown = False
+        try:
+            self._record(thing)
+        except Exception:
+            # What can't be inspected counts as changed. If it can't be pickled either, sending it
+            # raises an error that names the offending part.
+            self._is_unknown, self.closed = True, False
+
+    def _record(self, thing: Any) -> None:
         pickler = CloudPickler(io.BytesIO())
         pickler.dump(thing)
         self._bound: dict[int, tuple[Any, dict[str, Any]]] = {}
@@ -163,6 +172,8 @@ class Captures:
 
         `thing` must be the callable or class that was passed to the constructor.
         """
+        if self._is_unknown:
+            return True
         for namespace, values in self._namespaces:
             if not all(map(is_, map(namespace.get, values, _NOTHING), values.values())):
                 return True
@@ -263,4 +274,7 @@ def _replaced(function: types.FunctionType, parts: tuple[Any, Any, Any]) -> bool
 def _is_mutable(value: Any) -> bool:
     if type(value) in (tuple, frozenset):
         return any(map(_is_mutable, value))
+    # A method such as `table.get` is sent with its collection.
+    if type(value) is types.BuiltinFunctionType:
+        return isinstance(value.__self__, Collection)
     return value is not _MISSING and not isinstance(value, (*_CONSTANT, *_DEFINITIONS, *_WRAPPERS))

@@ -20,6 +20,7 @@ from grid.api.analysis.budget import Budget
 from grid.api.analysis.bytecode import mentioned
 from grid.api.analysis.kinds import flattened, is_iterator, parts_of, sort_of
 from grid.api.analysis.snapshots import View
+from grid.api.analysis.unknown import warning_on_failure
 from grid.api.analysis.uses import ARGUMENT, OBJECT, plain, uses_of
 from grid.api.analysis.ways import WHOLE
 from grid.api.errors import GridError, type_name
@@ -89,16 +90,17 @@ class Guard:
         ]
         self._variables: dict[str, list[_Check]] = {}
         for name, get in uses.values.items():
-            checks = list(self._hidden(get()))
-            if name in sure:
-                checks.append(_Check(View(sure[name], ()).watch(get, is_plain=True), _LOST))
-            if name in possible:
-                checks.append(_of_variable(get, View(possible[name], named)))
-            if ways := self._plan.variables.get(name):
-                for thing in library_updates.objects_in(get(), attributes=False):
-                    checks += self._visible(thing, ways)
-            if checks:
-                self._variables[name] = checks
+            with warning_on_failure():
+                checks = list(self._hidden(get()))
+                if name in sure:
+                    checks.append(_Check(View(sure[name], ()).watch(get, is_plain=True), _LOST))
+                if name in possible:
+                    checks.append(_of_variable(get, View(possible[name], named)))
+                if ways := self._plan.variables.get(name):
+                    for thing in library_updates.objects_in(get(), attributes=False):
+                        checks += self._visible(thing, ways)
+                if checks:
+                    self._variables[name] = checks
 
     def seeding(
         self, call: Callable[[Any], Any], seed_of: Callable[[int], int]
@@ -139,7 +141,8 @@ class Guard:
         """Run one task, and report a change of its arguments."""
         if not budget.is_due():
             return call(item)
-        with budget.charged():
+        checks = []
+        with budget.charged(), warning_on_failure():
             checks = list(self._of_arguments(item))
         value = call(item)
         self._compare(ARGUMENT, checks, value, budget)
@@ -174,7 +177,8 @@ class Guard:
 
         Of the changes that may be lost, only the function's first is named.
         """
-        with budget.charged():
+        findings = []
+        with budget.charged(), warning_on_failure():
             returned = set(map(id, parts_of(result, libraries=bool(self._plan.arguments))))
             findings = [
                 check.finding

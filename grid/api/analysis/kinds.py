@@ -94,7 +94,7 @@ def is_compared_by_content(kind: type) -> bool:
 def is_from_pandas(kind: type) -> bool:
     """Return True for the classes of pandas that are compared by their arrays, such as a frame."""
     # From version 3 on, the public classes name the package itself as their module.
-    return kind.__module__.startswith("pandas.") or (
+    return str(kind.__module__).startswith("pandas.") or (
         kind.__module__ == "pandas" and hasattr(kind, "iloc")
     )
 

@@ -57,6 +57,7 @@ from grid.api.analysis.kinds import (
     sort_of,
 )
 from grid.api.analysis.snapshots import DEFINED, parts_at
+from grid.api.analysis.unknown import warning_on_failure
 from grid.api.analysis.uses import ARGUMENT, Uses, plain, uses_of
 from grid.api.analysis.ways import (
     ANY,
@@ -123,6 +124,20 @@ def watched(
     `uses` is `uses_of(function)`, if the caller has that already.
     """
     uses = uses or uses_of(function)
+    with warning_on_failure():
+        return _watched(function, given, may_refuse, expects_copies, uses)
+    return {NAME: ((), _generators(uses))}
+
+
+def _generators(uses: Uses) -> tuple[str, ...]:
+    return tuple(
+        sorted(name for name, get in uses.variables.items() if is_random_generator(type(get())))
+    )
+
+
+def _watched(
+    function: Any, given: tuple[Any, ...], may_refuse: bool, expects_copies: bool, uses: Uses
+) -> dict[str, Any]:
     values = {
         name: value
         for name, get in uses.values.items()
@@ -133,9 +148,7 @@ def watched(
     inputs = {id(source) for source in (given, *given) if type(source) in (list, range, tuple)}
     if uses.scalars.issuperset(values) and not uses.bound and inputs.issuperset(map(id, passed)):
         return {}
-    generators = tuple(
-        sorted(name for name, get in uses.variables.items() if is_random_generator(type(get())))
-    )
+    generators = _generators(uses)
     name = getattr(function, "__qualname__", "")
     if generators and name not in _notified:
         _notified.add(name)

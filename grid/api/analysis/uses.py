@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from cloudpickle import cloudpickle
 
+from grid.api.analysis import unknown
 from grid.api.analysis.bytecode import operands
 from grid.api.pickling.definitions import SCALARS, nested
 from grid.api.pickling.module_origin import is_user_code
@@ -57,19 +58,26 @@ class Uses(NamedTuple):
     """
     scalars: set[str]
     """The keys of `values` that stand for defaults or a partial's arguments, if all are scalars."""
+    is_complete: bool = True
+    """False if an object could not be inspected, so that the calls may use anything."""
 
 
 def uses_of(function: Any) -> Uses:
     """Return the parts of the script that calls of `function` may use."""
-    search = _Search(function)
+    search, is_complete = _Search(function), True
     while search.pending:
-        search.visit(search.unwrapped(search.pending.pop()))
+        try:
+            search.visit(search.unwrapped(search.pending.pop()))
+        except Exception as error:
+            unknown.warn(error)
+            is_complete = False
     return Uses(
         search.codes,
         search.variables,
         search.bound,
         search.others | search.variables,
         search.scalars,
+        is_complete,
     )
 
 
@@ -81,7 +89,9 @@ def texts_in(uses: Uses) -> list[str]:
     found += [get() for get in uses.values.values()]
     found += [item for each in found if type(each) in (tuple, frozenset) for item in each]
     return [
-        str(each) for each in found if isinstance(each, str | PurePath) and "\0" not in str(each)
+        str(each)
+        for each in found
+        if issubclass(type(each), str | PurePath) and "\0" not in str(each)
     ]
 
 
@@ -169,13 +179,13 @@ class _Search:
         """
         self.pending.append(value := get())
         if (
-            isinstance(value, types.ModuleType)
+            issubclass(type(value), types.ModuleType)
             and is_user_code(value.__name__)
             and value not in self._modules
         ):
             self._modules.append(value)
-        if isinstance(value, types.FunctionType) or not is_own(
-            value if isinstance(value, type) else type(value)
+        if type(value) is types.FunctionType or not is_own(
+            value if issubclass(type(value), type) else type(value)
         ):
             for name in names:
                 self.variables.setdefault(name, get)
@@ -211,7 +221,7 @@ def _definition(owner: Any, name: str) -> Any:
     Return the underlying function of a property, class method or static method. Return None if the
     name is not found.
     """
-    for kind in (owner if isinstance(owner, type) else type(owner)).__mro__:
+    for kind in (owner if issubclass(type(owner), type) else type(owner)).__mro__:
         if name in vars(kind):
             found = vars(kind)[name]
             if isinstance(found, property):

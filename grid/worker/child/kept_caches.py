@@ -118,7 +118,10 @@ def _context(cache: Any, states: States) -> object:
     setups = [step[0] for step in states.get("setups", ())]
     if folder.current is not None:
         return settings, setups, touches.current.changes
-    named = texts_in(uses_of(cache.__wrapped__))
+    uses = uses_of(cache.__wrapped__)
+    if not uses.is_complete:
+        return object()
+    named = texts_in(uses)
     return settings, setups, [_versions(path) for path in named if os.access(path, os.F_OK)]
 
 
