@@ -38,6 +38,10 @@ STATE: Final = "own files"
 """The key of the entry in a function's states that has its loose identity, its `OwnFile` list and
 the names of the script's log files.
 """
+EXISTENCE: Final = "\0/"
+"""Before a file's name, this prefix stands for the mere fact that the file exists. Nothing shows
+that C code has looked for a file, so a worker that may run such code marks the prefix as a folder.
+"""
 MARKS_MAX: Final = 2_048
 """A worker that has looked at more names marks the whole folder instead."""
 SAMPLES_MAX: Final = 16

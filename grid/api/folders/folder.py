@@ -45,7 +45,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 from grid.api.channel import requests
-from grid.api.errors import tell
+from grid.api.errors import GridError, tell
 from grid.api.folders import (
     changes,
     large_files,
@@ -488,6 +488,7 @@ class Folder:
         for name in self._left_open:
             self._adopt(name)
         self._left_open = {name for name in self._left_open if name in self._base}
+        touches.current.refresh_finders()
         self._settle()
 
     def _changed_since(self, replaced: dict[str, Change], staying: int) -> Iterator[str]:
@@ -732,7 +733,11 @@ def arrive(effects: TaskEffects, key: changes.Key) -> None:
     temporary.receive(effects)
     outside_writes.current.arrive(effects, key[0])
     if arrivals is not None and effects.files:
-        arrivals.make(effects.files, key, keep_links=current is None)
+        try:
+            arrivals.make(effects.files, key, keep_links=current is None)
+        except GridError as error:
+            outside_writes.current.note_loss(str(error))
+            raise
     if current is not None and effects.files:
         current.copy.arrived(len(effects.files))
         for change in effects.files:

@@ -42,6 +42,8 @@ REMOVED_MAX: Final = 10_000
 """The maximum number of removed paths that a process remembers. Forgetting one is harmless: at
 worst, an error about that path gets a needless hint that the sandbox hides it.
 """
+DROPPED: Final = Notice("the files that a failed task wrote are lost: catch its error in the task")
+"""A worker sends this notice in a job with --as-is, which then fails."""
 _SYSTEM: Final = ("/dev/", "/proc/", "/sys/")
 
 
@@ -87,6 +89,11 @@ class Outside:
         """
         self._loss = text
         raise GridError(text)
+
+    def note_loss(self, text: str) -> None:
+        """Make a job with --as-is fail when its script ends, because a task's write is lost."""
+        if self._setup is not None and wire.AS_IS in self._setup.env:
+            self._loss = text
 
     def note(self, path: str) -> None:
         """Record that a task has opened the file at this absolute path for writing."""
@@ -151,6 +158,10 @@ class Outside:
         if self._journal is not None:
             self._journal.removed(path)
         elif self._leftovers is not None:
+            if self._leftovers.names(name):
+                self.note_loss(
+                    f"what tasks on other machines wrote to {path} is lost: use a relative path"
+                )
             self._leftovers.remove(name)
 
     def has_removed(self, path: str) -> bool:
@@ -284,6 +295,8 @@ class Outside:
         return self.new
 
     def _add(self, notice: Notice) -> None:
+        if notice == DROPPED:
+            self.note_loss(notice.text)
         limit = FOLDERS_MAX if notice.machine else WARNINGS_MAX
         if notice in self._known or len(self._known) >= limit:
             return

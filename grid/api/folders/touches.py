@@ -4,9 +4,10 @@ A result depends only on those of the script's files (see `grid.ipc.file_use`). 
 the worker's whole life, because a task may keep what it has read for later tasks.
 
 Python's own opens, tests and listings are seen through `observer.py`, and those of C code through
-inotify, except for a test or a failed open. The whole folder is marked once the record may have a
-larger gap: after a program has run, a task has made calls or has resumed from another worker's
-checkpoint, or inotify has missed events.
+inotify, except for a test or a failed open. A worker that has imported a package therefore marks
+`file_use.EXISTENCE`. The whole folder is marked once the record may have a larger gap: after a
+program has run, a task has made calls or has resumed from another worker's checkpoint, or inotify
+has missed events.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterable
+from importlib.machinery import PathFinder
 from typing import TYPE_CHECKING, Any, Final
 
 from grid.api.folders import observer, watcher
 from grid.api.folders.observer import Action, Event
-from grid.api.pickling.module_origin import is_installed
 from grid.ipc import file_use, patterns
 from grid.ipc.wire import Buffer, OwnFile
 
@@ -30,18 +31,31 @@ _BOOKKEEPERS: Final = "grid.api.folders.", "grid.platform.", "grid.api.pickling.
 """These modules of the grid examine files only for its own records, so their use is not marked. Its
 other modules may call a task's function or open files for it, so their use is marked.
 """
-_SEARCHERS: Final = "importlib", "_frozen_importlib", "pkgutil", "pkg_resources"
+_SEARCHERS: Final = "importlib", "_frozen_importlib", "pkgutil", "pkg_resources", "setuptools"
 """The modules that list the import path to find modules and plugins."""
+_NO_PACKAGES: Final = sys.stdlib_module_names | {
+    "grid",
+    "cloudpickle",
+    "msgspec",
+    "blake3",
+    "typing_extensions",
+    "sitecustomize",
+}
+"""The modules that a worker may have imported although its tasks use no package."""
 
 
 def _is_search(event: Event) -> bool:
     """Return True if a listing serves an import or a search for plugins, and not the job's code."""
     for frame in event.call.callers():
-        if str(frame.f_globals.get("__name__")).startswith(_SEARCHERS):
+        if (module := str(frame.f_globals.get("__name__"))).startswith(_SEARCHERS):
             return True
-        if not is_installed(str(frame.f_globals.get("__file__"))):
+        if module.partition(".")[0] not in sys.stdlib_module_names:
             break
     return False
+
+
+def _listing(path: str) -> object:
+    return getattr(sys.path_importer_cache.get(path), "_path_cache", None)
 
 
 class Touches:
@@ -58,6 +72,10 @@ class Touches:
         self._files: tuple[OwnFile, ...] = ()
         self._sealed: tuple[int, bytes] = -1, b""
         """The latest seal, with the number of marks that it has."""
+        self._modules = 0
+        """The size of `sys.modules` at the latest seal."""
+        self._listings: dict[str, object] = {}
+        """The listing that the import system had of each folder at `refresh_finders`."""
 
     def begin(self, copy: LocalCopy) -> None:
         """Start to record the use of a worker's copy of the folder."""
@@ -106,9 +124,18 @@ class Touches:
                 self.add(name)
         watch.entered.clear()
         for name in watch.listings.found:
-            # Every import lists these folders.
-            if not self._is_imported_from(self._copy.path(name).rstrip("/")):
+            path = self._copy.path(name).rstrip("/")
+            # Imports list these folders too, but they replace the finder's listing when they do.
+            if not self._is_imported_from(path) or self._listings.get(path, ()) is _listing(path):
                 self.add(f"{name}/")
+
+    def refresh_finders(self) -> None:
+        """Make the import system list `sys.path` now, so that tasks' imports need not."""
+        if self._copy is not None:
+            # After a pending read of a module, the watcher would excuse the next listing as well.
+            self._copy.poll()
+            PathFinder.find_spec("-")
+            self._listings = {path: _listing(path) for path in sys.path}
 
     def note_changed(self, names: Iterable[str]) -> None:
         """Record that a caller's layers have changed these names."""
@@ -126,6 +153,11 @@ class Touches:
             return None
         if observer.has_run_programs() or not self._copy.watch.active:
             self.give_up()
+        if self._modules != len(sys.modules):
+            self._modules = len(sys.modules)
+            names = sys.modules.keys() - _NO_PACKAGES
+            if any("." not in name and not name.startswith("_") for name in names):
+                self.add(file_use.EXISTENCE)
         if not self._loose and self.marks <= {file_use.EVERYTHING}:
             return None if self.marks else b""
         if self._sealed[0] != len(marks := set(self.marks)):

@@ -116,6 +116,6 @@ def _seal_of(body: Payload) -> Seal | None:
 
 def _described(files: Iterable[tuple[str, int] | OwnFile]) -> str:
     """Name the first of these files. A folder is listed before its contents, and says less."""
-    names = [each[0] for each in files if each[0]]
+    names = [each[0].removeprefix(file_use.EXISTENCE) for each in files if each[0]]
     leaves = (name for name in names if not any(each.startswith(f"{name}/") for each in names))
     return next((f"the file {name!r}" for name in leaves), UNKNOWN)

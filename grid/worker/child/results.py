@@ -254,7 +254,6 @@ class Reporter:
             try:
                 found = self._folder.take()
                 found.extend(self._take_outside(index))
-                found.temporaries += self._temporary.take()
             finally:
                 self._folder.store_file = lambda path, size: None
             reads, found.reads = found.reads, [*log_files.reports(found, touches.current.logs)]
@@ -263,7 +262,11 @@ class Reporter:
             changed = {change.name for change in found.files}
             self._sent_reads.difference_update(read for read in reads if read.text in changed)
             self._attach_reads(index, reads)
-        return bool(found)
+            self._attach_temporaries(index, copies := self._temporary.take())
+        return bool(found or copies)
+
+    def _attach_temporaries(self, index: int, found: list[Temporary]) -> None:
+        self.attach(index, TaskEffects(temporaries=found))
 
     def _attach_reads(self, index: int, reads: Iterable[Read]) -> None:
         """Attach the reads that no earlier task of this bundle has reported."""
@@ -387,7 +390,7 @@ class Reporter:
     def _make_done(self, count: int, now_ns: int) -> None:
         """Put the `count` pickled results and their tasks' effects into one `wire.Done`."""
         if self._temporary is not None and (reports := self._temporary.new()):
-            self.attach(self._first_unreported, TaskEffects(temporaries=reports))
+            self._attach_temporaries(self._first_unreported, reports)
         lo, self._first_unreported = self._first_unreported, self._first_unreported + count
         elapsed_us = (now_ns - self._since_ns) // 1000
         self._since_ns = now_ns
@@ -522,6 +525,8 @@ class Reporter:
             "are too large to be sent with its error\n"
         )
         self._session.channel.send(wire.Print(self._run.stage, index, 2), text.encode())
+        if wire.AS_IS in self._session.setup.env:
+            found.notices.append(outside_writes.DROPPED)
         found.files = stored
         found.temporaries = [Temporary(each.report) for each in found.temporaries]
         found.leftovers = [each._replace(data=b"") for each in found.leftovers]

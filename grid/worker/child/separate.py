@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from grid.api.folders import outside_writes
-from grid.api.folders.effects import Read, Reading, TaskEffects
+from grid.api.folders.effects import Read, TaskEffects, Temporary
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.serialize import ResultWriter
@@ -94,7 +94,11 @@ class SeparateReporter(Reporter):
     def _attach_reads(self, index: int, reads: Iterable[Read]) -> None:
         # Each read is sent only with the first task that causes it, so equal results would differ.
         # The user gets general warnings instead (see also `siblings.are_unreported`).
-        if self._session.setup.is_remote and any(read.kind == Reading.TEMPORARY for read in reads):
+        pass
+
+    def _attach_temporaries(self, index: int, found: list[Temporary]) -> None:
+        # These differ between machines too.
+        if found and self._session.setup.is_remote:
             self._session.channel.send(wire.Print(self._run.stage, index, 2), LEFT_BEHIND)
 
     def attach(self, index: int, found: TaskEffects) -> None:

@@ -294,25 +294,68 @@ def test_a_listing_is_not_blamed_for_missing_the_logs_of_slurm(peer):
 
 def test_tasks_that_meet_outside_the_rule_are_told(peer):
     script = """
-import os, tempfile, grid
+import grid
 def journal(n):
     open("journal").read()
     with open("journal", "a") as file:
         print(n, file=file)
     open("journal").read()
-def part(folder):
-    os.system(f"mkdir -p {folder}/part")
 open("journal", "w").close()
 list(grid.map(journal, range(3)))
-with tempfile.TemporaryDirectory() as folder:
-    grid.options(tags=["away"]).submit(part, folder).result()
-    print(os.listdir(folder))
 """
     done = peer.job(script)
     assert (peer.folder / "journal").read_text() == "0\n1\n2\n"
     assert "'journal' while other tasks changed that file" in done.err
+
+
+FILL = """
+import os, pathlib, tempfile, grid
+def fill(path, text):
+    {}
+with tempfile.{} as made:
+    path = getattr(made, "name", made)
+    {}
+    for text in "ab":
+        grid.options(tags=["away"]).submit(fill, path, text).exception()
+    print(sorted(os.listdir(path)) if path is made else made.read())
+"""
+FILE, FOLDER = "NamedTemporaryFile('w+')", "TemporaryDirectory()"
+APPEND = "with open(path, 'a') as file: file.write(text)"
+
+
+@pytest.mark.parametrize(
+    ("write", "expected"),
+    [("pathlib.Path(path).write_text(text * 200_000)", "b" * 200_000), (APPEND, "ab")],
+    ids=["overwritten", "appended"],
+)
+def test_temporary_file_that_tasks_fill_arrives_whole(peer, write, expected):
+    done = peer.job(FILL.format(write, FILE, ""))
+    assert (done.status, done.out) == (0, f"{expected}\n"), done.err
+
+
+@pytest.mark.parametrize(
+    ("write", "made", "before", "expected"),
+    [
+        (APPEND, FILE, "pathlib.Path(path).write_text('h')", "hab"),
+        ("os.system(f'printf {text} > {path}')", FILE, "", "b"),
+        (
+            "open(path, 'w').close() if text == 'a' else os.system(f'printf b > {path}')",
+            FILE,
+            "",
+            "b",
+        ),
+        ("os.makedirs(f'{path}/{text}')", FOLDER, "", ["a", "b"]),
+        ("open(f'{path}/{text}', 'w').close()", FOLDER, "", ["a", "b"]),
+    ],
+)
+def test_lost_temporary_data_fails_a_script_that_ignores_errors(
+    peer, write, made, before, expected
+):
+    (peer.folder / "job.py").write_text(FILL.format(write, made, before))
+    done = peer("submit", "job.py")
     # Without a sandbox, the two peers of this test share their temporary folder.
-    assert ("their own copy of the temporary" in done.err) == (done.out == "[]\n"), done.err
+    is_lost = done.out != f"{expected}\n"
+    assert (done.status != 0, "copy of the temporary" in done.err) == (is_lost, is_lost), done.err
 
 
 @pytest.mark.parametrize(

@@ -80,6 +80,12 @@ DEPENDENT = [
     "cached()",
     "[each for each in __import__('filecmp').dircmp('.', '.').left_list if '.mk' in each]",
 ]
+PROBER = """
+import ctypes, zipfile
+with zipfile.ZipFile("package.zip", "w") as package:
+    package.writestr(zipfile.ZipInfo("prober.py"), "import os; look = lambda x: os.access(x, 0)")
+sys.path.append("package.zip")
+"""
 
 
 def run_twice(grid: Grid, body: str, folder: Path) -> tuple[Done, list[str]]:
@@ -136,3 +142,40 @@ def test_message_names_what_differs(grid: Grid, tmp_path: Path, call: str, named
     (line,) = [line for line in done.err.splitlines() if "could not be used" in line]
     assert named in line
     assert "To keep them next time" in line
+
+
+@pytest.mark.parametrize(
+    "look",
+    [
+        "ctypes.CDLL(None).faccessat(-100, b'dnoces/sgalf'[::-1], 0, 0)",
+        "importlib.import_module('prober').look('dnoces/sgalf'[::-1])",
+    ],
+)
+def test_c_code_has_missed_a_file_that_is_there_now(grid: Grid, tmp_path: Path, look: str) -> None:
+    body = PROBER + calls([look])
+    done, _ = run_twice(grid, body, tmp_path)
+    assert done.out == serial(body, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("look", "is_repeated"),
+    [
+        ("libc.abs(x)", False),
+        ("libc.glob(b'*.run', 0, None, ctypes.create_string_buffer(999))", True),
+    ],
+)
+def test_dated_file_matters_to_c_code_that_lists_its_folder(
+    grid: Grid, tmp_path: Path, look: str, is_repeated: bool
+) -> None:
+    body = f"""
+import ctypes
+libc = ctypes.CDLL(None)
+write(str(time.time()) + ".run", "")
+def f(x):
+    import colorsys, numpy
+    note("f")
+    return {look}
+results = list(mapped(f, [1]))
+"""
+    done, again = run_twice(grid, body, tmp_path)
+    assert bool(again) == is_repeated, done.err

@@ -1,0 +1,52 @@
+"""Makes a result depend on which of the script's files exist, if its task may have looked unseen.
+
+Nothing shows that C code has failed to find a file. If a restarted script writes that file, the
+recorded result is stale. Each name therefore gets an entry below `file_use.EXISTENCE`. Workers mark
+those entries once they import a package, and this module covers the standard library's C code.
+
+A name with the present time gets no entry, because no task of an earlier run could have known it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import time
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from grid.api.analysis.bytecode import mentioned
+from grid.api.analysis.uses import Uses
+from grid.ipc import file_use
+from grid.ipc.wire import OwnFile
+
+_C_MODULES: Final = frozenset({"ctypes", "dbm", "sqlite3", "_sqlite3"})
+_BEGAN_S: Final = time.time()
+
+
+def entries(root: str, names: Iterable[str], uses: Uses) -> Iterator[OwnFile]:
+    """Yield the entries for those of the script's files below `root` that exist."""
+    may_look = _may_look(uses)
+    for name in sorted(names):
+        with contextlib.suppress(OSError):
+            written_s = os.lstat(f"{root}/{name}").st_ctime
+            if not _has_time(name, _BEGAN_S) and not _has_time(name, written_s):
+                # A failed import is not seen either.
+                is_used = may_look or name.endswith(".py")
+                yield file_use.EXISTENCE + name, file_use.mark(name), is_used
+
+
+def _may_look(uses: Uses) -> bool:
+    """Return True if the calls may use one of `_C_MODULES`, or if that is unknown."""
+    with contextlib.suppress(Exception):
+        values = [get() for get in uses.values.values()]
+        homes = [getattr(each, key, "") for each in values for key in ("__module__", "__name__")]
+        return not _C_MODULES.isdisjoint([*homes, *mentioned(uses.codes)])
+    return True
+
+
+def _has_time(name: str, time_s: float) -> bool:
+    """Return True if a name has a date with a time, a time of day or a Unix time near `time_s`."""
+    pattern = time.strftime(f"%y%m%d....|%H%M..|{time_s // 10**5:.0f}.....", time.localtime(time_s))
+    return bool(re.search(pattern, re.sub(r"\D", "", name)))
