@@ -117,10 +117,11 @@ def test_no_result_is_reported_while_its_files_are_being_taken(
     """The worker's timer thread reports the results that are due, and may run at any time."""
     sent: list[bytes] = []
     monkeypatch.setenv("TMPDIR", folder.copy.base_snapshot + "/absent")
+    monkeypatch.setattr("grid.api.folders.observer.subscribe", lambda *_: None)
     channel = SimpleNamespace(send=lambda message, *parts: sent.append(b"".join(parts)))
     prints = SimpleNamespace(flush=lambda: None, noted=True)
     reporter = Reporter(
-        SimpleNamespace(channel=channel, setup=SimpleNamespace(verify=0)), prints, folder
+        SimpleNamespace(channel=channel, setup=SimpleNamespace(verify=0, env={})), prints, folder
     )  # type: ignore[arg-type]
     reporter.begin(wire.Run(0, 0, 0, 0, 0, 1))
     reporter.next_tasks(1)
