@@ -387,7 +387,7 @@ def _as_sequence(iterable: Iterable[Any]) -> Sequence[Any]:
 def _is_global(func: object) -> bool:
     """Return True for a function that the standard pool would send by its name."""
     if isinstance(func, types.BuiltinFunctionType):
-        return isinstance(func.__self__, types.ModuleType)
+        return isinstance(getattr(func, "__self__", None), types.ModuleType)
     return isinstance(func, types.FunctionType | type) and "<" not in func.__qualname__
 
 

@@ -230,7 +230,9 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if not isinstance(obj, type):
             if isinstance(obj, types.FunctionType) and cloudpickle._should_pickle_by_reference(obj):
                 return NotImplemented
-            return self.arrays.reduce(obj) or self._reduce_named(obj)
+            return (
+                self.arrays.reduce(obj) or reducers.reduce_compiled(obj) or self._reduce_named(obj)
+            )
         if obj in foreign.NAMELESS_TYPES:
             return type, (foreign.NAMELESS_TYPES[obj],)
         # A class whose origin refers back to it can't be made before that origin is complete.

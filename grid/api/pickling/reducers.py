@@ -362,6 +362,27 @@ def reduce_constant(value: Any) -> Reduced | None:
     return None if name is None else (_find_constant, name)
 
 
+def reduce_compiled(value: Any) -> Reduced | None:
+    """Reduce a function of Boost.Python, which pickle rejects, to its name in its module or class.
+
+    Return None for any other value.
+    """
+    if type(value).__module__ == "Boost.Python" and callable(value):
+        name = value.__name__
+        # In some versions, a function doesn't know its module or class.
+        for _, module in sorted(sys.modules.items()):
+            if type(module) is types.ModuleType and str(vars(module).get("__file__")).endswith(
+                ".so"
+            ):
+                for owner in (
+                    module,
+                    *(each for each in vars(module).values() if isinstance(each, type)),
+                ):
+                    if getattr(owner, name, None) is value:
+                        return getattr, (owner, name)
+    return None
+
+
 def constant_name(value: Any) -> ImportName | None:
     """Return the module and name under which a stateless object can be imported, or None.
 

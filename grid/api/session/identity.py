@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
+from grid.api.analysis import existence
 from grid.api.analysis.bytecode import mentioned
 from grid.api.analysis.uses import ARGUMENT, OBJECT, Uses, plain, texts_in
 from grid.api.folders import folder, log_files
@@ -65,7 +66,7 @@ class Identities:
         lasting = {**states, PROCESS.name: settings, folder.ASPECT.name: ()}
         if has_files or logs:
             loose = process_state.identify(data, lasting)
-            state = loose, _own_files(data, states, uses), logs
+            state = loose, _own_files(data, states, uses, logs), logs
         if is_new:
             self._described.add(name)
             parts = _checksums(lasting, uses, min(2 * len(data), VALUE_BYTES_MAX))
@@ -80,18 +81,21 @@ class Identities:
         return self._settings[1:]
 
 
-def _own_files(data: bytes, states: States, uses: Uses) -> tuple[OwnFile, ...]:
+def _own_files(
+    data: bytes, states: States, uses: Uses, logs: tuple[str, ...]
+) -> tuple[OwnFile, ...]:
     """Return the files that the script has written. One nameless entry may stand for them all."""
     assert folder.current is not None
     layers = states.get(folder.ASPECT.name, ())
     own = folder.current.layer_builder.excusable(layers, FILES_MAX)
-    if own is None or not _UNOBSERVED.isdisjoint(mentioned(uses.codes)):
+    if own is None or not uses.is_complete or not _UNOBSERVED.isdisjoint(mentioned(uses.codes)):
         return (("", written(layers) & _VERSION_MASK, True),)
     files = [(name, version & _VERSION_MASK, False) for name, version in own.items()]
     # The pickle lacks the code of the script's own modules.
     text = b"\0".join((unwrap(data)[1], *map(os.fsencode, map(_encodable, texts_in(uses)))))
     named, inputs = file_use.named_in(files, text), folder.current.copy.first
-    return tuple((name, version, name in named or name in inputs) for name, version, _ in files)
+    files = [(name, version, name in named or name in inputs) for name, version, _ in files]
+    return *files, *existence.entries(folder.current.copy.root, own.keys() - logs, uses)
 
 
 def _encodable(text: str) -> str:
@@ -102,7 +106,7 @@ def _checksums(states: States, uses: Uses, size: int) -> dict[str, int]:
     """Return a checksum of each variable of at most `size` bytes, by the words that name it."""
     found = {text: zlib.crc32(states[key]) for key, text in _STATES.items() if states.get(key)}
     for key, get in uses.values.items():
-        if len(found) < VARIABLES_MAX and not isinstance(value := get(), _CODE):
+        if len(found) < VARIABLES_MAX and not issubclass(type(value := get()), _CODE):
             is_bound = plain(key) in (ARGUMENT, OBJECT)
             text = "a default or a bound argument" if is_bound else f"the variable {plain(key)!r}"
             # The value may be too large, and a user's pickling methods may raise anything.

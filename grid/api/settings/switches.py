@@ -93,6 +93,13 @@ KNOWN: Final = {
         "arithmetic_join": _keyword("get_options", "set_options", "arithmetic_join", "inner"),
         "keep_attrs": _keyword("get_options", "set_options", "keep_attrs", "default"),
     },
+    "rdkit.Chem": {
+        "pickled properties": Switch(
+            0,
+            lambda chem: chem.GetDefaultPickleProperties(),
+            lambda chem, flags: chem.SetDefaultPickleProperties(flags),
+        )
+    },
     "structlog": {
         "configuration": Switch(
             default=False,
