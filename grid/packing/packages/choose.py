@@ -543,8 +543,14 @@ class _Chooser:
                 self._notes.append(
                     f"warning: jobs can't use Python {version}, so this uses {before}"
                 )
-        elif self._project and (found := sources.python_of(self._project, resolver)):
-            resolver.python, resolver.interpreter = found
+        elif self._project:
+            try:
+                if found := sources.python_of(self._project, resolver):
+                    resolver.python, resolver.interpreter = found
+            except PackError:
+                # The script runs in the user's environment, whatever its project declares.
+                if installed is None or not _is_chosen(installed):
+                    raise
         if resolver.python != before:
             self._notes.append(f"the job runs on Python {resolver.python}")
 
