@@ -136,13 +136,16 @@ class TaskRunner:
         for work in list(self.fetches):
             self.fetches.remove(*work)
 
-    def drop(self, stage: int, lo: int, hi: int) -> None:
+    def drop(self, stage: int, lo: int, hi: int, lets_load: bool = False) -> None:
         """Discard the tasks [lo, hi) of a stage, which finished elsewhere or were cancelled.
 
         This can leave a bundle with no tasks to run. Such a bundle is taken back if its worker has
         not started it. If the worker is already running the bundle, the worker is killed, unless
         the tasks are known to be short. If one of those lasts all the same, `end_evicted_workers`
         kills its worker.
+
+        With `lets_load`, a worker that is still importing a pure task's modules is spared too. If
+        imports take longer than tasks, each new worker here would otherwise be late, and be killed.
         """
         self.queue.remove(stage, lo, hi)
         self.store.stages[stage].forget_attempts(lo, hi)
@@ -162,8 +165,12 @@ class TaskRunner:
                     continue
                 if bundle is not running:
                     worker.post(wire.Revoke(bundle.number))
-                elif self.may_last(worker):
+                elif self.may_last(worker) and not (lets_load and self._is_loading(worker, bundle)):
                     worker.end("dropped")
+
+    def _is_loading(self, worker: WorkerHandle, bundle: Bundle) -> bool:
+        has_claimed = worker.child.position() == (bundle.number, -1)
+        return has_claimed and self._may_repeat(self.store.stages[bundle.stage])
 
     def surrender(self) -> list[TaskRange]:
         """Remove and return the waiting tasks that this machine will not run.

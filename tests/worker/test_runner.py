@@ -935,3 +935,12 @@ async def test_machine_keeps_to_the_size_of_a_pool_and_starts_no_further_workers
     child.finish(child.runs[0])
     await settle()
     assert (len(place.children), place.runner.busy, len(child.runs)) == (3, 3, 2)
+
+
+@pytest.mark.parametrize("pure", [True, False])
+async def test_worker_that_still_imports_survives_the_drop_of_a_pure_task(make, pure) -> None:
+    place = make(pure=pure)
+    child = await started(place, 1)
+    child.begun, child.cell = child.runs[0].bundle, (-1, 0)
+    place.runner.drop(0, 0, 1, lets_load=True)
+    assert child.exited.is_set() != pure

@@ -485,7 +485,7 @@ class RemoteScheduler:
                     if lo < hi
                 ]
                 for work in works:
-                    self.runner.drop(*work)
+                    self.runner.drop(*work, lets_load=True)
                 self.granter.forget(works)
                 self._release_segments(works)
             case TaskSaved():
