@@ -28,7 +28,7 @@ from cloudpickle.cloudpickle import _extract_code_globals
 from grid.api.analysis.hidden_state import _writes_through
 from grid.api.analysis.kinds import is_cache_name
 from grid.api.errors import type_name
-from grid.api.pickling import fingerprint, paths
+from grid.api.pickling import fingerprint, paths, reducers
 from grid.api.pickling.definitions import mentioned
 from grid.api.pickling.module_origin import is_user_code
 
@@ -83,7 +83,8 @@ class Scan:
             return list, ([part.func],)
         if kind.__name__ == "_lru_cache_wrapper":
             return list, ([part.__wrapped__],)
-        if part is sys.stdout or part is sys.stderr:
+        # A context is only the owner of functions such as `multiprocessing.cpu_count`.
+        if part is sys.stdout or part is sys.stderr or hasattr(kind, "get_start_method"):
             return list, ()
         # cloudpickle would read such a file, and move the position that forked processes share.
         if kind is io.TextIOWrapper:
@@ -94,7 +95,7 @@ class Scan:
             str(each.__module__).partition(".")[0] in _SHARING_PACKAGES for each in kind.__mro__
         ):
             raise StaysLocal(f"its calls share a {type_name(kind)}")
-        return NotImplemented
+        return reducers.reduce_compiled(part) or NotImplemented
 
 
 def _is_shared_array(part: Any) -> bool:

@@ -40,7 +40,7 @@ def patch(module: ModuleType) -> None:
         patches.replace(f"{name}._map_async", lambda standard: partial(_map_async, standard))
     else:
         name = f"{module.__name__}.ProcessPoolExecutor"
-        patches.observe(f"{name}.__init__", after=_prepare_executor)
+        patches.observe(f"{name}.__init__", before=partial(_note_size, "max_workers"))
         patches.replace(f"{name}.submit", lambda standard: partial(_submit, standard))
         patches.observe(f"{name}.shutdown", after=_shut_down)
 
@@ -152,14 +152,12 @@ class _Sender:
 # ---- ProcessPoolExecutor ----
 
 
-def _prepare_executor(call: patches.Call) -> None:
-    if call.error is None and as_is.is_active():
-        pool = call.args[0]
-        _note_size("max_workers", call)
-        _attach_router(pool, pool._mp_context, pool._max_tasks_per_child)
-
-
 def _submit(standard: Function, pool: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    with pool._shutdown_lock:
+        # An executor starts its processes at its first call.
+        if not hasattr(pool, _ROUTER) and as_is.is_active():
+            setattr(pool, _ROUTER, None)
+            _attach_router(pool, pool._mp_context, pool._max_tasks_per_child)
     router = getattr(pool, _ROUTER, None)
     if router is None or pool._shutdown_thread:
         return standard(pool, function, *args, **kwargs)

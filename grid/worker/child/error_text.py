@@ -25,12 +25,12 @@ def message_of(error: BaseException) -> str:
         return f"<{type(error).__name__} whose str() fails>"
 
 
-def format_traceback(error: BaseException, trace: TracebackType | None) -> str:
+def format_traceback(error: BaseException, frames: TracebackType | None) -> str:
     """Format a traceback as Python does, starting at the first frame of the user's code."""
-    while trace is not None and trace.tb_frame.f_code.co_filename.startswith(_OWN_CODE):
-        trace = trace.tb_next
+    while frames is not None and frames.tb_frame.f_code.co_filename.startswith(_OWN_CODE):
+        frames = frames.tb_next
     try:
-        text = "".join(_lines(error, trace))
+        text = "".join(_lines(error, frames))
     except Exception:
         text = f"{type(error).__qualname__}: (its traceback can't be formatted)\n"
     if len(text) > TEXT_MAX:
@@ -38,16 +38,16 @@ def format_traceback(error: BaseException, trace: TracebackType | None) -> str:
     return text
 
 
-def _lines(error: BaseException, trace: TracebackType | None) -> list[str]:
+def _lines(error: BaseException, frames: TracebackType | None) -> list[str]:
     is_chained = error.__cause__ is not None or error.__context__ is not None
-    if is_chained or isinstance(error, BaseExceptionGroup) or not (stack := _stack(trace)):
-        return traceback.format_exception(type(error), error, trace)
-    ending = traceback.TracebackException(type(error), error, trace, limit=0)
+    if is_chained or isinstance(error, BaseExceptionGroup) or not (stack := _stack(frames)):
+        return traceback.format_exception(type(error), error, frames)
+    ending = traceback.TracebackException(type(error), error, frames, limit=0)
     return ["Traceback (most recent call last):\n", *stack, *ending.format_exception_only()]
 
 
-def _stack(trace: TracebackType | None) -> list[str]:
-    places, entry = [], trace
+def _stack(frames: TracebackType | None) -> list[str]:
+    places, entry = [], frames
     while entry is not None:
         code = entry.tb_frame.f_code
         places.append((code, code.co_filename, entry.tb_lasti, entry.tb_lineno))
@@ -56,5 +56,5 @@ def _stack(trace: TracebackType | None) -> list[str]:
     if key not in _stacks:
         if len(_stacks) >= STACKS_MAX:
             _stacks.clear()
-        _stacks[key] = traceback.format_tb(trace)
+        _stacks[key] = traceback.format_tb(frames)
     return _stacks[key]
