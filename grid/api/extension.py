@@ -31,6 +31,9 @@ _HOMES = {
     # one copy of each stored object.
     "can_send": "grid.api.pickling.pickler",
     "get_shared": "grid.api.refs",
+    # Plain cloudpickle would give each of the script's classes a random identifier for good, and a
+    # restarted script would then make different calls.
+    "CloudPickler": "grid.api.pickling.pickler",
     # A stream saves checkpoints of the user's loop, and finds the variables that they would miss.
     "Loop": "grid.api.checkpoints",
     "Forgotten": "grid.api.analysis.loop_state",
@@ -99,6 +102,7 @@ if TYPE_CHECKING:
     from grid.api.patches import Call as Call
     from grid.api.patches import observe as observe
     from grid.api.pickling.paths import joined as joined
+    from grid.api.pickling.pickler import CloudPickler as CloudPickler
     from grid.api.pickling.pickler import can_send as can_send
     from grid.api.refs import get_shared as get_shared
     from grid.api.remote_files import fs as fs

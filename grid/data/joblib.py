@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import io
 import numbers
 import queue
 import threading
@@ -26,7 +27,7 @@ import joblib
 from joblib.parallel import TASK_ERROR
 
 import grid
-from grid.api.extension import current
+from grid.api.extension import CloudPickler, current
 from grid.api.extension import overridden as threads_overridden
 from grid.data.sharing import Sharing, load
 
@@ -55,6 +56,24 @@ def limited_call(thread_count: int, *batch: Any) -> list[Any]:
     """Run `joblib_call` while each numerical library uses `thread_count` threads."""
     with threads_overridden(thread_count):
         return joblib_call(*batch)
+
+
+def _without_unused_context(call: tuple[Any, Any, Any]) -> tuple[Any, Any, Any]:
+    """Remove the callback context from a fit of a scikit-learn search that has no callbacks.
+
+    The context has a random id and the time, so a restarted script would never make the same call.
+    Only callbacks read it and `caller`, and scikit-learn's own `cross_validate` passes neither.
+    """
+    function, args, kwargs = call
+    is_fit = getattr(function, "__module__", "") == "sklearn.model_selection._validation"
+    if not is_fit or getattr(kwargs.get("callback_ctx"), "_callbacks", None) != []:
+        return call
+    # An estimator at any depth may have callbacks of its own, or code that sets some.
+    pickled = io.BytesIO()
+    CloudPickler(pickled).dump((args[0], kwargs.get("parameters")))
+    if any(name in pickled.getvalue() for name in (b"_skl_callbacks", b"set_callbacks")):
+        return call
+    return function, args, {**kwargs, "caller": None, "callback_ctx": None}
 
 
 def _caller(initializer: Any = None, initargs: tuple[Any, ...] = (), **options: Any) -> Any:
@@ -196,7 +215,8 @@ class _Run:
         while self._waiting and len(self._running) != self._limit and not self._closed:
             batch, callback = self._waiting.popleft()
             try:
-                calls = [tuple(map(self._sharing.share, call)) for call in batch.items]
+                items = map(_without_unused_context, batch.items)
+                calls = [tuple(map(self._sharing.share, call)) for call in items]
                 args = calls, batch._backend, batch._n_jobs
                 # Without a number of threads, the call is one that peers of every release can run.
                 if self._thread_count:

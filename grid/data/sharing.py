@@ -18,9 +18,8 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Any
 
-import cloudpickle
-
 import grid
+from grid.api import extension
 
 LARGE_BYTES = 64 << 10
 """A value is stored on the grid if its pickle has at least this many bytes. Smaller values are
@@ -152,5 +151,5 @@ def _is_large(value: Any) -> bool:
     counter = _Counter()
     # Ignore all errors. If the value can't be pickled, submitting the call will report why.
     with contextlib.suppress(Exception):
-        cloudpickle.dump(value, counter, 5)
+        extension.CloudPickler(counter).dump(value)
     return counter.size >= LARGE_BYTES

@@ -108,6 +108,11 @@ LONE_BYTES_MAX: Final = 128 << 10
 """A job keeps this many bytes of segments with a single task, so that `--reuse` can compare their
 values. That is enough for the first task of each `map`, which is sent by itself.
 """
+LONE_CALL_BYTES: Final = range(129, 64 << 10)
+LONE_CALLS_BYTES_MAX: Final = 4 << 20
+"""A job keeps this many bytes of single submitted calls of these sizes, so that a replay can
+compare their values. A smaller call usually holds a few scalars, whose pickle never varies.
+"""
 _MAP_HEADS: Final = tuple(MAGIC + bytes([kind]) for kind in (ONE, MANY))
 _CALLS_HEAD: Final = MAGIC + bytes([CALL])
 KEY_BYTES_MAX: Final = 4096
@@ -313,7 +318,7 @@ class EventRecorder(Recorder):
         self._wake = trio.lowlevel.ParkingLot()
         self._storing = trio.Lock()
         self.exposure = Exposure(self._append)
-        self._lone_bytes = self._cheap_bytes = 0
+        self._lone_bytes = self._lone_call_bytes = self._cheap_bytes = 0
         self._store_s = 0.0
         """A moving average of the time that it takes to store a blob."""
         self._saved_s = 0.0
@@ -409,6 +414,9 @@ class EventRecorder(Recorder):
         ):
             self._lone_bytes += len(data)
             alone = False
+        elif alone and data and data.startswith(_CALLS_HEAD) and len(data) in LONE_CALL_BYTES:
+            self._lone_call_bytes += len(data)
+            alone = self._lone_call_bytes > LONE_CALLS_BYTES_MAX
         if data is None or alone or self._argument_bytes + len(data) > ARGUMENTS_KEPT_BYTES_MAX:
             self._append(SegmentsCut(stage, first, short))
             return

@@ -180,9 +180,9 @@ class _Canonical(_PurePickler):  # type: ignore[misc]
 
     def memoize(self, obj: Any) -> None:
         """Let pickle write later occurrences of `obj` as back references, unless its type is in
-        `_IDENTITY_IGNORED`.
+        `_IDENTITY_IGNORED` or it is a dtype. An array that was unpickled has a dtype of its own.
         """
-        if type(obj) not in _IDENTITY_IGNORED:
+        if type(obj) not in _IDENTITY_IGNORED and type(obj).__module__ != "numpy.dtypes":
             super().memoize(obj)
 
     def reducer_override(self, obj: Any) -> Any:

@@ -11,7 +11,8 @@ solves the problem in two ways.
    that loads the pickle substitutes its own folder for the token.
 2. Arguments and results can hold a path inside any string, and pickle has no hook for strings.
    `relocatable` therefore searches the finished pickle for the job's folder. It replaces each
-   string that contains the folder with a call that rebuilds the string at load time.
+   string that contains the folder with a call that rebuilds the string at load time. It does the
+   same for the folders of the job's models and installed packages.
 
 The second method also hides the values that the user passed with `--env`, which are called sealed
 values here. Pickles are stored in the job's log, which records the job's calls and results. Several
@@ -135,7 +136,8 @@ _code = ""
 _code_bytes = b""
 _models = ""
 """The folder with the job's models on this machine, or "" if the job has none."""
-_models_bytes = b""
+_packages = ""
+"""The prefix of the job's environment on this machine, or "" if the job has no packages."""
 SEALED_CHARS_MIN = 8
 """The minimum length of a sealed value. A shorter value is too weak to be a secret. It would also
 occur by chance in many pickles, and `relocatable` would have to parse each of those pickles.
@@ -143,8 +145,8 @@ occur by chance in many pickles, and `relocatable` would have to parse each of t
 _sealed: list[str] = []
 _proxies: list[tuple[str, str]] = []
 """The name and value of each proxy variable that contains a password, longest value first."""
-_sealed_bytes: list[bytes] = []
-"""The encoded values of both `_sealed` and `_proxies`."""
+_searched: list[bytes] = []
+"""The encoded values of `_models`, `_packages`, `_sealed` and `_proxies` that are not empty."""
 
 
 def set_sealed(values: list[str]) -> None:
@@ -155,19 +157,19 @@ def set_sealed(values: list[str]) -> None:
     _sealed[:] = sorted(
         (value for value in values if len(value) >= SEALED_CHARS_MIN), key=len, reverse=True
     )
-    _encode_secrets()
+    _encode_searched()
 
 
 def set_proxies(variables: dict[str, str]) -> None:
     """Record this machine's proxy variables, whose passwords must not appear in any pickle."""
     found = [(name, value) for name, value in variables.items() if "@" in value]
     _proxies[:] = sorted(found, key=lambda pair: (-len(pair[1]), pair[0]))
-    _encode_secrets()
+    _encode_searched()
 
 
-def _encode_secrets() -> None:
-    values = [*_sealed, *(value for _, value in _proxies)]
-    _sealed_bytes[:] = [value.encode("utf-8", "surrogatepass") for value in values]
+def _encode_searched() -> None:
+    values = [_models, _packages, *_sealed, *(value for _, value in _proxies)]
+    _searched[:] = [value.encode("utf-8", "surrogatepass") for value in values if value]
 
 
 def set_code(folder: str) -> None:
@@ -183,8 +185,19 @@ def set_models(folder: str) -> None:
 
     A script can then pass the path that `hf_hub_download` returns to a task on another machine.
     """
-    global _models, _models_bytes
-    _models, _models_bytes = folder, os.fsencode(folder)
+    global _models
+    _models = folder
+    _encode_searched()
+
+
+def set_packages(prefix: str) -> None:
+    """Record the folder of the job's environment, which becomes the loading process's `sys.prefix`.
+
+    Packages put their own paths into objects and environment variables, as RDKit does with RDBASE.
+    """
+    global _packages
+    _packages = prefix
+    _encode_searched()
 
 
 def reduce_path(value: Any) -> Reduced | None:
@@ -212,9 +225,9 @@ def needs_rewriting(data: Any) -> bool:
 
     `data` is a pickle or a part of a pickle, as bytes or as a bytearray.
     """
-    if (_code_bytes and _code_bytes in data) or (_models_bytes and _models_bytes in data):
+    if _code_bytes and _code_bytes in data:
         return True
-    return any(map(data.__contains__, _sealed_bytes)) if _sealed_bytes else False
+    return any(map(data.__contains__, _searched)) if _searched else False
 
 
 def relocatable_text(data: bytes) -> Any:
@@ -270,15 +283,24 @@ def _string_opcodes(text: str) -> bytes:
             )
     for name, value in _proxies:
         if value in text:
-            # This is `os.getenv(name, without_password(value)).join(pieces)`. It names no function
-            # of ours, so that every release can load it.
-            return b"cbuiltins\ngetattr\n(cos\ngetenv\n(%btR%btR((%bttR" % (
-                _string_opcodes(name) + _string_opcodes(without_password(value)),
-                _string_opcodes("join"),
-                b"".join(map(_string_opcodes, text.split(value))),
-            )
+            arguments = _string_opcodes(name) + _string_opcodes(without_password(value))
+            return _join_opcodes(b"cos\ngetenv\n(%btR" % arguments, text.split(value))
+    if _packages and _packages in text:
+        return _join_opcodes(b"csys\nprefix\n", text.split(_packages))
     data = text.encode("utf-8", "surrogatepass")
     return b"X" + len(data).to_bytes(4, "little") + data
+
+
+def _join_opcodes(separator: bytes, pieces: list[str]) -> bytes:
+    """Return opcodes that join `pieces` with the string that the opcodes `separator` build.
+
+    They name no function of ours, so that every release can load them.
+    """
+    return b"cbuiltins\ngetattr\n(%b%btR((%bttR" % (
+        separator,
+        _string_opcodes("join"),
+        b"".join(map(_string_opcodes, pieces)),
+    )
 
 
 def unsealed(number: int, *pieces: str) -> str:

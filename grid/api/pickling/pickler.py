@@ -160,7 +160,9 @@ def _reduce_type_parameter(parameter: Any) -> Any:
 def _reduce_path(path: Any) -> Any:
     text = str(path)
     found = paths.portable(text)
-    return path.__reduce__() if found is text else (type(path), (found,))
+    if found is text and not paths.needs_rewriting(os.fsencode(text)):
+        return path.__reduce__()
+    return type(path), (found,)
 
 
 class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]

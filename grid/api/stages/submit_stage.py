@@ -51,6 +51,10 @@ PENDING_BYTES_MAX = 64 << 20
 """While the peer has asked for a pause, calls are buffered up to this many bytes. Beyond this,
 `submit` blocks.
 """
+ALONE_BYTES = 4 << 10
+"""In a job with a log, a call of this size gets a segment of its own. A replay then recognizes it
+by the segment's hash. It needs no copy of the arguments, for which a job has only limited room.
+"""
 
 
 class SubmitStage(Stage):
@@ -107,6 +111,8 @@ class SubmitStage(Stage):
             large = item.size > wire.INLINE_BYTES_MAX
             if not large:
                 item.freeze()
+        size = len(item) if isinstance(item, bytes) else item.size
+        is_alone = large or (size >= ALONE_BYTES and self.session.functions.identities is not None)
         # This may wait for the peer, so it runs without the lock, before the task has its number.
         reads = self._inputs.of(0, (args, kwargs)) if self._inputs is not None else ()
         if self.held and self._segment_bytes > PENDING_BYTES_MAX:
@@ -116,8 +122,8 @@ class SubmitStage(Stage):
                 raise self.session.error
             if self.over or self.total is not None:
                 return False
-            if large and not self.held:
-                self._send_page()
+            if is_alone:
+                self._end_segment()
             future.index = index = self.sent
             future.stage, future.call = self, next(siblings.calls)
             self.sent = index + 1
@@ -133,19 +139,23 @@ class SubmitStage(Stage):
             if writer.count == 1:
                 self._first_at = now
                 is_lone = len(self._futures) == 1 or now - self._flushed_at > FLUSH_S
-                due = large or (is_lone and not future.more_follow)
+                due = is_alone or (is_lone and not future.more_follow)
             else:
-                due = large or writer.size >= SEGMENT_BYTES or now - self._first_at > FLUSH_S
+                due = is_alone or writer.size >= SEGMENT_BYTES or now - self._first_at > FLUSH_S
             if due:
-                if self.held:
-                    self._cut()
-                else:
-                    self._send_page()
+                self._end_segment()
                 return True
             first = writer.count == 1 and not future.more_follow
         if first:
             self.session.flusher.soon(self)
         return True
+
+    def _end_segment(self) -> None:
+        """Send the buffered calls, or only cut their segment if the peer has asked for a pause."""
+        if self.held:
+            self._cut()
+        else:
+            self._send_page()
 
     # ---- dependent calls ----
 

@@ -7,10 +7,6 @@ from typing import Final
 
 from grid.ipc.phrases import plural
 
-LIBRARY_CALLS: Final = "joblib_call", "limited_call"
-"""The functions of `grid.data.joblib`. A library makes their arguments, as scikit-learn does with a
-random id for each search, so the user can do nothing about a difference, and is not told of it.
-"""
 _FOR_VALUES: Final = (
     "To keep them next time, give it the same value in each run: take the time or a random number "
     "from a call, as in grid.submit(time.time).result()"
@@ -27,6 +23,10 @@ class Causes:
 
     first_parts: dict[str, dict[str, int]]
     """The `KeyTail.parts` of the record, by the name of their function."""
+    not_kept: int = 0
+    """The number of finished tasks that ran again because no machine had their results."""
+    lacks_arguments: bool = False
+    """True if recorded arguments were needed for a comparison, but no machine had them."""
     _value: str = field(default="", init=False)
     _file: str = field(default="", init=False)
     _outdated: int = field(default=0, init=False)
@@ -50,6 +50,13 @@ class Causes:
         self._outdated += count
         self._file = self._file or file
 
+    def not_kept_line(self) -> str:
+        """Return the notice about `not_kept`."""
+        return (
+            f"{plural(self.not_kept, 'finished call')} ran again when the script was restarted, "
+            "because the results were lost with a machine or were faster to compute than to copy"
+        )
+
     def line(self, unused: int) -> str:
         """Return the notice for a script that has left `unused` results unclaimed, or ""."""
         if not (count := unused + self._outdated):
@@ -58,6 +65,8 @@ class Causes:
             "the script made different calls when it was restarted after the loss of its leader: "
             f"{plural(count, 'result')} from the earlier run could not be used"
         )
+        if unused and self.lacks_arguments:
+            return f"{text}. Some may be the same calls, but their recorded arguments were lost"
         if unused and self._value:
             return f"{text}, because {self._value} differs. {_FOR_VALUES}"
         return f"{text}, because {self._file} differs. {_FOR_FILES}" if self._file else text

@@ -18,9 +18,7 @@ items:
 
 from __future__ import annotations
 
-import struct
-from collections.abc import Iterator
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from blake3 import blake3
 
@@ -53,17 +51,29 @@ def digest(data: bytes) -> bytes:
     return blake3(data).digest(DIGEST_BYTES)
 
 
+class _Item(NamedTuple):
+    pickled: bytes
+    buffers: list[memoryview]
+    """The out-of-band buffers of the pickle."""
+
+
 def split(data: bytes) -> list[Keys]:
     """Return the keys of each item in a segment of submitted calls. Raises NotItemsError."""
+    items, flags, classes = _read(data)
+    return [_keys(item, flags, classes) for item in items]
+
+
+def part(data: bytes, lo: int, hi: int) -> bytes:
+    """Return a segment with only the submitted calls [lo, hi) of `data`. Raises NotItemsError."""
+    items, flags, classes = _read(data)
+    return _write(items[lo:hi], flags, classes)
+
+
+def _read(data: bytes) -> tuple[list[_Item], int, bytes]:
+    """Return the items, the flags and the table of classes of a segment."""
     if kind_of(data) != CALL:
         raise NotItemsError(f"the segment has kind {kind_of(data)}, but calls have kind {CALL}")
-    try:
-        return list(_split(memoryview(data)))
-    except struct.error as error:
-        raise NotItemsError(f"the segment is truncated after {len(data)} bytes") from error
-
-
-def _split(view: memoryview) -> Iterator[Keys]:
+    view = memoryview(data)
     _, _, flags, chunks, buffers, classes_length = HEAD.unpack_from(view)
     tables = HEAD.size + CHUNK.size * chunks
     start = tables + BUFFER.size * buffers
@@ -78,45 +88,37 @@ def _split(view: memoryview) -> Iterator[Keys]:
                 f"a buffer ends at byte {offset + length}, but the segment has {len(view)} bytes"
             )
         areas.append(view[offset : offset + length])
+    items: list[_Item] = []
     area = 0
     for length, count, own in CHUNK.iter_unpack(view[HEAD.size : tables]):
         if count or at + length > len(view) or area + own > len(areas):
             raise NotItemsError(f"the pickle at byte {at} has several items or is truncated")
-        item = bytes(view[at : at + length])
-        yield _keys(item, areas[area : area + own], flags, classes)
+        items.append(_Item(data[at : at + length], areas[area : area + own]))
         at += length
         area += own
     if area != len(areas):
         raise NotItemsError(f"the items use only {area} of {len(areas)} buffers")
+    return items, flags, classes
 
 
-def _keys(item: bytes, areas: list[memoryview], flags: int, classes: bytes) -> Keys:
-    table = classes if _CLASS_AT in item else b""
-    if flags & HAS_REFS:
-        return _digest_alone(item, areas, 0, table), _digest_alone(item, areas, HAS_REFS, table)
-    return (_digest_alone(item, areas, 0, table),)
+def _keys(item: _Item, flags: int, classes: bytes) -> Keys:
+    table = classes if _CLASS_AT in item.pickled else b""
+    plain = digest(_write([item], 0, table))
+    return (plain, digest(_write([item], HAS_REFS, table))) if flags & HAS_REFS else (plain,)
 
 
-def _digest_alone(item: bytes, areas: list[memoryview], flags: int, classes: bytes) -> bytes:
-    """Return the digest of the segment that `SegmentWriter.finish` would write for this item alone.
-
-    `areas` holds the item's out-of-band pickle buffers.
-    """
-    end = HEAD.size + CHUNK.size + BUFFER.size * len(areas) + len(classes) + len(item)
-    head = HEAD.pack(MAGIC, CALL, flags, 1, len(areas), len(classes)) + CHUNK.pack(
-        len(item), 0, len(areas)
-    )
-    if not areas:
-        return digest(b"".join((head, classes, item, bytes(-end % ALIGNMENT))))
-    table: list[bytes] = []
-    tail: list[bytes | memoryview] = []
+def _write(items: list[_Item], flags: int, classes: bytes) -> bytes:
+    """Return the segment that `SegmentWriter.finish` would write for these items."""
+    areas: list[memoryview] = []
+    tables, body = bytearray(), bytearray(classes)
+    for pickled, buffers in items:
+        tables += CHUNK.pack(len(pickled), 0, len(buffers))
+        body += pickled
+        areas += buffers
+    start = HEAD.size + len(tables) + BUFFER.size * len(areas)
     for view in areas:
-        padding = -end % ALIGNMENT
-        table.append(BUFFER.pack(end + padding, view.nbytes))
-        tail += (bytes(padding), view)
-        end += padding + view.nbytes
-    hasher = blake3(b"".join((head, *table, classes, item)))
-    for part in tail:
-        hasher.update(part)
-    hasher.update(bytes(-end % ALIGNMENT))
-    return hasher.digest(DIGEST_BYTES)
+        body += bytes(-(start + len(body)) % ALIGNMENT)
+        tables += BUFFER.pack(start + len(body), view.nbytes)
+        body += view
+    body += bytes(-(start + len(body)) % ALIGNMENT)
+    return HEAD.pack(MAGIC, CALL, flags, len(items), len(areas), len(classes)) + tables + body

@@ -13,9 +13,9 @@ holds the pickled arguments of consecutive tasks. The `Replayer` passes each sta
 3. In any other segment, submitted calls are matched one by one, because the script may have made
    them in another order. A call is first compared with the recorded call at the same position, and
    then with all recorded calls of the same function and parent.
-4. The items of a `map` match only at their own position. If an item's pickle differs from the
-   recorded pickle, the two values may still be equal, so the script's process is asked to compare
-   them (`Verdict.compare`).
+4. The items of a `map` match only at their own position.
+5. If a task's pickle differs from the recorded pickle at its position, the two values may still be
+   equal, so the script's process is asked to compare them (`Verdict.compare`).
 
 Each recorded result is used at most once. Suppose that the record has `f(1)` and `f(2)`, and the
 script submits `f(2)`, `f(2)` and `f(1)`. The first and the third call get recorded results, and the
@@ -49,7 +49,7 @@ from grid.ipc.wire import ACTOR_CALLS
 from grid.protocol.job import Stored
 from grid.protocol.signed import segment_name
 from grid.replication.state.actors import SCRIPT
-from grid.replication.state.events import DIGEST_BYTES, RangeDone, TaskFailed, Where
+from grid.replication.state.events import DIGEST_BYTES, RangeDone, TaskFailed
 from grid.replication.state.job_state import JobState
 from grid.replication.state.records import Piece, StageRecord, among
 from grid.scheduler.history.fragments import Fragment
@@ -94,8 +94,8 @@ class Verdict:
     same: bool
     """True if the log already has this very segment at this position."""
     reuse: list[Reuse] = field(default_factory=list)
-    compare: Where = None
-    """The recorded arguments with which the script's process should compare the segment, if any."""
+    compare: list[Piece] = field(default_factory=list)
+    """The parts of recorded segments with which the script's process should compare this one."""
     cancelled: list[Range] = field(default_factory=list)
     """The segment's tasks that the script had cancelled in the earlier run."""
 
@@ -114,7 +114,7 @@ class RecordMatcher:
         self._alike: dict[tuple[bytes, bool], deque[bytes]] = {}
         """The recorded functions with each loose identity that may still have a free stage."""
         self.diverged: set[int] = set()
-        """The stages in which a call's arguments are known to differ from the record."""
+        """The stages in which a call's pickled arguments were not found in the record."""
         self._pools = BoundedTable[tuple[bytes, Parent], Pool](POOLS_MAX)
         self._used: dict[int, RangeSet] = {}
         """The recorded tasks whose results have been handed out, by stage."""
@@ -329,18 +329,45 @@ class RecordMatcher:
                 self._passed.add((function, parent))
         if record is None:
             return Verdict(same=False, reuse=reuse)
-        unmatched = list(_unmatched(record, first, end, reuse))
-        for piece in unmatched:
-            if data is not None and (piece.first, piece.count) == (first, count):
-                return Verdict(same=False, reuse=reuse, compare=piece.arguments)
-        if is_call and not reuse and not all(map(self._is_used, known)):
+        unmatched = list(self._unmatched(record, first, end, reuse))
+        if is_call and unmatched:
             self.diverged.add(stage)
+        # Only submitted calls can be cut out of their segments.
+        compare = [
+            piece
+            for piece in unmatched
+            if piece.arguments and (is_call or (piece.first, piece.count) == (first, count))
+        ]
+        if compare and data:
+            return Verdict(same=False, reuse=reuse, compare=compare)
         # The results recorded at this position will never be used, so delivery must not wait for
         # their turns. Submitted calls keep their turns, because the script may still make those
         # calls later.
         if not is_call and (unmatched or data):
             self._drop_turns(record, first, end)
         return Verdict(same=False, reuse=reuse)
+
+    def _unmatched(
+        self, record: StageRecord, lo: int, hi: int, reuse: list[Reuse]
+    ) -> Iterator[Piece]:
+        """Yield the parts of recorded segments in [lo, hi) that have unused results or failures for
+        tasks that `reuse` does not cover.
+        """
+        covered = RangeSet((one.lo, one.hi) for one in reuse)
+        for piece in pieces(record, lo, hi):
+            a, b = max(lo, piece.lo), min(hi, piece.hi)
+            if any(
+                isinstance(entry.what, TaskFailed) or (entry.what and entry.what[1] is not None)
+                for entry in self._unused_in(record, covered.gaps(a, b))
+            ):
+                yield msgspec.structs.replace(piece, lo=a, hi=b)
+
+    def _unused_in(self, record: StageRecord, parts: Iterable[Range]) -> Iterator[Entry]:
+        """Yield the entries of these tasks whose results have not been handed out."""
+        used = self._used.get(record.index, RangeSet())
+        for part in parts:
+            for gap in used.gaps(*part):
+                yield from itertools.filterfalse(self._is_used, entries(record, *gap))
 
     def has_same_call(
         self, stage: int, task: int, name: bytes, segment: Segment, digest: bytes, data: bytes
@@ -408,8 +435,8 @@ class RecordMatcher:
         """Return the recorded results for a segment that the script's process has compared.
 
         `equal` lists the tasks whose arguments are unchanged. Delivery stops waiting for the turns
-        of the other tasks. That can unblock later results, so the caller should then deliver the
-        results of `order.ready()`.
+        of a map's other tasks. That can unblock later results, so the caller should then deliver
+        the results of `order.ready()`.
         """
         end = first + count
         record = self.record.view(stage, first, end)
@@ -418,10 +445,9 @@ class RecordMatcher:
         parts = RangeSet(
             (max(lo, first), min(hi, end)) for lo, hi in equal if lo < end and first < hi
         )
-        reuse = self._take(
-            stage, [(entry.lo, entry) for lo, hi in parts for entry in entries(record, lo, hi)]
-        )
-        self._drop_turns(record, first, end)
+        reuse = self._take(stage, [(entry.lo, entry) for entry in self._unused_in(record, parts)])
+        if stage not in self._called:
+            self._drop_turns(record, first, end)
         return reuse
 
     def unused(self) -> int:
@@ -431,17 +457,21 @@ class RecordMatcher:
         stages don't count, because timing decides how far a script gets before it cancels.
         Submitted calls don't count either, because a leader that died during its own rerun may
         have recorded one call at two positions. One of those two results then stays unused, even if
-        the script has not diverged. They do count in the stages of `diverged`.
+        the script has not diverged. Both do count in the stages of `diverged`.
         """
         stages = {*self._used, *self._called, *self._cancelled}
         explained = sum(self._explained(stage, self.record.usable(stage)) for stage in stages)
         return self.record.usable_total - self._accounted - explained
 
+    def has_leftovers(self, stage: int) -> bool:
+        """Return True if a stage has diverged, and has not used all of its recorded results."""
+        return stage in self.diverged and self._used_in(stage) < self.record.usable(stage)
+
     def _explained(self, stage: int, usable: int) -> int:
         """Return how many of a stage's `usable` results don't count as unused."""
-        is_exempt = (
-            stage in self._called and stage not in self.diverged
-        ) or stage in self._cancelled
+        is_exempt = stage not in self.diverged and (
+            stage in self._called or stage in self._cancelled
+        )
         return usable if is_exempt else min(usable, self._used_in(stage))
 
     # ---- arguments ----
@@ -593,25 +623,3 @@ class RecordMatcher:
         for entry in entries(record, lo, hi):
             if entry.turn >= 0:
                 self.order.strike_turns(self._used_turns.gaps(*entry.turns))
-
-
-def _unmatched(record: StageRecord, lo: int, hi: int, reuse: list[Reuse]) -> Iterator[Piece]:
-    """Yield the recorded segments in [lo, hi) that are worth comparing by value.
-
-    Such a segment still has its arguments, and has results or failures that `reuse` does not cover.
-    """
-    open_ = RangeSet(((lo, hi),))
-    for one in reuse:
-        open_.remove(one.lo, one.hi)
-    for piece in pieces(record, lo, hi):
-        left = (
-            open_.intersect(max(lo, piece.lo), min(hi, piece.hi))
-            if piece.arguments is not None
-            else ()
-        )
-        whats = [entry.what for a, b in left for entry in entries(record, a, b)]
-        if any(
-            isinstance(what, TaskFailed) or (what is not None and what[1] is not None)
-            for what in whats
-        ):
-            yield piece

@@ -20,6 +20,7 @@ lets only the tasks without a recorded result run.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -32,6 +33,7 @@ from dht.core.identity import PeerId
 from grid.ipc import segment_hints, wire
 from grid.ipc.file_use import KeyTail
 from grid.ipc.ranges import Range, RangeSet, TaskRange
+from grid.ipc.segment_format import CALL
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import Stored
@@ -42,8 +44,10 @@ from grid.replication.state.events import (
     TaskFailed,
     Where,
 )
+from grid.replication.state.records import Piece
 from grid.scheduler.ledger import Table
-from grid.scheduler.replay.causes import LIBRARY_CALLS, Causes
+from grid.scheduler.replay import items
+from grid.scheduler.replay.causes import Causes
 from grid.scheduler.replay.changed_files import ChangedFiles
 from grid.scheduler.replay.matching import Reuse
 from grid.scheduler.replay.record import First
@@ -84,13 +88,14 @@ log = logging.getLogger(__name__)
 class _Comparing:
     """A segment whose bytes differ from the record, although its arguments may still be equal.
 
-    It holds the tasks `work`. `new` is its bytes, and `old` locates the recorded bytes.
+    It holds the tasks `segment`, and `new` is its bytes. Those in `work` are compared with `old`.
     """
 
     stage: StageState
     work: TaskRange
+    segment: Range
     new: bytes
-    old: Where
+    old: Piece
 
 
 class Replayer:
@@ -197,9 +202,7 @@ class Replayer:
 
     def forget(self, stage: StageState) -> None:
         """Note that the scheduler removes a stage, whose tasks are all settled and delivered."""
-        if stage.name in LIBRARY_CALLS:
-            self._replay.diverged.discard(stage.index)
-        elif stage.index in self._replay.diverged:
+        if self._replay.has_leftovers(stage.index):
             self._causes.differs(f"an argument of {stage.name}")
         self._replay.forget(stage.index, stage.cancelled)
         self._unsealer.forget(stage.index)
@@ -267,19 +270,15 @@ class Replayer:
         reuses: list[tuple[Reuse, bool]] = []
         cancelled: list[Range] = []
         for number, (count, size, digest) in enumerate(table):
-            piece = (
-                data[offset : offset + size]
-                if data is not None and size <= limits.SEGMENT_INLINE_BYTES
-                else None
-            )
+            piece = data and data[offset : offset + size]
             verdict = self._replay.segment(stage.index, at, count, digest[:DIGEST_BYTES], piece)
             if not verdict.same:
                 differing.append((at, number))
             reuses += [(reuse, verdict.same) for reuse in verdict.reuse]
             cancelled += verdict.cancelled
-            if verdict.compare is not None and piece is not None:
-                work = TaskRange(stage.index, at, at + count)
-                doubtful.append(_Comparing(stage, work, piece, verdict.compare))
+            for old in verdict.compare:
+                work = TaskRange(stage.index, old.lo, old.hi)
+                doubtful.append(_Comparing(stage, work, (at, at + count), piece or b"", old))
             at += count
             offset += size
         self._record(stage.index, differing, table, data)
@@ -295,17 +294,25 @@ class Replayer:
             self._comparing[self._compared] = one
             self._nursery.start_soon(self._ask, self._compared, one)
         self._deliver(self.order.ready())
-        busy = RangeSet((work.lo, work.hi) for work in self._busy() if work.stage == stage.index)
-        unsettled = stage.settled.gaps(lo, at)
-        works = [TaskRange(stage.index, *part) for gap in unsettled for part in busy.gaps(*gap)]
+        return self._to_run(stage, lo, at)
+
+    def _to_run(self, stage: StageState, lo: int, hi: int) -> list[TaskRange]:
+        """Return the tasks of [lo, hi) that the record can't answer, unless they have to wait."""
+        works = [TaskRange(stage.index, *part) for part in self._unanswered(stage, lo, hi)]
         for work in works:
             self._unsealer.restore(*work)
             for bare in self._replay.bare(*work):
                 self._recorder.again(Redo(stage.index, *bare))
+                self._causes.not_kept += bare[1] - bare[0]
         if self._later is None:
             return [part for work in works for part in self._unclaimed(stage, work)]
         self._later += works
         return []
+
+    def _unanswered(self, stage: StageState, lo: int, hi: int) -> list[Range]:
+        """Return the unsettled tasks of [lo, hi) that wait for no fetch and no comparison."""
+        busy = RangeSet((work.lo, work.hi) for work in self._busy() if work.stage == stage.index)
+        return [part for gap in stage.settled.gaps(lo, hi) for part in busy.gaps(*gap)]
 
     def _unclaimed(self, stage: StageState, work: TaskRange) -> list[TaskRange]:
         """Return the parts of `work` that are neither settled nor claimed by a helper."""
@@ -386,13 +393,16 @@ class Replayer:
             async with self._recalls:
                 if all([await copies.has(blob) for blob in needed]):
                     body = await copies.fetch(where) if isinstance(where, Stored) else where
-            if body is not None and (file := self.files.objection(stage.index, reuse.lo, body)):
+            if body is None:
+                self._causes.not_kept += reuse.hi - reuse.lo
+            elif file := self.files.objection(stage.index, reuse.lo, body):
                 self._causes.outdated(reuse.hi - reuse.lo, file)
                 payloads.release(body)
                 body = None
         # The disk may be full, for example. The tasks then run again, as for a lost result.
         except Exception as error:
             log.warning("a recorded result could not be fetched: %s", error)
+            self._causes.not_kept += reuse.hi - reuse.lo
             body = None
         work = self._recalling.pop(number)
         if body is not None:
@@ -412,17 +422,27 @@ class Replayer:
         Equal values can have different pickles, and only that process may unpickle them. If it does
         not answer in time, all tasks of the segment run.
         """
-        old = one.old if isinstance(one.old, bytes) else b""
-        if isinstance(one.old, Stored) and self._copies is not None:
+        where, (_, lo, hi) = one.old.arguments, one.work
+        old = where if isinstance(where, bytes) else b""
+        if isinstance(where, Stored) and self._copies is not None:
             async with self._recalls:
-                body = await self._copies.fetch(one.old)
+                body = await self._copies.fetch(where)
             if body is not None:
                 old = payloads.read(body)
                 payloads.release(body)
-        if old and self._scheduler.compare(
-            number, one.stage, one.work.lo, one.work.size, old, one.new
-        ):
-            await trio.sleep(COMPARE_S)
+        self._causes.lacks_arguments |= not old
+        new, (first, end) = one.new, one.segment
+        with contextlib.suppress(items.NotItemsError):
+            if items.kind_of(new) == CALL:
+                old = items.part(old, lo - one.old.first, hi - one.old.first)
+                new = items.part(new, lo - first, hi - first)
+                first, end = lo, hi
+            # A stage whose tasks were settled meanwhile may have been removed.
+            is_needed = old and one.stage.settled.gaps(lo, hi)
+            if is_needed and self._scheduler.compare(
+                number, one.stage, first, end - first, old, new
+            ):
+                await trio.sleep(COMPARE_S)
         self.same(number, ())
 
     def same(self, number: int, ranges: Sequence[Range], difference: str = "") -> None:
@@ -437,18 +457,24 @@ class Replayer:
         if difference:
             self._causes.differs(difference)
             self._replay.diverged.add(one.stage.index)
-        for reuse in self._replay.compared(one.stage.index, one.work.lo, one.work.size, ranges):
+        # A call may already have got the result of an equal call at another position.
+        open_ = RangeSet(self._unanswered(one.stage, one.work.lo, one.work.hi))
+        equal = [part for each in ranges for part in open_.intersect(*each)]
+        for reuse in self._replay.compared(one.stage.index, one.work.lo, one.work.size, equal):
             self._recorder.again(reuse.event)
             self._take(one.stage, reuse)
         self._deliver(self.order.ready())
-        self._scheduler.run_again(one.work)
+        for work in self._to_run(one.stage, one.work.lo, one.work.hi):
+            self._scheduler.run_again(work)
 
     def end(self) -> None:
-        """Notify the user if the script has ended without repeating some of its recorded calls."""
+        """Tell the user of the finished calls whose results the script did not get again."""
         for stage in self._scheduler.ledger.stages:
             self.forget(stage)
         if line := self._causes.line(self._replay.unused()):
             self._recorder.tell("calls", line)
+        if self._causes.not_kept:
+            self._recorder.tell("repeats", self._causes.not_kept_line())
 
     def stop(self) -> None:
         """End the replay, because the script is saving a checkpoint, which replaces the record."""

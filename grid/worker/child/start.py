@@ -60,6 +60,11 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
         folder.begin(setup.code, setup.base_snapshot, setup.role == "worker", room_bytes)
         paths.set_code(setup.code)
         paths.set_models(setup.models)
+    # Only an environment that the peer has built has this argument (see `bootstrap.py`). Any other
+    # prefix may be a folder such as /usr, which the user's data may mention.
+    is_built = any(argument.startswith("site=") for argument in sys.orig_argv)
+    if is_built and (setup.base_snapshot or setup.in_place):
+        paths.set_packages(sys.prefix)
     if setup.workdir:
         os.makedirs(setup.workdir, exist_ok=True)
         os.chdir(setup.workdir)

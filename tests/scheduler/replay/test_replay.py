@@ -168,7 +168,7 @@ def test_map_segment_that_differs_is_compared_by_the_driver() -> None:
     verdict = declare(replay, 0, 0, 10, new)
     assert not verdict.same
     assert verdict.reuse == []
-    assert verdict.compare == old
+    assert [piece.arguments for piece in verdict.compare] == [old]
     assert replay.order.next_turn == 0
     reuse = replay.compared(0, 0, 10, [(2, 3), (5, 40)])
     assert taken(reuse) == [(2, 3, 0, 2), (6, 7, 0, 6)]
