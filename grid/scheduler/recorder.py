@@ -104,6 +104,11 @@ ARGUMENTS_COPIED_BYTES_MAX: Final = 16 << 20
 """Within this many of those bytes, submitted calls are also copied to another machine. A replay may
 regroup such calls, and can then recognize them only by their bytes.
 """
+GROUPED_BYTES_MAX: Final = 1 << 20
+GROUPED_PAGE_BYTES: Final = 128 << 10
+"""The first of such calls go into the log itself, up to this total and this size of a page. A blob
+may be lost with the leader before it is copied, while the results of its calls are in the log.
+"""
 LONE_BYTES_MAX: Final = 128 << 10
 """A job keeps this many bytes of segments with a single task, so that `--reuse` can compare their
 values. That is enough for the first task of each `map`, which is sent by itself.
@@ -318,7 +323,7 @@ class EventRecorder(Recorder):
         self._wake = trio.lowlevel.ParkingLot()
         self._storing = trio.Lock()
         self.exposure = Exposure(self._append)
-        self._lone_bytes = self._lone_call_bytes = self._cheap_bytes = 0
+        self._lone_bytes = self._lone_call_bytes = self._grouped_bytes = self._cheap_bytes = 0
         self._store_s = 0.0
         """A moving average of the time that it takes to store a blob."""
         self._saved_s = 0.0
@@ -371,9 +376,9 @@ class EventRecorder(Recorder):
             raise NotLeadingError("another peer leads the job")
         await self._replica.committed(self._sequence, patient=patient)
 
-    def _inline(self, data: bytes) -> Where:
+    def _inline(self, data: bytes, size_max: int = INLINE_RANGE_BYTES) -> Where:
         """Return `data` and charge it to the budget of inline bytes, or None if it doesn't fit."""
-        if len(data) > INLINE_RANGE_BYTES or self._inline_bytes + len(data) > INLINE_JOB_BYTES:
+        if len(data) > size_max or self._inline_bytes + len(data) > INLINE_JOB_BYTES:
             return None
         self._inline_bytes += len(data)
         return data
@@ -420,7 +425,12 @@ class EventRecorder(Recorder):
         if data is None or alone or self._argument_bytes + len(data) > ARGUMENTS_KEPT_BYTES_MAX:
             self._append(SegmentsCut(stage, first, short))
             return
-        where = self._inline(data)
+        size_max = INLINE_RANGE_BYTES
+        if pieces[0][0] > 1 and data.startswith(_CALLS_HEAD):
+            self._grouped_bytes += len(data)
+            if self._grouped_bytes <= GROUPED_BYTES_MAX:
+                size_max = GROUPED_PAGE_BYTES
+        where = self._inline(data, size_max)
         if where is not None:
             self._append(SegmentsCut(stage, first, short, where))
         else:

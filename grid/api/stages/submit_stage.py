@@ -122,8 +122,10 @@ class SubmitStage(Stage):
                 raise self.session.error
             if self.over or self.total is not None:
                 return False
-            if is_alone:
-                self._end_segment()
+            if is_alone and self.held:
+                self._cut()
+            elif is_alone:
+                self._send_page()
             future.index = index = self.sent
             future.stage, future.call = self, next(siblings.calls)
             self.sent = index + 1
@@ -143,19 +145,15 @@ class SubmitStage(Stage):
             else:
                 due = is_alone or writer.size >= SEGMENT_BYTES or now - self._first_at > FLUSH_S
             if due:
-                self._end_segment()
+                if self.held:
+                    self._cut()
+                else:
+                    self._send_page()
                 return True
             first = writer.count == 1 and not future.more_follow
         if first:
             self.session.flusher.soon(self)
         return True
-
-    def _end_segment(self) -> None:
-        """Send the buffered calls, or only cut their segment if the peer has asked for a pause."""
-        if self.held:
-            self._cut()
-        else:
-            self._send_page()
 
     # ---- dependent calls ----
 

@@ -36,7 +36,7 @@ Other peers keep running the tasks that they already hold, and the remaining tas
 - `changed_files.py` keeps the results that don't depend on a file which differs in this run.
 - `causes.py` tells the user why other results could not be used.
 - `entries.py` reads what the record says about a range of tasks.
-- `items.py` computes a key for each submitted call in a segment.
+- `items.py` computes a key for each submitted call in a segment, and cuts calls out of one.
 - `calls.py` finds a recorded call by its key.
 - `order.py` delivers results in their recorded order.
 - `output.py` suppresses the output that was already shown.

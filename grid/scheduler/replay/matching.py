@@ -446,7 +446,9 @@ class RecordMatcher:
             (max(lo, first), min(hi, end)) for lo, hi in equal if lo < end and first < hi
         )
         reuse = self._take(stage, [(entry.lo, entry) for entry in self._unused_in(record, parts)])
-        if stage not in self._called:
+        # Submitted calls keep their turns as in `segment`. But if the very first one differs, the
+        # script has probably diverged, and should not wait until the order is abandoned.
+        if stage not in self._called or first == 0:
             self._drop_turns(record, first, end)
         return reuse
 

@@ -145,6 +145,8 @@ def test_arrays() -> None:
         assert same([make(50), make(50)], [make(50), make(51)]) == ((0, 1),)
     array = numpy.arange(5)
     assert same([array], [array.astype("int32")]) == ()
+    own_dtype = array.astype(numpy.dtype(array.dtype, copy=True))
+    assert same([(array, array.copy())], [(array, own_dtype)]) == ((0, 1),)
 
 
 def test_ranges_of_the_same_items_count_from_the_first() -> None:

@@ -16,6 +16,7 @@ from grid.api.pickling import classes, paths
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.functions import dump_function, load_function
+from grid.api.pickling.pickler import cloud_dumps
 from grid.api.pickling.values import pickle_value
 
 SOURCE = """
@@ -153,3 +154,17 @@ def test_only_the_grids_own_pickles_hold_a_path_as_one_string(
     released = pickle.dumps([path, path], 5)
     monkeypatch.delitem(copyreg.dispatch_table, type(path))
     assert pickle_value([path, path], ClassTable()) == released
+
+
+@pytest.mark.parametrize("kind", [str, Path, "--data={}".format])
+def test_path_of_a_package_is_the_same_on_each_machine(
+    monkeypatch: pytest.MonkeyPatch, kind: Callable[[str], Any]
+) -> None:
+    monkeypatch.setattr(paths, "_packages", "")
+    monkeypatch.setattr(paths, "_searched", [])
+    pickles = set()
+    for prefix in ("/a/envs/1", "/another/envs/2"):
+        paths.set_packages(prefix)
+        pickles.add(cloud_dumps({"base": kind(f"{prefix}/lib/kit")}))
+    monkeypatch.setattr(sys, "prefix", "/third")
+    assert [pickle.loads(each) for each in pickles] == [{"base": kind("/third/lib/kit")}]
