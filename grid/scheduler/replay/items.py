@@ -88,6 +88,8 @@ def _read(data: bytes) -> tuple[list[_Item], int, bytes]:
                 f"a buffer ends at byte {offset + length}, but the segment has {len(view)} bytes"
             )
         areas.append(view[offset : offset + length])
+    if sum(map(len, areas)) > len(view):
+        raise NotItemsError(f"the segment's {buffers} buffers overlap")
     items: list[_Item] = []
     area = 0
     for length, count, own in CHUNK.iter_unpack(view[HEAD.size : tables]):
