@@ -7,7 +7,7 @@ import pytest
 from tests.e2e.grids import Grid
 from tests.e2e.training.test_changed_files import run_twice
 
-pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures", "order")]
 
 POOL = """
 def size(data, pair):
