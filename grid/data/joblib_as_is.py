@@ -72,6 +72,7 @@ class AsIsBackend(LokyBackend):  # type: ignore[misc]
                 raise StaysLocal("the script has changed a module that its processes import afresh")
             self._scan, self._checked = Scan(), 0
             self._scan.collect(self._initializer)
+            self._scan.collect_call(batch.items)
             calls = grid.Executor(None, *self._initializer, options=per_machine(self._size))
             self._run = _Run(calls, None, self.inner_max_num_threads)
         self._scan.collect(batch.items)

@@ -26,11 +26,12 @@ def postpone(initializer: Function, args: Args) -> None:
     _postponed[:] = [functools.partial(initializer, *args)]
 
 
-def run_locally(function: Function, args: Args, kwargs: Kwargs) -> Any:
+def run_locally(call: tuple[Any, Args, Kwargs]) -> Any:
     """Make a call in one of the pool's processes, after the postponed initializer."""
     if _postponed:
         _postponed[0]()
         _postponed.clear()
+    function, args, kwargs = call
     return function(*args, **kwargs)
 
 

@@ -27,7 +27,7 @@ from cloudpickle.cloudpickle import _extract_code_globals
 
 from grid.api.analysis.hidden_state import _writes_through
 from grid.api.analysis.kinds import is_cache_name
-from grid.api.errors import type_name
+from grid.api.errors import type_name, warn
 from grid.api.pickling import fingerprint, paths, reducers
 from grid.api.pickling.definitions import mentioned
 from grid.api.pickling.module_origin import is_user_code
@@ -53,7 +53,7 @@ class Scan:
 
     def collect(self, value: Any, write: Callable[[Any], object] = id) -> None:
         """Raises StaysLocal for a means of sharing, and whatever pickling the value raises."""
-        policy = fingerprint.Policy(self._reduce, cloudpickle.Pickler.dispatch_table)
+        policy = fingerprint.Policy(self.reduce, cloudpickle.Pickler.dispatch_table)
         fingerprint.dump(value, policy, write)
 
     def checksum(self, value: Any) -> bytes:
@@ -64,7 +64,17 @@ class Scan:
         )
         return digest.digest()
 
-    def _reduce(self, part: Any) -> Any:
+    def collect_call(self, call: Any) -> None:
+        """Do the same as `collect`, for a call that will be pickled more often than by its pool."""
+        if self.checksum(call) != self.checksum(call):
+            warn(
+                "pickling changes an argument of this pool, and the grid pickles it more often "
+                "than the pool would. If the results depend on that, omit --as-is",
+                about="pickling changes an argument",
+            )
+
+    def reduce(self, part: Any) -> Any:
+        """Return what is pickled for one object. Raises StaysLocal for a means of sharing."""
         kind = type(part)
         if part is list:
             return NotImplemented

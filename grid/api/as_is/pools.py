@@ -52,6 +52,7 @@ def _note_size(parameter: str, call: patches.Call) -> None:
 def _attach_router(pool: Any, context: Any, calls_max: int | None) -> Router | None:
     """Give a router to a pool whose processes have not started, unless it must stay local."""
     size, forks = getattr(pool, _SIZE, None), context.get_start_method() == "fork"
+    uses_dill = type(context).__module__.startswith("multiprocess.")
     try:
         if size == 1:
             raise StaysLocal("it has only one process")
@@ -59,7 +60,7 @@ def _attach_router(pool: Any, context: Any, calls_max: int | None) -> Router | N
             raise StaysLocal("it replaces its processes after a number of calls (maxtasksperchild)")
         if not forks and not type(context).__module__.startswith("multiprocessing."):
             raise StaysLocal(f"{type(context).__module__} starts its processes without a fork")
-        router = Router(size, pool._initializer, tuple(pool._initargs), forks)
+        router = Router(size, pool._initializer, tuple(pool._initargs), forks, uses_dill)
     except Exception as error:
         say_local(error)
         return None
@@ -125,13 +126,16 @@ class _Sender:
             return
         if not self._router.is_local:
             self._wait(partial(self._room.acquire, timeout=POLL_S))
-        if self._router.submit(call, self._ask, partial(self._deliver, job, index)) is None:
-            self._put_locally((job, index, in_workers.run_locally, call, {}))
+        run_locally = partial(self._start_locally, job, index)
+        self._router.submit(call, run_locally, self._ask, partial(self._deliver, job, index))
+
+    def _start_locally(self, job: int, index: int, function: Function, argument: Any) -> None:
+        self._put_locally((job, index, function, (argument,), {}))
 
     def _ask(self, function: Function, argument: Any) -> Any:
         result = self._module.ApplyResult(SimpleNamespace(_cache=self._waiting), None, None)
         try:
-            self._put_locally((result._job, 0, function, (argument,), {}))
+            self._start_locally(result._job, 0, function, argument)
         except Exception as error:
             result._set(0, (False, error))
         self._wait(partial(result._event.wait, POLL_S))
@@ -161,9 +165,8 @@ def _submit(standard: Function, pool: Any, function: Any, /, *args: Any, **kwarg
     router = getattr(pool, _ROUTER, None)
     if router is None or pool._shutdown_thread:
         return standard(pool, function, *args, **kwargs)
-    call = function, args, kwargs
-    future = router.submit(call, lambda *question: standard(pool, *question).result())
-    return future or standard(pool, in_workers.run_locally, *call)
+    start = partial(standard, pool)
+    return router.submit((function, args, kwargs), start, lambda *call: start(*call).result())
 
 
 def _shut_down(call: patches.Call) -> None:

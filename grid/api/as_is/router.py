@@ -17,7 +17,6 @@ import operator
 import sys
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final
 
@@ -26,10 +25,12 @@ import msgspec
 from grid.api.analysis.uses import uses_of
 from grid.api.as_is import in_workers, inherited
 from grid.api.as_is.inherited import Checksums, Scan, StaysLocal
-from grid.api.call_types import Args, Function, Kwargs
+from grid.api.as_is.pickled_call import CallPickler, PickledCall
+from grid.api.call_types import Args, Function
 from grid.api.calls import DEFAULT, Options, submit
 from grid.api.errors import GridError, tell
 from grid.api.executor import PREPARED_MAX, Executor
+from grid.api.pickling import paths
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.session.function_table import Fixed
 from grid.api.stages.futures import OnDone
@@ -69,7 +70,12 @@ class Router:
     """The way to the grid for one pool. Raises an exception if the initializer can't travel."""
 
     def __init__(
-        self, size: int | None, initializer: Function | None, initargs: Args, forks: bool
+        self,
+        size: int | None,
+        initializer: Function | None,
+        initargs: Args,
+        forks: bool,
+        uses_dill: bool,
     ) -> None:
         scan = Scan()
         scan.collect((initializer, initargs))
@@ -82,6 +88,7 @@ class Router:
         self.is_local = False
         self._number = next(_pools)
         self._forks = forks
+        self._uses_dill = uses_dill
         self._initialized = uses_of(initializer).bound
         """The variables that the initializer assigns, which a fresh process need not have."""
         self._functions: dict[str, tuple[dict[object, Any], Checksums, Fixed]] = {}
@@ -92,33 +99,41 @@ class Router:
 
     def submit(
         self,
-        call: tuple[Any, Args, Kwargs],
+        call: Any,
+        run_locally: Callable[[Function, Any], Any],
         ask_pool: Callable[..., Any],
         on_done: OnDone | None = None,
-    ) -> Future[Any] | None:
-        """Start a call on the grid, or return None if the pool must run it by itself.
+    ) -> Any:
+        """Start a call, which is (function, args, kwargs), and return its future.
 
-        `ask_pool(function, argument)` returns the result of a call in the pool's own processes.
-        Raises LostStateError.
+        If it stays local, return `run_locally(function, argument)`, which starts a call in the
+        pool's own processes. `ask_pool` does the same, but waits for the result. Raises
+        LostStateError.
         """
         with self._lock:
-            if self.is_local:
-                return None
             try:
-                function = self._function_for(call, ask_pool)
-                return self.executor._start(function, (call,), {}, on_done, may_raise=True)
-            except LostStateError:
+                if not self.is_local:
+                    scan, sent = Scan(), call
+                    if self._uses_dill:
+                        scan.collect_call(call)
+                    else:
+                        pickler = CallPickler()
+                        call = pickler.pickled(call)
+                        if pickler.obstacle is not None:
+                            raise pickler.obstacle
+                        scan.collect(pickler.code)
+                        sent = PickledCall(paths.relocatable(call.data))
+                    function = self._function_for(scan, call, ask_pool)
+                    return self.executor._start(function, (sent,), {}, on_done, may_raise=True)
+            except (LostStateError, InterruptedError):
                 raise
             # If the call is at fault, the pool itself will report that in its usual way.
             except Exception as error:
                 self.is_local = True
-                if not isinstance(error, InterruptedError):
-                    say_local(error)
-                return None
+                say_local(error)
+        return run_locally(in_workers.run_locally, call)
 
-    def _function_for(self, call: Any, ask_pool: Callable[..., Any]) -> Fixed:
-        scan = Scan()
-        scan.collect(call)
+    def _function_for(self, scan: Scan, call: Any, ask_pool: Callable[..., Any]) -> Fixed:
         given = (
             each for each in scan.code.values() if not str(each.__module__).startswith(_PLUMBING)
         )

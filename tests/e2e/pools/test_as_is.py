@@ -37,6 +37,11 @@ class Box:
         self.calls += 1
         return self.calls * n * self.scale * factor
 
+class Counter(Box):
+    def __getstate__(self):
+        self.calls += 1
+        return vars(self)
+
 def times(n):
     return n * factor + sum(table) + settings.OFFSET
 def doubled(function):
@@ -87,6 +92,13 @@ ON_GRID = {
     "decorators": """
         with Pool(2) as pool:
             print(pool.map(decorated, range(5)))""",
+    "pickling_that_counts": """
+        with Pool(2) as pool:
+            print(pool.map(through, [counter := Counter()] * 3), counter.calls)""",
+    "absolute_paths": """
+        with Pool(2) as pool:
+            path = os.path.abspath("settings.py")
+            print(pool.map(os.path.getsize, [path, __import__("pathlib").Path(path)] * 9))""",
     "initializer": """
         with Pool(2, keep, (7,)) as pool:
             print(pool.map(use_kept, range(5)))""",
