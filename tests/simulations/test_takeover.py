@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 from contextlib import suppress
+from functools import partial
 
 import pytest
 import trio
@@ -121,14 +122,19 @@ def disable(*hosts, step="workspace"):
 
 @pytest.mark.parametrize("step", ["workspace", "worker", "driver"])
 def test_the_only_replica_that_can_start_the_job_gets_it(step):
-    async def plot(story, laptop, *others):
-        disable(*others[:-1], step=step)
+    failures = []
+
+    async def plot(able, story, laptop, *others):
+        disable(*(host for host in others if host is not others[able]), step=step)
         assert (await story.detach())["can_close"]
         await laptop.kill()
-        assert await story.finishes(others[0]) == others[-1].name
-        assert any(host.failures for host in others)
+        assert await story.finishes(others[0]) == others[able].name
+        failures.extend(host.failures for host in others)
 
-    play(plot, 5)
+    # The first election may happen to choose the right machine, so two are tried.
+    for able in -1, -2:
+        play(partial(plot, able), 5)
+    assert any(failures)
 
 
 def test_a_job_waits_quietly_and_goes_on_when_the_laptop_returns():

@@ -40,7 +40,7 @@ class Box:
 class Counter(Box):
     def __getstate__(self):
         self.calls += 1
-        return vars(self)
+        return self.__dict__
 
 def times(n):
     return n * factor + sum(table) + settings.OFFSET
