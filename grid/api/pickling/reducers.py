@@ -369,14 +369,15 @@ def reduce_compiled(value: Any) -> Reduced | None:
     """
     if type(value).__module__ != "Boost.Python" or not callable(value):
         return None
+    name = value.__name__
     # In some versions, a function doesn't know its module or class.
     for _, module in sorted(sys.modules.items()):
         values = vars(module) if type(module) is types.ModuleType else {}
         if str(values.get("__file__")).endswith(".so"):
             classes = [each for each in values.values() if isinstance(each, type)]
             for owner in (module, *classes):
-                if getattr(owner, value.__name__, None) is value:
-                    return getattr, (owner, value.__name__)
+                if getattr(owner, name, None) is value:
+                    return getattr, (owner, name)
     return None
 
 
