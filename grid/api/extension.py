@@ -71,6 +71,7 @@ _HOMES = {
     "checksums": "grid.api.as_is.inherited",
     "per_machine": "grid.api.as_is.router",
     "say_local": "grid.api.as_is.router",
+    "calls_wait": "grid.api.pool_hints",
     "MODULES": "grid.api.settings.modules",
     # Warnings and errors use the same words as the rest of the grid, also for the sandbox's limits.
     "warn": "grid.api.errors",
@@ -118,6 +119,7 @@ if TYPE_CHECKING:
     from grid.api.pickling.paths import joined as joined
     from grid.api.pickling.pickler import CloudPickler as CloudPickler
     from grid.api.pickling.pickler import can_send as can_send
+    from grid.api.pool_hints import calls_wait as calls_wait
     from grid.api.refs import get_shared as get_shared
     from grid.api.remote_files import fs as fs
     from grid.api.remote_files.extents import External as External

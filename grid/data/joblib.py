@@ -27,7 +27,7 @@ import joblib
 from joblib.parallel import TASK_ERROR
 
 import grid
-from grid.api.extension import CloudPickler, current
+from grid.api.extension import CloudPickler, calls_wait, current
 from grid.api.extension import overridden as threads_overridden
 from grid.data.sharing import Sharing, load
 
@@ -197,6 +197,8 @@ class _Run:
         with self._lock:
             self._waiting.append((batch, callback))
             self._launch()
+        if self._waiting and self._limit:
+            calls_wait(self._limit)
 
     def close(self) -> None:
         """Cancel the remaining tasks and ask the callback thread to stop.

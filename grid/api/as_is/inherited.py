@@ -35,7 +35,9 @@ from grid.api.pickling.module_origin import is_user_code
 Checksums: TypeAlias = dict[tuple[str, str], bytes]
 """The checksums of variables, by their module and name."""
 
-LOCAL_NAMES: Final = frozenset({"current_process", "SharedMemory", "ShareableList"})
+LOCAL_NAMES: Final = frozenset(
+    {"current_process", "parent_process", "SharedMemory", "ShareableList"}
+)
 """Code that names one of these tells the pool's processes apart, or attaches to shared memory."""
 _SHARING_PACKAGES: Final = frozenset({"multiprocessing", "multiprocess", "mmap"})
 
@@ -147,7 +149,7 @@ def checksums(code: Iterable[Any]) -> Checksums:
     return found
 
 
-def of_libraries(names: list[tuple[str, str]]) -> Checksums:
+def check_library_variables(names: list[tuple[str, str]]) -> Checksums:
     """Return the checksums of these variables of libraries, which are imported if necessary."""
     return {
         (module, name): _of_library(getattr(importlib.import_module(module), name, None))
@@ -186,7 +188,7 @@ def _variables(thing: Any) -> Iterator[tuple[str, str, Any]]:
     if "globals" in names and is_user_code(home):
         local.add("globals()")
     if local:
-        raise StaysLocal(f"{thing.__name__} uses {min(local)}")
+        raise StaysLocal(f"the function {thing.__name__} uses {min(local)}")
     used = {name: values[name] for name in _extract_code_globals(thing.__code__) if name in values}
     yield from ((home, name, value) for name, value in used.items() if name[:2] != "__")
     if not is_user_code(home):

@@ -7,11 +7,15 @@ executor makes every call through `submit`.
 
 from __future__ import annotations
 
+import io
 import math
+import sys
 import threading
+import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
+from itertools import islice
 from types import ModuleType, SimpleNamespace
 from typing import Any, Final
 
@@ -20,6 +24,9 @@ from grid.api.as_is import in_workers
 from grid.api.as_is.inherited import StaysLocal
 from grid.api.as_is.router import Router, say_local
 from grid.api.call_types import Function
+from grid.api.errors import WorkerDied
+from grid.api.executor import Executor
+from grid.api.stages.submit_stage import GridFuture
 
 CHUNKS_MAX: Final = 256
 """The number of chunks in a map of plain values. The standard number suits one machine only."""
@@ -60,6 +67,8 @@ def _attach_router(pool: Any, context: Any, calls_max: int | None) -> Router | N
             raise StaysLocal("it replaces its processes after a number of calls (maxtasksperchild)")
         if not forks and not type(context).__module__.startswith("multiprocessing."):
             raise StaysLocal(f"{type(context).__module__} starts its processes without a fork")
+        if forks and _is_redirected(sys.stdout):
+            raise StaysLocal("its processes inherit a redirected sys.stdout")
         router = Router(size, pool._initializer, tuple(pool._initargs), forks, uses_dill)
     except Exception as error:
         say_local(error)
@@ -68,6 +77,11 @@ def _attach_router(pool: Any, context: Any, calls_max: int | None) -> Router | N
         pool._initializer, pool._initargs = in_workers.postpone, (pool._initializer, pool._initargs)
     setattr(pool, _ROUTER, router)
     return router
+
+
+def _is_redirected(stream: Any) -> bool:
+    is_file = isinstance(stream, io.TextIOWrapper) and getattr(stream, "name", None) != 1
+    return is_file or isinstance(stream, io.StringIO)
 
 
 # ---- Pool ----
@@ -163,10 +177,47 @@ def _submit(standard: Function, pool: Any, function: Any, /, *args: Any, **kwarg
             setattr(pool, _ROUTER, None)
             _attach_router(pool, pool._mp_context, pool._max_tasks_per_child)
     router = getattr(pool, _ROUTER, None)
-    if router is None or pool._shutdown_thread:
+    if router is None or pool._shutdown_thread or pool._broken:
         return standard(pool, function, *args, **kwargs)
     start = partial(standard, pool)
-    return router.submit((function, args, kwargs), start, lambda *call: start(*call).result())
+    is_first = pool._executor_manager_thread is None
+    future = router.submit((function, args, kwargs), start, lambda *call: start(*call).result())
+    if isinstance(future, GridFuture):
+        vars(future).update(executor=router.executor, size=pool._max_workers)
+        future.__class__ = _ExecutorFuture
+        if is_first:
+            watched = pool._executor_manager_thread, weakref.ref(pool), router
+            threading.Thread(target=_end_if_broken, args=watched, daemon=True).start()
+    return future
+
+
+def _end_if_broken(manager: threading.Thread, pool: Callable[[], Any], router: Router) -> None:
+    """Cancel an executor's calls if the script kills its processes, to end a stuck call."""
+    manager.join()
+    if getattr(pool(), "_broken", False):
+        router.executor._abort(wait=False)
+
+
+class _ExecutorFuture(GridFuture):
+    """A future of the grid that is cancelled and fails like those of `ProcessPoolExecutor`."""
+
+    executor: Executor
+    size: int
+
+    def running(self) -> bool:
+        """Return True for the oldest unfinished calls, which the standard executor would run."""
+        with self.executor._lock:
+            return id(self) in islice(self.executor._futures, self.size)
+
+    def cancel(self) -> bool:
+        return not self.running() and super().cancel()
+
+    def load(self) -> BaseException | None:
+        if isinstance(error := super().load(), WorkerDied):
+            from concurrent.futures.process import BrokenProcessPool
+
+            self._exception = BrokenProcessPool(str(error))
+        return self._exception
 
 
 def _shut_down(call: patches.Call) -> None:

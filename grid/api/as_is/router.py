@@ -33,6 +33,7 @@ from grid.api.executor import PREPARED_MAX, Executor
 from grid.api.pickling import paths
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.session.function_table import Fixed
+from grid.api.settings.process import PROCESS
 from grid.api.stages.futures import OnDone
 
 REASONS_MAX: Final = 10
@@ -88,6 +89,8 @@ class Router:
         self.is_local = False
         self._number = next(_pools)
         self._forks = forks
+        settings = PROCESS.capture()
+        self._settings = {} if settings is None else {PROCESS.name: settings}
         self._uses_dill = uses_dill
         self._initialized = uses_of(initializer).bound
         """The variables that the initializer assigns, which a fresh process need not have."""
@@ -159,6 +162,7 @@ class Router:
         function = Fixed(in_workers.run_on_grid, self._number, inherited_state, carried, prepared)
         vars(function).update(__name__=name, __qualname__=name)
         function.pool = self.executor._number
+        function.settings = self._settings
         function.check = partial(self._check_script, things, expected)
         if len(self._functions) >= PREPARED_MAX:
             self._functions.clear()
@@ -179,7 +183,7 @@ class Router:
         """Raise StaysLocal unless the grid's workers have the libraries' `expected` variables."""
         names = sorted(key for key in expected if not is_user_code(key[0]))
         if any(_confirmed.get(key) != expected[key] for key in names):
-            _confirmed.update(submit(inherited.of_libraries, names).result())
+            _confirmed.update(submit(inherited.check_library_variables, names).result())
         for key in names:
             if _confirmed[key] != expected[key]:
                 raise StaysLocal(f"its calls use {'.'.join(key)}, which differs on other machines")

@@ -30,6 +30,7 @@ from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, dump_function, unwrap, wrap
 from grid.api.pickling.main_module import Script
 from grid.api.session import initializers, process_state
+from grid.api.settings.process import PROCESS
 from grid.ipc import file_use, wire
 from grid.ipc.phrases import format_size
 
@@ -121,6 +122,9 @@ class Functions:
         states = {**process_state.capture()}
         if check is None:
             states |= lost_updates.watched(function, given, is_direct, is_fixed, uses)
+        else:
+            states.pop(PROCESS.name, None)
+            states |= function.settings  # type: ignore[attr-defined]
         if pool:
             states[initializers.FRESH] = pool
         if type(function) is Fixed and function.pool:
@@ -173,12 +177,14 @@ class Fixed(functools.partial[Any]):
 
     pool: tuple[int, ...] = ()
     """The key of its pool's initializer, if there is one."""
-    __slots__ = ("check",)
+    __slots__ = ("check", "settings")
     check: Callable[[], None] | None
     """For `--as-is`, a function that raises an error if what was just pickled must not be sent.
     Such tasks do what they would in the standard pool, so they are neither watched nor reseeded.
     The attribute is a slot, which keeps it out of the pickle.
     """
+    settings: States
+    """With `check`, the process's settings as the thread that made the pool had them."""
 
     def __reduce__(self) -> Reduced:
         return functools.partial, *super().__reduce__()[1:]

@@ -18,7 +18,7 @@ def clip(n):
     return min(n, LIMIT)
 """
 HEAD = """
-import multiprocessing as mp, os, random, sys
+import contextlib, decimal, io, multiprocessing as mp, os, random, sys
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from functools import cache, partial, wraps
 import numpy, settings
@@ -69,7 +69,7 @@ def draw():
 def is_main(_):
     return mp.current_process().name == "MainProcess"
 def place(_):
-    return "grid" if mp.parent_process() is None else "local"
+    return "grid" if mp.process._parent_process is None else "local"
 def places(pool):
     print("place", case, *{*pool.map(place, range(4))}, file=sys.stderr)
 def attempt(function, *args):
@@ -99,6 +99,11 @@ ON_GRID = {
         with Pool(2) as pool:
             path = os.path.abspath("settings.py")
             print(pool.map(os.path.getsize, [path, __import__("pathlib").Path(path)] * 9))""",
+    "settings_at_the_fork": """
+        decimal.getcontext().prec = 4
+        with Pool(2) as pool:
+            decimal.getcontext().prec = 9
+            print(pool.map(invert, [decimal.Decimal(3)]))""",
     "initializer": """
         with Pool(2, keep, (7,)) as pool:
             print(pool.map(use_kept, range(5)))""",
@@ -157,6 +162,9 @@ LOCAL = {
         exec("TABLE = 'abc'", vars(library))
         with Pool(2) as pool:
             print(pool.map(library.look_up, range(3)))""",
+    "redirected_output": """
+        with contextlib.redirect_stdout(io.StringIO()), Pool(2) as pool:
+            pool.map(print, range(3))""",
     "lambda": """
         with Pool(2) as pool:
             print(attempt(pool.map, lambda n: n, range(3)))""",
@@ -215,6 +223,16 @@ with Executor(2) as pool:
 print([each.done() for each in futures], attempt(pool.submit, times, 1))
 with Executor(2, initializer=invert, initargs=(0,)) as pool:
     print(attempt(pool.submit(times, 1).result))
+with Executor(2) as pool:
+    print(attempt(pool.submit(os._exit, 1).result))
+with Executor(2) as pool:
+    stuck = pool.submit(time.sleep, 10_000)
+    while not stuck.running():
+        time.sleep(0.01)
+    print(stuck.cancel())
+    for process in [*pool._processes.values()]:
+        process.kill()
+    print(attempt(stuck.result) is not None)
 pool = Pool(2)
 pool.apply_async(time.sleep, (10_000,))
 print(pool.apply(times, (1,)))
