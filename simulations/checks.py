@@ -14,6 +14,7 @@ simulated command that watches a job. A serial run is a run of the same script w
 
 from __future__ import annotations
 
+import re
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -122,6 +123,9 @@ class Checks:
         )
         if job.expected.any_order if fd == 1 else has_notes:
             return
+        if fd == 2:
+            # A restarted script ends with a line about the results that were lost with a machine.
+            data = re.sub(rb"grid: [\d,]+ finished calls? ran again when .*\n\Z", b"", data)
         if wanted[at : at + len(data)] != data:
             self._scene.violation(
                 f"{who} shows {data!r} at byte {at} of job {job.number}'s fd {fd}, which no serial run prints"
