@@ -23,7 +23,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default")]
 
 NAME = "test._test_multiprocessing"
 EXPECTED = {
-    "test_make_pool": "private: it counts the processes in `_pool`",
     "test_pool_worker_lifetime": "private: it reads `_pool`, and calls `_repopulate_pool`",
     "test_resource_warning": "private: it assigns `_state`",
     "test_unpickleable_result": "its result is a lambda, which the grid can send",
