@@ -145,11 +145,21 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
         return count
 
 
-class _Configured(GridBackend):
+class _RunOwner:
+    """The part of a backend that ends its `_Run` when joblib ends the invocation."""
+
+    _run: _Run | None = None
+
+    def stop_call(self) -> None:
+        run, self._run = self._run, None
+        if run is not None:
+            run.close()
+
+
+class _Configured(_RunOwner, GridBackend):
     """The private backend of one `Parallel` object. `limit` caps its concurrent calls."""
 
     limit: int | None = None
-    _run: _Run | None = None
 
     def start_call(self) -> None:
         self._run = _Run(self._calls, self.limit, self.inner_max_num_threads)
@@ -160,11 +170,6 @@ class _Configured(GridBackend):
 
     def retrieve_result_callback(self, out: Future[Any]) -> Any:
         return out.result()
-
-    def stop_call(self) -> None:
-        run, self._run = self._run, None
-        if run is not None:
-            run.close()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
         self.stop_call()

@@ -24,13 +24,12 @@ from grid.api.extension import (
     per_machine,
     say_local,
 )
-from grid.data.joblib import AHEAD_CALLS, Callback, _Run
+from grid.data.joblib import AHEAD_CALLS, Callback, _Run, _RunOwner
 
 
-class AsIsBackend(LokyBackend):  # type: ignore[misc]
+class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
     """joblib's default backend, which starts its own processes only for calls that stay local."""
 
-    _run: _Run | None = None
     _is_local = False
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **given: Any) -> int:
@@ -46,8 +45,13 @@ class AsIsBackend(LokyBackend):  # type: ignore[misc]
         return count
 
     def compute_batch_size(self) -> int:
-        """Return 1 on the grid, since a restarted script must make the same calls again."""
-        return super().compute_batch_size() if self._is_local else 1
+        """Return 1 on the grid, since a restarted script must make the same calls again.
+
+        Local calls get joblib's own batches only with the user's own `pre_dispatch`. Ours is so
+        large that growing batches would read far too much of the input ahead.
+        """
+        is_standard = self._is_local and self.parallel.pre_dispatch != AHEAD_CALLS
+        return super().compute_batch_size() if is_standard else 1
 
     def submit(self, func: Any, callback: Callback = None) -> Future[Any] | None:
         if not self._is_local:
@@ -70,21 +74,16 @@ class AsIsBackend(LokyBackend):  # type: ignore[misc]
                 raise StaysLocal("its calls share arrays through mmap_mode")
             if MODULES.capture() is not None:
                 raise StaysLocal("the script has changed a module that its processes import afresh")
-            self._scan, self._checked = Scan(), 0
+            self._scan, self._checked = Scan(), -1
             self._scan.collect(self._initializer)
-            self._scan.collect_call(batch.items)
             calls = grid.Executor(None, *self._initializer, options=per_machine(self._size))
             self._run = _Run(calls, None, self.inner_max_num_threads)
         self._scan.collect(batch.items)
         if len(self._scan.code) > self._checked:
             self._checked = len(self._scan.code)
+            self._scan.collect_call(batch.items)
             checksums(self._scan.code.values())
         self._run.add(batch, callback)
-
-    def stop_call(self) -> None:
-        run, self._run = self._run, None
-        if run is not None:
-            run.close()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
         self.stop_call()

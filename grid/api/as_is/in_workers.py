@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import pickle
 import sys
 from concurrent.futures import BrokenExecutor
 from typing import Any, Final
@@ -13,17 +14,24 @@ from grid.api.call_types import Args, Function, Kwargs
 
 POOLS_MAX: Final = 64
 """The number of pools for which a worker keeps the states of the random generators."""
-GENERATORS: Final = {"random": ("getstate", "setstate"), "numpy.random": ("get_state", "set_state")}
+GENERATORS: Final = {
+    "random": ("getstate", "setstate"),
+    "numpy.random": ("get_state", "set_state"),
+    "torch": ("get_rng_state", "set_rng_state"),
+}
 """The modules with a global random generator, and their functions that read and set its state."""
 
 # ---- in the pool's own processes ----
 
 _postponed: list[functools.partial[Any]] = []
+_barrier: Any = None
 
 
-def postpone(initializer: Function, args: Args) -> None:
+def postpone(initializer: Function | None, args: Args, barrier: Any) -> None:
     """Stand in for a pool's initializer, which must not run in a process that gets no call."""
-    _postponed[:] = [functools.partial(initializer, *args)]
+    global _barrier
+    _barrier = barrier
+    _postponed[:] = [] if initializer is None else [functools.partial(initializer, *args)]
 
 
 def run_locally(call: tuple[Any, Args, Kwargs]) -> Any:
@@ -35,39 +43,52 @@ def run_locally(call: tuple[Any, Args, Kwargs]) -> Any:
     return function(*args, **kwargs)
 
 
-def describe(call: Any) -> tuple[inherited.Checksums, Any]:
-    """Return what a call would take from this process, and the state of numpy's generator."""
+def describe(call: Any) -> inherited.Checksums:
+    """Return what a call would take from this process."""
     scan = inherited.Scan()
     scan.collect((_postponed, call))
-    return inherited.checksums(scan.code.values()), _state("numpy.random")
+    return inherited.checksums(scan.code.values())
+
+
+def generator_states(call: Any) -> dict[str, bytes]:
+    """Return the generators' states, now that unpickling `call` has imported its modules.
+
+    A pool with a barrier is asked twice, and the barrier makes two different processes answer.
+    """
+    if _barrier is not None:
+        _barrier.wait()
+    return {name: state for name in GENERATORS if (state := _state(name))}
 
 
 # ---- in the grid's workers ----
 
 
 def run_on_grid(
-    pool: int, numpy_state: Any, code: list[Any], prepared: Function, call: tuple[Any, Args, Kwargs]
+    pool: int,
+    initial_states: dict[str, bytes],
+    code: list[Any],
+    prepared: Function,
+    call: tuple[Any, Args, Kwargs],
 ) -> Any:
     """Make a call of the pool with this number. `prepared` makes it after the initializer.
 
     `code` only carries the functions and classes that calls name, with their variables.
 
     The grid reseeds the random generators before each task. In a standard pool, a generator that
-    was inherited or that the initializer has seeded goes on from call to call, and so it does here.
+    was inherited or seeded at the start goes on from call to call, and so it does here.
     """
     states = _generators_of(pool)
     is_first = not states
     if is_first:
-        states.update({"random": None, "numpy.random": numpy_state})
-    for name, state in states.items():
-        if state is not None:
-            getattr(importlib.import_module(name), GENERATORS[name][1])(state)
-    kept = [name for name, state in states.items() if state is not None]
+        states.update(dict.fromkeys(GENERATORS, b"") | initial_states)
+    kept = [name for name, state in states.items() if state]
+    for name in kept:
+        _restore(name, states[name])
     try:
         if is_first:
-            before = {name: repr(_state(name)) for name in GENERATORS}
+            before = {name: _state(name) for name in GENERATORS}
             prepared(int)
-            kept += [name for name in GENERATORS if repr(_state(name)) != before[name]]
+            kept += [name for name in GENERATORS if _state(name) != before[name]]
         function, args, kwargs = call
         return prepared(functools.partial(function, *args, **kwargs))
     except BrokenExecutor as error:
@@ -88,5 +109,14 @@ def _generators_of(pool: int) -> dict[str, Any]:
     return {}
 
 
-def _state(name: str) -> Any:
-    return getattr(sys.modules.get(name), GENERATORS[name][0], lambda: None)()
+def _state(name: str) -> bytes:
+    """Return a generator's state in a form that can be compared, or b"" if it isn't imported."""
+    read = getattr(sys.modules.get(name), GENERATORS[name][0], None)
+    if read is None:
+        return b""
+    return pickle.dumps(read().tolist() if name == "torch" else read())
+
+
+def _restore(name: str, data: bytes) -> None:
+    module, state = importlib.import_module(name), pickle.loads(data)
+    getattr(module, GENERATORS[name][1])(module.ByteTensor(state) if name == "torch" else state)

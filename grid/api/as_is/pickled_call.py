@@ -43,6 +43,12 @@ class CallPickler(ForkingPickler):
         self.dump(call)
         return PickledCall(self._file.getvalue())
 
+    def code_to_send(self) -> list[Any]:
+        """Return the call's functions and classes. Raises StaysLocal if it can't travel."""
+        if self.obstacle is not None:
+            raise self.obstacle
+        return self.code
+
     def reducer_override(self, part: Any) -> Any:
         try:
             Scan().reduce(part)

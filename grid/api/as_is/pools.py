@@ -22,7 +22,7 @@ from typing import Any, Final
 from grid.api import as_is, patches
 from grid.api.as_is import in_workers
 from grid.api.as_is.inherited import StaysLocal
-from grid.api.as_is.router import Router, say_local
+from grid.api.as_is.router import LostStateError, Router, say_local
 from grid.api.call_types import Function
 from grid.api.errors import WorkerDied
 from grid.api.executor import Executor
@@ -56,12 +56,12 @@ def _note_size(parameter: str, call: patches.Call) -> None:
     setattr(call.args[0], _SIZE, call.argument(1, parameter))
 
 
-def _attach_router(pool: Any, context: Any, calls_max: int | None) -> Router | None:
+def _attach_router(pool: Any, context: Any, processes: int, calls_max: int | None) -> Router | None:
     """Give a router to a pool whose processes have not started, unless it must stay local."""
     size, forks = getattr(pool, _SIZE, None), context.get_start_method() == "fork"
     uses_dill = type(context).__module__.startswith("multiprocess.")
     try:
-        if size == 1:
+        if size == 1 or (processes == 1 and not forks):
             raise StaysLocal("it has only one process")
         if calls_max is not None:
             raise StaysLocal("it replaces its processes after a number of calls (maxtasksperchild)")
@@ -70,11 +70,12 @@ def _attach_router(pool: Any, context: Any, calls_max: int | None) -> Router | N
         if forks and _is_redirected(sys.stdout):
             raise StaysLocal("its processes inherit a redirected sys.stdout")
         router = Router(size, pool._initializer, tuple(pool._initargs), forks, uses_dill)
+        barrier = None if forks else context.Barrier(2)
     except Exception as error:
         say_local(error)
         return None
-    if pool._initializer is not None:
-        pool._initializer, pool._initargs = in_workers.postpone, (pool._initializer, pool._initargs)
+    pool._initargs = pool._initializer, pool._initargs, barrier
+    pool._initializer = in_workers.postpone
     setattr(pool, _ROUTER, router)
     return router
 
@@ -93,7 +94,7 @@ def _divert(module: Any, call: patches.Call) -> None:
         return
     if type(pool)._setup_queues is not module.Pool._setup_queues:
         say_local(f"{type(pool).__name__} has its own way of sending calls")
-    elif router := _attach_router(pool, pool._ctx, pool._maxtasksperchild):
+    elif router := _attach_router(pool, pool._ctx, pool._processes, pool._maxtasksperchild):
         pool._quick_put = _Sender(module, router, pool._cache, pool._quick_put).put
 
 
@@ -130,7 +131,7 @@ class _Sender:
     def put(self, task: tuple[Any, ...] | None) -> None:
         """Send a task. The pool sends None when all its calls have ended, or are unwanted."""
         if task is None:
-            self._router.executor._abort(wait=False)
+            self._router.terminate()
             self._put_locally(None)
             return
         job, index, call = task[0], task[1], task[2:]
@@ -141,17 +142,24 @@ class _Sender:
         if not self._router.is_local:
             self._wait(partial(self._room.acquire, timeout=POLL_S))
         run_locally = partial(self._start_locally, job, index)
-        self._router.submit(call, run_locally, self._ask, partial(self._deliver, job, index))
+        try:
+            self._router.submit(call, run_locally, self._ask, partial(self._deliver, job, index))
+        except LostStateError:
+            self._room.release()
+            raise
 
     def _start_locally(self, job: int, index: int, function: Function, argument: Any) -> None:
         self._put_locally((job, index, function, (argument,), {}))
 
-    def _ask(self, function: Function, argument: Any) -> Any:
+    def _ask(self, function: Function, argument: Any) -> Callable[[], Any]:
         result = self._module.ApplyResult(SimpleNamespace(_cache=self._waiting), None, None)
         try:
             self._start_locally(result._job, 0, function, argument)
         except Exception as error:
             result._set(0, (False, error))
+        return partial(self._answer, result)
+
+    def _answer(self, result: Any) -> Any:
         self._wait(partial(result._event.wait, POLL_S))
         return result.get()
 
@@ -175,13 +183,13 @@ def _submit(standard: Function, pool: Any, function: Any, /, *args: Any, **kwarg
         # An executor starts its processes at its first call.
         if not hasattr(pool, _ROUTER) and as_is.is_active():
             setattr(pool, _ROUTER, None)
-            _attach_router(pool, pool._mp_context, pool._max_tasks_per_child)
+            _attach_router(pool, pool._mp_context, pool._max_workers, pool._max_tasks_per_child)
     router = getattr(pool, _ROUTER, None)
     if router is None or pool._shutdown_thread or pool._broken:
         return standard(pool, function, *args, **kwargs)
     start = partial(standard, pool)
     is_first = pool._executor_manager_thread is None
-    future = router.submit((function, args, kwargs), start, lambda *call: start(*call).result())
+    future = router.submit((function, args, kwargs), start, lambda *call: start(*call).result)
     if isinstance(future, GridFuture):
         vars(future).update(executor=router.executor, size=pool._max_workers)
         future.__class__ = _ExecutorFuture
@@ -195,7 +203,7 @@ def _end_if_broken(manager: threading.Thread, pool: Callable[[], Any], router: R
     """Cancel an executor's calls if the script kills its processes, to end a stuck call."""
     manager.join()
     if getattr(pool(), "_broken", False):
-        router.executor._abort(wait=False)
+        router.terminate()
 
 
 class _ExecutorFuture(GridFuture):

@@ -32,7 +32,7 @@ from grid.api.errors import GridError, tell
 from grid.api.executor import PREPARED_MAX, Executor
 from grid.api.pickling import paths
 from grid.api.pickling.module_origin import is_user_code
-from grid.api.session.function_table import Fixed
+from grid.api.session.function_table import Fixed, StandardPool
 from grid.api.settings.process import PROCESS
 from grid.api.stages.futures import OnDone
 
@@ -40,6 +40,9 @@ REASONS_MAX: Final = 10
 """The number of different reasons for local pools that one job prints."""
 _PLUMBING: Final = ("multiprocess", "concurrent.", "copyreg", "pathos.")
 """The beginnings of the modules whose functions merely wrap the one that a pool was given."""
+
+AskPool = Callable[[Function, Any], Callable[[], Any]]
+"""Starts `function(argument)` in a pool's own processes, and returns what waits for the result."""
 
 _pools = itertools.count()
 _told: set[str] = set()
@@ -52,9 +55,14 @@ def say_local(reason: Exception | str) -> None:
     if not isinstance(reason, StaysLocal | str):
         reason = f"its calls can't be sent ({type(reason).__name__}: {reason})"
     line = str(reason).partition("\n")[0]
-    if line not in _told and len(_told) < REASONS_MAX:
+    if len(_told) < REASONS_MAX:
+        _tell_once(f"a process pool stays local, on one machine, because {line}")
+
+
+def _tell_once(line: str) -> None:
+    if line not in _told:
         _told.add(line)
-        tell(f"a process pool stays local, on one machine, because {line}")
+        tell(line)
 
 
 def per_machine(size: int | None) -> Options:
@@ -98,36 +106,36 @@ class Router:
         """By the name of a function: its calls' code so far, what that uses, and their carrier."""
         self._assigned: set[str] = set()
         """The variables that the calls on the grid may have assigned in their workers."""
+        self._states: dict[str, bytes] | None = None
+        """The random generators' states with which all of the pool's processes begin."""
         self._lock = threading.RLock()
 
     def submit(
         self,
         call: Any,
         run_locally: Callable[[Function, Any], Any],
-        ask_pool: Callable[..., Any],
+        ask_pool: AskPool,
         on_done: OnDone | None = None,
     ) -> Any:
         """Start a call, which is (function, args, kwargs), and return its future.
 
         If it stays local, return `run_locally(function, argument)`, which starts a call in the
-        pool's own processes. `ask_pool` does the same, but waits for the result. Raises
-        LostStateError.
+        pool's own processes. Raises LostStateError.
         """
         with self._lock:
+            if self.is_local:
+                return run_locally(in_workers.run_locally, call)
             try:
-                if not self.is_local:
-                    scan, sent = Scan(), call
-                    if self._uses_dill:
-                        scan.collect_call(call)
-                    else:
-                        pickler = CallPickler()
-                        call = pickler.pickled(call)
-                        if pickler.obstacle is not None:
-                            raise pickler.obstacle
-                        scan.collect(pickler.code)
-                        sent = PickledCall(paths.relocatable(call.data))
-                    function = self._function_for(scan, call, ask_pool)
-                    return self.executor._start(function, (sent,), {}, on_done, may_raise=True)
+                scan, sent = Scan(), call
+                if self._uses_dill:
+                    scan.collect_call(call)
+                else:
+                    pickler = CallPickler()
+                    call = pickler.pickled(call)
+                    scan.collect(pickler.code_to_send())
+                    sent = PickledCall(paths.relocatable(call.data))
+                function = self._function_for(scan, call, ask_pool)
+                return self.executor._start(function, (sent,), {}, on_done, may_raise=True)
             except (LostStateError, InterruptedError):
                 raise
             # If the call is at fault, the pool itself will report that in its usual way.
@@ -136,7 +144,27 @@ class Router:
                 say_local(error)
         return run_locally(in_workers.run_locally, call)
 
-    def _function_for(self, scan: Scan, call: Any, ask_pool: Callable[..., Any]) -> Fixed:
+    def terminate(self) -> None:
+        """Cancel the calls on the grid, and say so, since a local process would leave its files."""
+        if self.executor._abort(wait=False):
+            _tell_once(
+                "a pool was terminated with unfinished calls. The grid keeps no file that those "
+                "calls have written: if you need such files, wait for the calls or omit --as-is"
+            )
+
+    def _initial_states(self, call: Any, ask_pool: AskPool) -> dict[str, bytes]:
+        """Return the states of the generators that begin alike in all of the pool's processes.
+
+        A fork copies every generator but `random`, which Python reseeds. Without a fork, a module
+        may seed one while it is imported. Only a comparison of two processes shows that.
+        """
+        first = ask_pool(in_workers.generator_states, call)
+        if self._forks:
+            return {name: state for name, state in first().items() if name != "random"}
+        second = ask_pool(in_workers.generator_states, call)
+        return dict(first().items() & second().items())
+
+    def _function_for(self, scan: Scan, call: Any, ask_pool: AskPool) -> Fixed:
         given = (
             each for each in scan.code.values() if not str(each.__module__).startswith(_PLUMBING)
         )
@@ -146,8 +174,9 @@ class Router:
             return function
         code = code | scan.code
         things = [*code.values()]
-        found, numpy_state = ask_pool(in_workers.describe, call)
-        expected = expected | found
+        if self._states is None:
+            self._states = self._initial_states(call, ask_pool)
+        expected = expected | ask_pool(in_workers.describe, call)()
         assigned = {variable for each in things for variable in uses_of(each).bound}
         if lost := {variable for _, variable in expected} & self._assigned - assigned:
             raise LostStateError(
@@ -158,12 +187,11 @@ class Router:
         self._check_libraries(expected)
         prepared = self.executor._prepare(operator.call)
         carried = [each for each in things if each.__module__ == "__main__"]
-        inherited_state = numpy_state if self._forks else None
-        function = Fixed(in_workers.run_on_grid, self._number, inherited_state, carried, prepared)
+        function = Fixed(in_workers.run_on_grid, self._number, self._states, carried, prepared)
         vars(function).update(__name__=name, __qualname__=name)
         function.pool = self.executor._number
-        function.settings = self._settings
-        function.check = partial(self._check_script, things, expected)
+        check = partial(self._check_script, things, expected)
+        function.standard_pool = StandardPool(check, self._settings)
         if len(self._functions) >= PREPARED_MAX:
             self._functions.clear()
         self._functions[name] = code, expected, function

@@ -118,20 +118,20 @@ class Functions:
         """
         uses, is_fixed = uses_of(function), type(function) is Fixed
         is_direct = _is_direct_call()
-        check = getattr(function, "check", None) if is_fixed else None
+        standard = getattr(function, "standard_pool", None) if is_fixed else None
         states = {**process_state.capture()}
-        if check is None:
+        if standard is None:
             states |= lost_updates.watched(function, given, is_direct, is_fixed, uses)
         else:
             states.pop(PROCESS.name, None)
-            states |= function.settings  # type: ignore[attr-defined]
+            states |= standard.settings
         if pool:
             states[initializers.FRESH] = pool
         if type(function) is Fixed and function.pool:
             states[initializers.POOL] = function.pool
         data = pickled = dump_function(function, states)
-        if check is not None:
-            check()
+        if standard is not None:
+            standard.check()
         refs: BlobNames = ()
         name = function_name(function)
         own_files, tail = None, b""
@@ -168,6 +168,15 @@ class Functions:
         return Defined(lease, refs, script, blobs, described, is_direct, key, files)
 
 
+class StandardPool(NamedTuple):
+    """The conditions under which the calls of a standard pool run on the grid, with `--as-is`."""
+
+    check: Callable[[], None]
+    """Raises an error if the script's variables differ from those of the pool's processes."""
+    settings: States
+    """The settings of the process at the time when the pool was made."""
+
+
 class Fixed(functools.partial[Any]):
     """A function of `grid.Pool`, whose caller expects tasks to work on copies.
 
@@ -177,14 +186,9 @@ class Fixed(functools.partial[Any]):
 
     pool: tuple[int, ...] = ()
     """The key of its pool's initializer, if there is one."""
-    __slots__ = ("check", "settings")
-    check: Callable[[], None] | None
-    """For `--as-is`, a function that raises an error if what was just pickled must not be sent.
-    Such tasks do what they would in the standard pool, so they are neither watched nor reseeded.
-    The attribute is a slot, which keeps it out of the pickle.
-    """
-    settings: States
-    """With `check`, the process's settings as the thread that made the pool had them."""
+    __slots__ = ("standard_pool",)
+    standard_pool: StandardPool
+    """This is set only with `--as-is`. It is a slot, which keeps it out of the pickle."""
 
     def __reduce__(self) -> Reduced:
         return functools.partial, *super().__reduce__()[1:]

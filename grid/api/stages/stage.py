@@ -107,8 +107,8 @@ class Stage(open_stages.Stage):
         self.over = False
         """True once the stage has finished, failed or been cancelled."""
         self.classes = ClassTable(defined.script, capture)
-        if type(function) is Fixed and (check := getattr(function, "check", None)):
-            self.classes = CheckedTable(check, defined.script, capture)
+        if type(function) is Fixed and hasattr(function, "standard_pool"):
+            self.classes = CheckedTable(function.standard_pool.check, defined.script, capture)
         self.classes.joins_arrays = defined.is_direct
         self._lock = RLock()
         self.changed = Condition()

@@ -190,6 +190,7 @@ def test_each_pool_gives_the_standard_results_in_the_right_place(three):
     assert (done.status, done.out) == (0, plain), done.err
     expected = dict.fromkeys(ON_GRID, "grid") | dict.fromkeys(LOCAL, "local")
     assert dict(re.findall(r"^place (\w+) (.*)", done.err, re.MULTILINE)) == expected, done.err
+    assert "was terminated" not in done.err
     assert "stays local, on one machine, because its calls share a multiprocessing." in done.err
 
 
@@ -238,6 +239,7 @@ pool.apply_async(time.sleep, (10_000,))
 print(pool.apply(times, (1,)))
 """,
     )
+    assert done.err.count("a pool was terminated with unfinished calls") == 1
     assert (done.status, done.out) == (0, plain), done.err
 
 
@@ -272,8 +274,29 @@ def test_call_that_needs_what_earlier_calls_have_assigned_is_refused(three):
 kept = 0
 with Pool(2) as pool:
     pool.map(keep, [5] * 8)
+    attempt(pool.map, use_kept, range(2100), 1)
     print(pool.map(use_kept, [1]))
 """,
     )
     assert (done.status, done.out) == (1, "")
     assert "use_kept reads kept, which earlier calls of its pool have assigned" in done.err
+
+
+def test_seed_at_the_top_level_holds_in_spawned_processes(three):
+    name = three[0].script("""
+import multiprocessing, os, random, numpy.random
+from concurrent.futures import ProcessPoolExecutor
+random.seed(1)
+def draw(_=None):
+    return random.random(), numpy.random.random()
+if __name__ == "__main__":
+    random.seed(2)
+    context = multiprocessing.get_context("spawn")
+    with context.Pool(2) as pool:
+        print(pool.apply(draw)[0], len({unseeded for _, unseeded in pool.map(draw, range(200))}))
+    with ProcessPoolExecutor(2, context) as pool:
+        print(pool.submit(draw).result()[0])
+""")
+    done, first = three[0]("submit", "--as-is", name), random.Random(1).random()
+    assert (done.status, done.out) == (0, f"{first} 200\n{first}\n"), done.err
+    assert "stays local" not in done.err

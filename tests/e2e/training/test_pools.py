@@ -113,13 +113,15 @@ if __name__ == "__main__":
 
 def test_global_that_holds_the_pool_travels_and_waiting_calls_get_one_hint(three) -> None:
     done = three[0].job("""
-import types, grid
+import time, types, grid
 kit = types.SimpleNamespace(factor=2)
 def score(n):
     return kit.factor * n
 with grid.Pool(2) as pool:
     kit.map = pool.map
     print(sum(kit.map(score, range(400), 1)), len(pool._pool))
+    for _ in range(9):
+        pool.apply_async(time.sleep, (10_000,))
 """)
     runs(done, "159600 2\n")
     assert done.err.count("at most 2 at a time") == 1
