@@ -11,7 +11,7 @@ import stat
 import threading
 import time
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
@@ -22,7 +22,7 @@ from cli.ui.job_view import JsonObject, job_view
 from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.status import Status
-from grid.ipc.answers.watching import Pulse, Tail
+from grid.ipc.answers.watching import MachineLoad, Pulse, Tail
 from grid.ipc.control_client import Client, ControlError, plain
 from grid.protocol.job import FINAL
 
@@ -38,10 +38,19 @@ TAIL_BYTES: Final = 64 << 10
 """The amount that is shown of the end of a job's stdout, and of its stderr."""
 
 
+class Snapshot(NamedTuple):
+    """The grid at one moment. Nothing changes it or its rows after it was returned."""
+
+    status: Status
+    loads: dict[str, MachineLoad]
+    paused: bool
+
+
 class GridReader:
     """Reads the grid's machines and jobs: `status` rarely, and the cheap request `pulse` always."""
 
-    def __init__(self) -> None:
+    def __init__(self, jobs_max: int = JOBS_LISTED_MAX) -> None:
+        self._jobs_max = jobs_max
         self._lock = threading.Lock()
         self._status = Status("", "")
         self._expires_s = -math.inf
@@ -52,6 +61,13 @@ class GridReader:
 
     def read(self, client: Client) -> JsonObject:
         """Return the answer to GET /api/grid."""
+        found = self.snapshot(client)
+        status = plain(found.status)
+        loads = plain(found.loads)
+        return {"status": status, "jobs": status["jobs"], "loads": loads, "paused": found.paused}
+
+    def snapshot(self, client: Client) -> Snapshot:
+        """Return the grid's machines, their loads and its jobs."""
         with self._lock:
             if time.monotonic() >= self._expires_s:
                 self._status = client.ask(Status, "status")
@@ -67,18 +83,12 @@ class GridReader:
             )
             jobs |= {row.id: _updated(jobs.get(row.id, row), row) for row in pulse.jobs}
             rows = sorted(jobs.values(), key=lambda row: (row.state in FINAL, -row.submitted_s))
-            self._status.jobs = rows[:JOBS_LISTED_MAX]
+            self._status.jobs = rows[: self._jobs_max]
             peers = [
                 replace(machine, slots=pulse.peers.get(machine.id, machine).slots)
                 for machine in self._status.peers
             ]
-            status = plain(replace(self._status, peers=peers))
-            return {
-                "status": status,
-                "jobs": status["jobs"],
-                "loads": plain(pulse.loads),
-                "paused": pulse.paused,
-            }
+            return Snapshot(replace(self._status, peers=peers), pulse.loads, pulse.paused)
 
 
 def _updated(old: JobRow, new: JobRow) -> JobRow:

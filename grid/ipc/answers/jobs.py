@@ -267,6 +267,16 @@ class JobRow(Struct, kw_only=True):
     """The time at which a removed job was removed."""
     ended_as: str | UnsetType = UNSET
     """The state of a removed job before its removal."""
+    arguments: Name | UnsetType = UNSET
+    """The job's arguments as a shell would quote them, shortened if they are long."""
+    place: Count | UnsetType = UNSET
+    """The place of a queued job in its queue, from 1."""
+    wait_reason: Name | UnsetType = UNSET
+    """The reason why the job makes no progress, for people."""
+    is_stuck: bool | UnsetType = UNSET
+    """True if the job can't continue until somebody acts, for example by adding a machine."""
+    left_s: Time | UnsetType = UNSET
+    """The estimated number of seconds until its tasks have ended, once that can be told."""
 
 
 class JobBatch(Struct):

@@ -14,6 +14,11 @@ class MachineLoad(Struct):
     memory_total: int
     sent_bytes_per_s: int
     received_bytes_per_s: int
+    grid_cpu: float | None = None
+    """The part of `cpu` that the grid causes. Before 0.12.0, this and `disk_free` are unknown."""
+    disk_free: int | None = None
+    runs: dict[str, int] = {}
+    """The slots that each job uses on the machine, by the job's id."""
 
 
 class MachineChange(Struct):
