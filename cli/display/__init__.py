@@ -5,6 +5,7 @@
 - `keys.py` lets q close a view that keeps updating.
 - `text.py` formats lines, lists and tables.
 - `overview.py` builds the tables of jobs and machines.
+- `machine.py` describes one machine.
 - `offers.py` builds the columns about each machine's memory, GPUs and tags.
 - `links.py` describes how other machines are reached, or why they are not.
 - `progress.py` shows a running job's progress bars and its tasks' output.

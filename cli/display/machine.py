@@ -1,0 +1,51 @@
+"""Describes one machine, for `grid status MACHINE` and `grid top`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cli.display import offers
+from cli.display.overview import _whole_note, owner_of
+from cli.display.text import CELL_CHARS_MAX, Lines, one_line, short
+from grid.ipc.answers.jobs import JobRow
+from grid.ipc.answers.machines import Machine
+from grid.ipc.answers.watching import MachineLoad
+from grid.ipc.phrases import format_size, plural
+
+
+def machine_lines(machine: Machine, jobs: Sequence[JobRow], load: MachineLoad | None) -> Lines:
+    """Return a heading, and an unwrapped line for each fact that is known about the machine."""
+    names = {job.id: f"{job.name} ({short(job.id)})" for job in jobs}
+    offered = offers.columns([machine], models=True, chars_max=CELL_CHARS_MAX)
+    slots = machine.slots
+    facts = {
+        "note": _whole_note(machine, jobs),
+        "owner": owner_of(machine),
+        "role": machine.role,
+        "address": machine.address,
+        "version": machine.version,
+        "slots": f"{slots.busy} busy, {slots.total} offered" if slots.total or slots.busy else "",
+        **{title: cell for title, (cell,) in offered.items()},
+    }
+    memory = [f"{format_size(machine.memory_bytes)} offered"] if machine.memory_bytes else []
+    if load:
+        memory.append(f"{format_size(load.memory_used)} of {format_size(load.memory_total)} in use")
+        facts["load"] = f"{load.cpu:.0%}"
+        if load.grid_cpu is not None:
+            facts["load"] += f" in all, {load.grid_cpu:.0%} from the grid"
+        if load.disk_free is not None:
+            facts["disk"] = f"{format_size(load.disk_free)} free"
+        facts["traffic"] = (
+            f"{format_size(load.sent_bytes_per_s)}/s sent, "
+            f"{format_size(load.received_bytes_per_s)}/s received"
+        )
+        facts["runs"] = ", ".join(
+            f"{names.get(job, short(job))} on {plural(count, 'slot')}"
+            for job, count in load.runs.items()
+        )
+    facts["memory"] = ", ".join(memory)
+    facts["leads"] = ", ".join(names.get(job, short(job)) for job in machine.leads)
+    return [
+        [(one_line(f"{machine.name} ({short(machine.id)}) is {machine.state}"), "bold")],
+        *([(f"{title:<9}", "dim"), (one_line(text), "")] for title, text in facts.items() if text),
+    ]
