@@ -16,6 +16,7 @@ from pathlib import Path
 from grid.data import sql
 from grid.ipc.errors import PackError
 from grid.packing import cells
+from grid.packing.path_literals import strings_in
 
 _ALIAS = re.compile(r"\bgrid\s+as\s+(\w+)")
 _IMPORTS_SQL = re.compile(r"\bfrom\s+grid\s+import\s+(\([^)]*|[^\n]*)\bsql\b")
@@ -93,10 +94,5 @@ def _readers(sources: dict[Path, str]) -> list[str]:
 
 def _strings(code: str) -> set[str]:
     with contextlib.suppress(SyntaxError, ValueError):
-        nodes = ast.walk(ast.parse(code))
-        return {
-            node.value
-            for node in nodes
-            if isinstance(node, ast.Constant) and isinstance(node.value, str)
-        }
+        return set(strings_in(ast.parse(code)))
     return set()

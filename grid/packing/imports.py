@@ -40,6 +40,7 @@ from grid.packing.own_code.import_path import (
     Location,
     extensions,
     has_python,
+    is_importable,
     is_regular,
 )
 from grid.packing.own_code.metadata import Texts
@@ -311,7 +312,7 @@ class _Walk:
         far = [
             place
             for place in location.own
-            if (is_regular(place / parts[0]) or has_python(place / parts[0]) if parts else not near)
+            if (is_importable(place / parts[0]) if parts else not near)
         ]
         return [*dict.fromkeys([*near, *far])]
 

@@ -252,10 +252,10 @@ def _snapshot(
         )
     bulky = inputs.bulky(placed, collector.script.parent)
     asked, room = tarball.fit({path: placed[path] for path in placed.keys() - bulky}, room)
-    data, room = tarball.fit({str(path): path.stat().st_size for path in {*modules} - code}, room)
+    data, room = tarball.fit(tarball.sizes_of({*modules} - code), room)
     known = {*map(str, code), *asked, *data}
     chosen, included, omitted = collector.choose(room, {*known, *placed})
-    mentioned = {path: os.path.getsize(path) for path in chosen}
+    mentioned = tarball.sizes_of(chosen)
     bulky = inputs.bulky(mentioned, collector.script.parent)
     chosen = [path for path in chosen if path not in bulky]
     large = {path: size for path, size in placed.items() if path not in known}
@@ -271,13 +271,13 @@ def _snapshot(
             raise PackError(
                 f"the script lists the files in {auto_files.listed([group])}, "
                 "which is too large to send automatically",
-                f"grid submit {_file_option(group)} {collector.typed}",
+                f"grid submit {file_option(group)} {collector.typed}",
             )
     reached = {*known, *large, *(each.path for each in omitted)}
     for path in sorted({path for path in modules if str(path) not in reached}):
-        omitted.append(Group(str(path), collector.shown(path), {str(path): path.stat().st_size}))
+        omitted.append(Group(str(path), collector.shown(path), tarball.sizes_of([path])))
     if omitted:
-        ask = " ".join(map(_file_option, omitted[: auto_files.SHOWN_MAX]))
+        ask = " ".join(map(file_option, omitted[: auto_files.SHOWN_MAX]))
         notes.append(
             f"too large to send automatically: {auto_files.listed(omitted)}; to send it, add {ask}"
         )
@@ -295,7 +295,7 @@ def _snapshot(
     return snapshot, large, oversized
 
 
-def _file_option(group: Group) -> str:
+def file_option(group: Group) -> str:
     return "--file " + shlex.quote(group.label.rstrip("/"))
 
 
@@ -314,7 +314,7 @@ def add_libraries(
     needed = libraries.neighbours([*packed, *placed], collector.cwd, notes, collector.groups)
     if not needed:
         return []
-    sizes = {path: os.path.getsize(path) for path in needed}
+    sizes = tarball.sizes_of(needed)
     taken, _ = tarball.fit(sizes, tarball.BYTES_MAX - sum(map(os.path.getsize, packed)))
     for path, size in sizes.items():
         group = Group(path, collector.shown(path), {path: size})

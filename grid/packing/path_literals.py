@@ -209,11 +209,7 @@ class _Reader:
         Every "$NAME" in a string literal is reported. If the module uses `os.environ` or `getenv`,
         any word in a string literal could be a variable's name, so all those words are reported.
         """
-        texts = [
-            node.value
-            for node in ast.walk(tree)
-            if isinstance(node, ast.Constant) and isinstance(node.value, str)
-        ]
+        texts = strings_in(tree)
         searched = [SHELL_VARIABLE]
         if not ENVIRONMENT.isdisjoint(map(last_name, ast.walk(tree))):
             searched.append(re.compile(r"\w+"))
@@ -563,6 +559,15 @@ def last_name(node: ast.AST | None) -> str:
     if isinstance(node, ast.Name):
         return node.id
     return node.attr if isinstance(node, ast.Attribute) else ""
+
+
+def strings_in(tree: ast.AST) -> list[str]:
+    """Return all string literals in `tree`."""
+    return [
+        node.value
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Constant) and isinstance(node.value, str)
+    ]
 
 
 def _is_search_path(node: ast.AST | None) -> bool:

@@ -141,3 +141,8 @@ def fit(sizes: Sizes, room: int) -> tuple[list[str], int]:
         taken.append(name)
         room -= sizes[name]
     return taken, room
+
+
+def sizes_of(paths: Iterable[str | Path]) -> Sizes:
+    """Return the size of each file, by its path."""
+    return {str(path): os.path.getsize(path) for path in paths}

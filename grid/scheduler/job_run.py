@@ -683,10 +683,10 @@ class JobRun:
 
     async def find(self, blob: bytes) -> list[PeerId]:
         """Return the other peers that may have a blob of the job, the most likely ones first."""
-        found = self.helpers.holders(blob) if self.helpers is not None else []
-        found = [*found, *self.copies.sources(blob)]
+        found = [*self.helpers.holders(blob)] if self.helpers is not None else []
+        found += self.copies.sources(blob)
         if self.replica is not None:
-            found = [*found, *self.replica.voters]
+            found += self.replica.voters
         return [peer for peer in dict.fromkeys(found) if peer != self._services.me]
 
     def finished_files(self, first: int, count: int) -> list[tuple[bytes, int, list[PeerId]]]:
@@ -830,11 +830,10 @@ class JobRun:
             for ref in kept.contents
             if ref.id not in written and store.has(BlobId(ref.id))
         }
-        if sum(own.values()) <= REPLICATED_BYTES_MAX:
-            refs = [ref for ref in kept.contents if ref.id not in own]
-        else:
-            refs = list(kept.contents)
-        for ref in refs:
+        is_replicated = sum(own.values()) <= REPLICATED_BYTES_MAX
+        for ref in kept.contents:
+            if is_replicated and ref.id in own:
+                continue
             self.record_need(features.OUTPUTS)
             execution.spread[ref.id] = None
             self.copies.spread(ref.id, ref.size)

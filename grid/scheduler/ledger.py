@@ -25,6 +25,7 @@ from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.signed import StageOptions
 from grid.storage.stored_blobs import Task
+from grid.worker.segment_store import forget_tasks
 
 Table: TypeAlias = list[tuple[int, int, bytes]]
 """The segments that the script sends together (a page). Each is described by its number of tasks,
@@ -335,9 +336,4 @@ def _forget_failures(stage: StageState, lo: int, hi: int) -> None:
     """Forget how often settled tasks have failed, so that the tables stay small."""
     for table in (stage.attempts, stage.lost, stage.reruns):
         if table:
-            for task in (
-                range(lo, hi)
-                if hi - lo <= len(table)
-                else [task for task in table if lo <= task < hi]
-            ):
-                table.pop(task, None)
+            forget_tasks(table, lo, hi)

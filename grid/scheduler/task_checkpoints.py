@@ -112,6 +112,10 @@ class _Entry:
     copying: tuple[bytes, trio.CancelScope] | None = None
     """The blob that the writer has offered, and that is not in the log yet."""
 
+    def stop_copying(self) -> None:
+        if self.copying is not None:
+            self.copying[1].cancel()
+
 
 class TaskCheckpoints(Extension):
     """The checkpoints of one job's tasks. `copies` is None if the job has no other machines."""
@@ -241,8 +245,7 @@ class TaskCheckpoints(Extension):
         elif entry.writer != peer and not self._holds(entry.writer, key):
             entry.writer = entry.twin[1] if self._holds(entry.twin[1], key) else peer
             entry.twin = 0, b""
-            if entry.copying is not None:
-                entry.copying[1].cancel()
+            entry.stop_copying()
         return entry
 
     def _holds(self, peer: bytes, key: Key) -> bool:
@@ -267,7 +270,7 @@ class TaskCheckpoints(Extension):
         elif entry.copying is not None:
             if entry.copying[0] != offer.blob:
                 # The writer has been restarted, and may have lost the blob that is being copied.
-                entry.copying[1].cancel()
+                entry.stop_copying()
         elif entry.saved is not None and offer.count <= entry.saved.count:
             post(msgspec.structs.replace(refusal, blob=entry.saved.blob))
         # A checkpoint is deleted later, so it must not be a blob that the job has another use for.
@@ -353,8 +356,7 @@ class TaskCheckpoints(Extension):
         over = []
         for key in [key for key in self._entries if self._is_obsolete(key)]:
             entry = self._entries.pop(key)
-            if entry.copying is not None:
-                entry.copying[1].cancel()
+            entry.stop_copying()
             if entry.saved is not None:
                 self._scheduler.recorder.note(entry.note, b"")
                 over.append(entry.saved)

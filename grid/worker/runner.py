@@ -44,7 +44,7 @@ from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.room import OutputRoom
 from grid.worker.sandbox.visible import asks_for_gpu
 from grid.worker.scheduler_link import SchedulerLink
-from grid.worker.segment_store import HeldSegment, HeldStage, SegmentStore
+from grid.worker.segment_store import HeldSegment, HeldStage, SegmentStore, forget_tasks
 from grid.worker.segments import Segment
 from grid.worker.sharing.turns import Demand, Party
 from grid.worker.slots import ONE_SLOT, Slots
@@ -148,7 +148,7 @@ class TaskRunner:
         imports take longer than tasks, each new worker here would otherwise be late, and be killed.
         """
         self.queue.remove(stage, lo, hi)
-        self.store.stages[stage].forget_attempts(lo, hi)
+        forget_tasks(self.store.stages[stage].attempts, lo, hi)
         self.fetches.remove(stage, lo, hi)
         self.supervisor.reruns = [
             work for work in self.supervisor.reruns if work.stage != stage or not lo <= work.lo < hi
@@ -400,10 +400,13 @@ class TaskRunner:
     def _room_in(self, pool: tuple[int, int]) -> int:
         """Return how many more workers may get calls of a pool (see `StageOptions.per_machine`)."""
         stages = self.store.stages
-        return pool[1] - sum(
-            any(stages[each.stage].options.per_machine == pool for each in worker.bundles.values())
+        busy = {
+            worker
             for worker in self.workers
-        )
+            for bundle in worker.bundles.values()
+            if stages[bundle.stage].options.per_machine == pool
+        }
+        return pool[1] - len(busy)
 
     def has_gpus_for(self, demand: Demand) -> bool:
         """Return True if one of the workers has the GPUs for a task, or a new one can get them."""

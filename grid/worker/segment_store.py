@@ -88,12 +88,6 @@ class HeldStage:
     for the cause when they run these tasks again (see `wire.Run.probe`).
     """
 
-    def forget_attempts(self, lo: int, hi: int) -> None:
-        """Discard the attempt numbers of the tasks [lo, hi), which will not run here again."""
-        for index in range(lo, hi) if hi - lo < len(self.attempts) else list(self.attempts):
-            if lo <= index < hi:
-                self.attempts.pop(index, None)
-
     def release(self, segment: Segment) -> int:
         """Forget one of the stage's segments, and return the bytes of memory that this frees."""
         self.segments.remove(segment.first)
@@ -206,3 +200,10 @@ class SegmentStore:
         for function in evicted:
             function.body = None
         return [function.number for function in evicted]
+
+
+def forget_tasks(table: dict[int, int], lo: int, hi: int) -> None:
+    """Remove the tasks [lo, hi) from `table`, by walking the shorter of the range and the table."""
+    for task in range(lo, hi) if hi - lo < len(table) else list(table):
+        if lo <= task < hi:
+            table.pop(task, None)

@@ -31,7 +31,7 @@ from grid.worker import recall
 from grid.worker.checkpoints import CheckpointCourier
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.scheduler_link import SchedulerLink
-from grid.worker.segment_store import SegmentStore
+from grid.worker.segment_store import SegmentStore, forget_tasks
 from grid.worker.sharing.gpus import Lease
 from grid.worker.sharing.turns import Party
 from grid.worker.slots import Slots
@@ -371,7 +371,7 @@ class WorkerSupervisor:
         if bundle.began_s is not None and bundle.at == bundle.lo:
             stage.pace.record_cost(trio.current_time() - bundle.began_s - elapsed_s)
         if stage.attempts:
-            stage.forget_attempts(bundle.at, at)
+            forget_tasks(stage.attempts, bundle.at, at)
         self._start_failures = 0
         bundle.at = at
         # A worker with nested calls is killed when the leader changes. One that has merely asked

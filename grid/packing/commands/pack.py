@@ -45,7 +45,7 @@ from grid.packing.commands import placeholders, programs, python_files, shell_li
 from grid.packing.commands.command import Command
 from grid.packing.commands.placeholders import Template
 from grid.packing.commands.programs import Program
-from grid.packing.pack import Prepared, add_inputs, add_libraries, add_project
+from grid.packing.pack import Prepared, add_inputs, add_libraries, add_project, file_option
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
@@ -122,7 +122,7 @@ def pack_command(
     in_tarball, large = _choose(collector, specs, code, sent, notes, template.own_paths)
     # A single command gets real copies of its large files, in place of read-only links.
     linked, copied = (large, []) if has_items else ([], [*map(os.path.relpath, large)])
-    sizes = {path: os.path.getsize(path) for path in (*in_tarball, *large)}
+    sizes = tarball.sizes_of(in_tarball + large)
     bulky = inputs.bulky(sizes, cwd) - {*map(str, code)}
     linked += [path for path in in_tarball if path in bulky]
     in_tarball = [path for path in in_tarball if path not in bulky]
@@ -390,13 +390,12 @@ def _choose(
             f"a command can't open {absolute[0]} on another machine",
             "give --file a relative path, or share the folder with: grid set --share",
         )
-    sizes |= {str(path): path.stat().st_size for path in code}
+    sizes |= tarball.sizes_of(code)
     in_tarball, room = tarball.fit(sizes, tarball.BYTES_MAX)
     chosen, included, omitted = collector.choose(room, sizes)
     large = dict.fromkeys(sorted(sizes.keys() - in_tarball))
     chosen += add_libraries(collector, {*in_tarball, *chosen}, large, included, omitted, notes)
     for group in omitted:
-        label = shlex.quote(group.label.rstrip("/"))
         if Path(group.path) in collector.argument_paths:
             large |= dict.fromkeys(inputs.expand(group.path, collector.cwd, notes))
             included.append(group)
@@ -404,12 +403,12 @@ def _choose(
             raise PackError(
                 f"the command names {auto_files.listed([group])}, "
                 "which is too large to send automatically",
-                f"add --file {label}",
+                f"add {file_option(group)}",
             )
         elif (group.fallback or group).label not in (each.replace("{}", "*") for each in own_paths):
             notes.append(
                 f"warning: too large to send automatically: {auto_files.listed([group])}; "
-                f"to send it, add --file {label}"
+                f"to send it, add {file_option(group)}"
             )
     if included:
         sent.append(auto_files.listed(included))

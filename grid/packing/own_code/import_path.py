@@ -147,6 +147,11 @@ def has_python(folder: Path) -> bool:
     return any(folder.glob("*.py")) or any(folder.glob("*/*.py"))
 
 
+def is_importable(place: Path) -> bool:
+    """Return True if `place` is a module, a regular package or a namespace package with code."""
+    return is_regular(place) or has_python(place)
+
+
 def is_peergrid(folder: Path) -> bool:
     """Return whether peergrid's own packages lie in `folder`. Every machine has those already."""
     return os.path.exists(folder / "grid" / "peer" / "peer.py")
@@ -185,7 +190,7 @@ def _location(paths: Iterable[Path]) -> Location:
             continue
         if _is_installed(place):
             is_installed = True
-        elif not is_peergrid(place.parent) and (is_regular(place) or has_python(place)):
+        elif not is_peergrid(place.parent) and is_importable(place):
             own.append(place.parent.resolve() / place.name)
     return Location(tuple(dict.fromkeys(own)), is_installed)
 

@@ -18,6 +18,7 @@ from packaging.utils import canonicalize_name
 from grid.api.pickling.module_origin import editable_root
 from grid.packing.own_code.import_path import ImportPath, is_peergrid
 from grid.packing.terms import ImportSites, TomlTable
+from grid.worker.processes.indexes import without_credentials
 
 ENTRY_POINTS: Final = "entry_points.txt"
 ENTRY_MODULE: Final = re.compile(r"(?m)^[^\[=\n]+=\s*([\w.]+)")
@@ -25,8 +26,6 @@ PROGRAMS: Final = re.compile(r"(?ms)^\[(?:console|gui)_scripts\].*?(?=^\[|\Z)")
 """Matches the groups of entry points that become programs."""
 REQUIRED: Final = re.compile(r"(?m)^Requires-Dist: *([\w.-]+)(?!.*\bextra *==)")
 """Matches the name of a dependency that is not optional."""
-CREDENTIALS: Final = re.compile(r"(?<=://)[^/\s]*@")
-"""Matches the user and password in a URL, such as that of a dependency."""
 Texts: TypeAlias = dict[str, str]
 """The text of each file of metadata, by its relative path."""
 
@@ -43,7 +42,7 @@ def files(path: ImportPath, code: Collection[Path], folders: Collection[Path]) -
         if name not in names and re.fullmatch(r"\w+-[\w.!+-]+", f"{name}-{version}"):
             names.add(name)
             folder = f"{name}-{version}.dist-info"
-            found[f"{folder}/METADATA"] = CREDENTIALS.sub("", text)
+            found[f"{folder}/METADATA"] = without_credentials(text)
             found[f"{folder}/{ENTRY_POINTS}"] = entry_points
     return found
 

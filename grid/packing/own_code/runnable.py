@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from grid.ipc.errors import PackError
 from grid.packing import project, tarball
 from grid.packing.own_code import misplaced
-from grid.packing.own_code.import_path import ImportPath, has_python, is_regular
+from grid.packing.own_code.import_path import ImportPath, has_python, is_importable, is_regular
 from grid.packing.terms import Words
 
 PYTHON_SHEBANG: Final = re.compile(rb"#!(/bin/sh\n'''exec' )?.*\bpython[\d.]*['\"]?\s")
@@ -74,7 +74,7 @@ def find(name: str, *, has_packages: bool = False) -> Runnable:
         location = ImportPath(absent).locate([top])[top]
         portions = [*filter(has_python, places), *location.own]
         places = [*filter(is_regular, portions)] or portions
-        if not any(_exists(place.joinpath(*parts[1:])) for place in places):
+        if not any(is_importable(place.joinpath(*parts[1:])) for place in places):
             if location.is_installed or top in sys.stdlib_module_names:
                 return Runnable(name, absent)
             if not places and (error := misplaced.module(name, absent)):
@@ -82,16 +82,12 @@ def find(name: str, *, has_packages: bool = False) -> Runnable:
             if not places and has_packages:
                 return Runnable(name, absent)
     for place in places:
-        if _exists(target := place.joinpath(*parts[1:])):
+        if is_importable(target := place.joinpath(*parts[1:])):
             return _runnable(name, target)
     raise PackError(
         f"no module named {name}",
         "check its name, and submit from the folder in which python -m finds it",
     )
-
-
-def _exists(place: Path) -> bool:
-    return is_regular(place) or has_python(place)
 
 
 def _runnable(name: str, place: Path) -> Runnable:

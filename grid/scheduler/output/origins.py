@@ -44,7 +44,7 @@ class Origins:
         self._place = place
         data = b""
         log = Path(open_log.path_for(str(root))).relative_to(place.folder)
-        with suppress(FileNotFoundError), _opened(place.folder, str(log)) as file:
+        with suppress(FileNotFoundError), open_below(place.folder, str(log)) as file:
             data = file.read(min(LOG_BYTES_MAX, os.fstat(file.fileno()).st_size))
         first = {entry.kind: entry.number for entry in open_log.parse(data[:READ_BYTES])}
         self._began_ns = first.get(open_log.BEGAN)
@@ -71,7 +71,7 @@ class Origins:
         """Return True if a file certainly has the contents with which it was submitted."""
         data, table = self._place.data, self._place.stubs
         source = os.path.join(self._place.setup.code, name)
-        with suppress(OSError, PeerError), _opened(top, name) as file:
+        with suppress(OSError, PeerError), open_below(top, name) as file:
             if table is not None and (content := table.content_of(file.fileno())):
                 return content == table.content_of(source)
             if data.inputs is None or (submitted := data.inputs.placed.get(source)) is None:
@@ -84,7 +84,7 @@ class Origins:
         return False
 
 
-def _opened(base: Path | int, name: str) -> FileIO:
+def open_below(base: Path | int, name: str) -> FileIO:
     """Open a regular file below a folder, without following a link. Raises OSError."""
     with trees.opened(base, os.path.dirname(name)) as folder:
         return trees.open_file(folder, os.path.basename(name))

@@ -41,6 +41,7 @@ from grid.scheduler.output.output_search import (
     folder_of,
     left_in,
     link_target,
+    open_root,
     removed_from,
     submitted,
     umask_of,
@@ -96,7 +97,7 @@ async def keep_output(
     if not os.path.lexists(root):  # noqa: ASYNC240
         return KeptOutput()
     try:
-        with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
+        with open_root(place, root) as top:
             return await _keep(place, top, root, services, owner, progress)
     except (OSError, PeerError, trees.TooDeepError) as error:
         return KeptOutput((), f"the script's output files can't be stored: {in_one_line(error)}")
@@ -169,8 +170,7 @@ def blobs_by_name(place: Workspace, root: Path) -> dict[str, bytes]:
 
     Raises OSError, PeerError or `trees.TooDeepError`.
     """
-    name = str(root.relative_to(place.folder))
-    with trees.announced_walk(place.folder, COUNTING), trees.opened(place.folder, name) as top:
+    with trees.announced_walk(place.folder, COUNTING), open_root(place, root) as top:
         found = left_in(top, root, submitted(place), umask_of(place), Tally())
         blobs = {name: content.blob for name, content in _stubs(place, top, found).items()}
     return {name: blobs.get(name, b"") for name, *_ in found}

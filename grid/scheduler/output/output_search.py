@@ -22,7 +22,7 @@ import stat
 import sys
 from collections import Counter
 from collections.abc import Callable, Container, Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from itertools import accumulate
 from pathlib import Path
@@ -86,6 +86,11 @@ class Tally:
 def folder_of(file: Found) -> str:
     """Return the path of the folder that contains a file, or "" for the job's root."""
     return file[0].rpartition("/")[0]
+
+
+def open_root(place: Workspace, root: Path) -> AbstractContextManager[int]:
+    """Open the folder `root` of one of the job's processes, without following the job's links."""
+    return trees.opened(place.folder, str(root.relative_to(place.folder)))
 
 
 def left_in(
@@ -299,8 +304,8 @@ async def warn_of_limits(
 
 
 def _count(place: Workspace, root: Path) -> Tally:
-    tally, name = Tally(), str(root.relative_to(place.folder))
-    with trees.announced_walk(place.folder, COUNTING), trees.opened(place.folder, name) as top:
+    tally = Tally()
+    with trees.announced_walk(place.folder, COUNTING), open_root(place, root) as top:
         for file in _changed(top, root, submitted(place), umask_of(place)):
             tally.add(file)
     return tally

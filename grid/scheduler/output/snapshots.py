@@ -26,8 +26,16 @@ from msgspec.structs import replace
 from grid.platform import overlays
 from grid.platform.notifications import COUNTING
 from grid.protocol.job import BlobRef, OutputFile
+from grid.scheduler.output.origins import open_below
 from grid.scheduler.output.output_files import NAMED_FILES_MAX, batches
-from grid.scheduler.output.output_search import Found, Tally, left_in, submitted, umask_of
+from grid.scheduler.output.output_search import (
+    Found,
+    Tally,
+    left_in,
+    open_root,
+    submitted,
+    umask_of,
+)
 from grid.storage import trees
 from grid.storage.blobs.blob import BlobId, StoreFull
 
@@ -98,7 +106,7 @@ async def _add_folder(
     store: BlobStore,
 ) -> int:
     """Add the files of one process to `place.snapshot`, and return how many were left out."""
-    with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
+    with open_root(place, root) as top:
         found = await trio.to_thread.run_sync(_written, place, top, root, since_ns)
         before = len(place.snapshot)
         newest = sorted(found, key=lambda file: file[3], reverse=True)[: NAMED_FILES_MAX - before]
@@ -179,8 +187,7 @@ def _copy(top: int, file: Found, pack: BinaryIO) -> bool:
     """Copy the bytes that a file had when it was listed. Return False if they have changed."""
     name, _, size, time_ns = file
     try:
-        with trees.opened(top, os.path.dirname(name)) as folder:
-            source = trees.open_file(folder, os.path.basename(name))
+        source = open_below(top, name)
     except OSError:
         return False
     with source:

@@ -390,8 +390,10 @@ class Dispatcher:
         """
         known = self.runner.store.stages[self.ledger.stage(index).index]
         segment = known.segments.at(task)
-        held = known.held[segment.first] if segment is not None else None
-        if segment is None or held is None or not (held.digest or self.recorder.keeps):
+        if segment is None:
+            return
+        held = known.held[segment.first]
+        if not (held.digest or self.recorder.keeps):
             return
         # `self.recorder`, which writes the job's log, hashes large segments in the background. If
         # it has not finished this segment yet, we compute the hash here.

@@ -88,7 +88,7 @@ class OwnWork:
             if isinstance(result.body, FileSlice):
                 # The file may be a link to a blob, so it must be copied and not moved.
                 result.body.file.owned = False
-            remote.completions.result(*result)
+            remote.completions.result(result)
         functions = {stage.index: stage.function for stage in self._scheduler.ledger.stages}
         remote.inherit(functions, self._stored)
 

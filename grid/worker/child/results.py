@@ -337,6 +337,10 @@ class Reporter:
         """Remove and return the effects that are attached to tasks before `end`, by task index."""
         return {index: self._effects.pop(index) for index in [*self._effects] if index < end}
 
+    def _print_error(self, index: int, data: bytes) -> None:
+        """Send `data` as a part of the stderr of the task `index`."""
+        self._session.channel.send(wire.Print(self._run.stage, index, 2), data)
+
     def flush(self, printed: bool = True) -> None:
         """Send the results collected so far.
 
@@ -524,7 +528,7 @@ class Reporter:
             f"grid: the task failed, and the {count} files that it wrote "
             "are too large to be sent with its error\n"
         )
-        self._session.channel.send(wire.Print(self._run.stage, index, 2), text.encode())
+        self._print_error(index, text.encode())
         if wire.AS_IS in self._session.setup.env:
             found.notices.append(outside_writes.DROPPED)
         found.files = stored

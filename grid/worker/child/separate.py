@@ -81,14 +81,14 @@ class SeparateReporter(Reporter):
         # user. The warning is repeated for each task, because printed output may be dropped on its
         # way to the user.
         if any(leftover.version for leftover in found.leftovers):
-            self._session.channel.send(wire.Print(self._run.stage, index, 2), LEFT_BEHIND)
+            self._print_error(index, LEFT_BEHIND)
         for notice in found.notices:
             # The notice about a write outside the job's folder is normally part of the result. But
             # the notice names the machine, and a worker gives each notice only once, with the first
             # task that causes it. It would therefore make equal results differ, so it is sent as
             # printed output instead.
             text = os.fsencode(f"{outside_writes.line(notice)}\n")
-            self._session.channel.send(wire.Print(self._run.stage, index, 2), text)
+            self._print_error(index, text)
         return TaskEffects()
 
     def _attach_reads(self, index: int, reads: Iterable[Read]) -> None:
@@ -99,7 +99,7 @@ class SeparateReporter(Reporter):
     def _attach_temporaries(self, index: int, found: list[Temporary]) -> None:
         # These differ between machines too.
         if found and self._session.setup.is_remote:
-            self._session.channel.send(wire.Print(self._run.stage, index, 2), LEFT_BEHIND)
+            self._print_error(index, LEFT_BEHIND)
 
     def attach(self, index: int, found: TaskEffects) -> None:
         with self._lock:

@@ -107,7 +107,7 @@ class ChildChannel:
 
     async def write(self) -> None:
         """Send buffered data whenever the socket has room. Run this as a background task."""
-        while self._socket.fileno() >= 0:
+        while not self.closed:
             await self._out_waiting.wait()
             while self._out:
                 try:
@@ -126,7 +126,7 @@ class ChildChannel:
                     self._out[0] = self._out[0][sent:]
             # After an error, discard the rest. `frames` and `exited` will report the child's end.
             self._out.clear()
-            if self._socket.fileno() >= 0:
+            if not self.closed:
                 self._out_waiting = trio.Event()
 
     @property
@@ -236,7 +236,7 @@ class ChildChannel:
 
     def close(self) -> None:
         """Close the socket, which ends any iteration over `frames`."""
-        if self._socket.fileno() >= 0:
+        if not self.closed:
             trio.lowlevel.notify_closing(self._socket)
             self._socket.close()
         self._out_waiting.set()

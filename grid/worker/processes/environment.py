@@ -83,7 +83,7 @@ _COMPILED: Final = "compiled"
 """The empty folder in an environment that shows that its packages have been compiled."""
 
 log = logging.getLogger(__name__)
-_compiling: set[str] = set()
+_compiling: set[Path] = set()
 """The environments that this process is compiling, or is waiting to compile."""
 
 _Packages: TypeAlias = Callable[[Path], Awaitable[None]]
@@ -301,9 +301,9 @@ async def _compile(environment: Environment, venv: Path, installer: Installer) -
 
     The reference to `environment` keeps its lease, so it is not evicted meanwhile.
     """
-    if str(venv) in _compiling or os.access(venv / _COMPILED, os.F_OK):
+    if venv in _compiling or os.access(venv / _COMPILED, os.F_OK):
         return
-    _compiling.add(str(venv))
+    _compiling.add(venv)
     try:
         with await _locked(venv.with_name("compile.lock")), trio.move_on_after(COMPILE_S_MAX):
             # Another process may have held the lock for the same environment.
@@ -312,7 +312,7 @@ async def _compile(environment: Environment, venv: Path, installer: Installer) -
     except (EnvironmentFailed, OSError, trees.TooDeepError) as error:
         log.warning("the packages in %s can't be compiled: %s", venv, error)
     finally:
-        _compiling.remove(str(venv))
+        _compiling.remove(venv)
 
 
 async def _add_bytecode(conda: Prefix | None, venv: Path, installer: Installer) -> None:

@@ -428,11 +428,9 @@ class JobProcesses:
                 # If the spare has died in the meantime, fall through and start a new server.
                 with contextlib.suppress(WorkerStartError):
                     return await self._confined(self._servers[gpu])
-            sandbox_spec = (
-                replace(self._sandbox_spec, gpu=True)
-                if gpu and self._sandbox_spec
-                else self._sandbox_spec
-            )
+            sandbox_spec = self._sandbox_spec
+            if gpu and sandbox_spec:
+                sandbox_spec = replace(sandbox_spec, gpu=True)
             if sandbox_spec is not None and sandbox_spec.gpu:
                 await trio.to_thread.run_sync(nvidia.create_devices, abandon_on_cancel=True)
                 if self._closing.is_set():

@@ -15,6 +15,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from dht.core.bounded import BoundedTable
+
 PEAKS_MAX: Final = 16
 """The number of recent peaks that are kept for a function. One huge task is thus soon forgotten."""
 FUNCTIONS_MAX: Final = 256
@@ -56,13 +58,11 @@ class Peaks:
     """The peak memory of a job's latest tasks, by function."""
 
     def __init__(self) -> None:
-        self._recent: dict[str, deque[int]] = {}
+        self._recent = BoundedTable[str, deque[int]](FUNCTIONS_MAX)
 
     def add(self, function: str, size: int) -> None:
         """Record the peak of a task that has ended."""
         self._recent.setdefault(function, deque(maxlen=PEAKS_MAX)).append(size)
-        if len(self._recent) > FUNCTIONS_MAX:
-            del self._recent[next(iter(self._recent))]
 
     def of(self, function: str) -> int:
         """Return the largest recent peak of a function, or 0 if none is known."""

@@ -114,19 +114,9 @@ class CompletionQueue:
 
     # ---- adding results ----
 
-    def result(
-        self,
-        stage: int,
-        function: bytes,
-        segment: bytes,
-        lo: int,
-        hi: int,
-        body: Payload,
-        elapsed_us: int,
-    ) -> None:
-        """Add the result of tasks [lo, hi)."""
-        self._results.append(Result(stage, function, segment, lo, hi, body, elapsed_us))
-        self._wait_for(stage, lo, hi)
+    def result(self, result: Result) -> None:
+        self._results.append(result)
+        self._wait_for(result.stage, result.lo, result.hi)
 
     def failure(self, failure: TaskFailure) -> None:
         """Add a failed task."""
@@ -263,22 +253,20 @@ class CompletionQueue:
         The new leader waits for all of these results, so fewer batches let it resume the job
         sooner.
         """
-        ranges: list[TaskRange] = []
         blobs: list[bytes] = []
         results: list[ResultRange] = []
         size = 0
         while self._to_resend:
             payload = self._to_resend[0].message.signed.payload
             size += len(payload)
-            if ranges and size > limits.COMPLETION_BYTES_MAX:
+            if results and size > limits.COMPLETION_BYTES_MAX:
                 break
             old = codec.decode(payload, Completion)
-            if ranges and len(results) + len(old.results) > RESULTS_MAX:
+            if results and len(results) + len(old.results) > RESULTS_MAX:
                 break
             results += old.results
-            ranges += [TaskRange(each.stage, each.lo, each.hi) for each in old.results]
             blobs += self._to_resend.popleft().blobs
-        batch = self._sign(results, [], ranges, blobs)
+        batch = self._sign(results, [], blobs)
         self._offered = self._number
         await trio.lowlevel.checkpoint()
         return batch
@@ -288,7 +276,6 @@ class CompletionQueue:
         results: list[ResultRange] = []
         failures: list[TaskFailure] = []
         blobs: list[bytes] = []
-        ranges: list[TaskRange] = []
         inline_bytes, discards = 0, self._discards
         while (
             self._results
@@ -307,14 +294,13 @@ class CompletionQueue:
                 blob = await self._store(body)
                 blobs.append(blob)
                 if discards != self._discards:
-                    return self._sign([], [], [], blobs)
+                    return self._sign([], [], blobs)
             results.append(
                 ResultRange(
                     stage, function, lo, hi, lo, inline, blob, size, elapsed_us, segment, receipt
                 )
             )
-            ranges.append(TaskRange(stage, lo, hi))
-            if receipt and sum(work.size for work in ranges) >= BATCH_TASKS_MAX:
+            if receipt and sum(each.hi - each.lo for each in results) >= BATCH_TASKS_MAX:
                 # With receipts, both this peer and the leader hash every result. The batch is kept
                 # small so that the hashing doesn't delay their heartbeats.
                 break
@@ -325,12 +311,10 @@ class CompletionQueue:
         ):
             failures.append(self._failures.popleft())
             inline_bytes += len(codec.encode(failures[-1]))
-        ranges += [
-            TaskRange(failure.stage, failure.index, failure.index + 1) for failure in failures
-        ]
-        for work in ranges:
+        batch = self._sign(results, failures, blobs)
+        for work in batch.ranges:
             self._stop_waiting(work)
-        return self._sign(results, failures, ranges, blobs)
+        return batch
 
     def _receipt(self, result: Result) -> bytes:
         """Return this peer's signature over the hashes of the individual results."""
@@ -346,7 +330,6 @@ class CompletionQueue:
         self,
         results: list[ResultRange],
         failures: list[TaskFailure],
-        ranges: list[TaskRange],
         blobs: list[bytes],
     ) -> _Batch:
         """Number and sign a new batch, and keep it until it is acknowledged."""
@@ -359,6 +342,8 @@ class CompletionQueue:
         message = Completed(
             sign(completion, COMPLETION_DOMAIN, self._identity), self._data.exposure
         )
+        ranges = [TaskRange(each.stage, each.lo, each.hi) for each in results]
+        ranges += [TaskRange(each.stage, each.index, each.index + 1) for each in failures]
         size = sum(result.size for result in results)
         batch = _Batch(message, ranges, blobs, size, self._data.lane.now_us(), bool(failures))
         self._sent[self._number] = batch

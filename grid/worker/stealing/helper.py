@@ -249,10 +249,7 @@ class Helper:
 
     def heard(self, job: JobId, entry: Entry) -> None:
         """Handle a job's announcement, and start asking for its tasks if the job can run here."""
-        if not entry.live:
-            self.over(job)
-            return
-        if self._services.refusal(entry.spec):
+        if not entry.live or self._services.refusal(entry.spec):
             self.over(job)
             return
         if job in self._leading or self._leads(job) or entry.leader == self._services.me:

@@ -68,7 +68,7 @@ from grid.storage.nested_calls import Relays
 from grid.storage.payload import Payload, hash_of
 from grid.worker.room import NO_ROOM
 from grid.worker.runner import TaskRunner
-from grid.worker.stealing.completions import CompletionQueue
+from grid.worker.stealing.completions import CompletionQueue, Result
 from grid.worker.stealing.grants import Granter
 from grid.worker.stealing.intake import GrantIntake
 from grid.worker.task_queue import by_stage
@@ -352,9 +352,8 @@ class RemoteScheduler:
         function, segment = self.intake.functions[stage], self._segment(stage, lo)
         # A leader frees the arguments of settled tasks, so its successor couldn't check the result.
         if segment or not self.runner.is_retired:
-            self.completions.result(stage, function, segment, lo, hi, body, elapsed_us)
-        if self._collecting and not self._may_collect():
-            self._collecting.unpark()
+            self.completions.result(Result(stage, function, segment, lo, hi, body, elapsed_us))
+        self._stop_collecting_if_due()
 
     def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:
         """Queue a task's failure for sending to the leader, cut down to the protocol's limits."""
@@ -372,8 +371,7 @@ class RemoteScheduler:
         )
         if report.segment or not self.runner.is_retired:
             self.completions.failure(report)
-        if self._collecting and not self._may_collect():
-            self._collecting.unpark()
+        self._stop_collecting_if_due()
 
     def _segment(self, stage: int, index: int) -> bytes:
         """Return the id of the segment that holds a task's arguments.
@@ -656,6 +654,10 @@ class RemoteScheduler:
         if self._may_collect():
             with trio.move_on_after(COLLECTING_SHARE * pause_s):
                 await self._collecting.park()
+
+    def _stop_collecting_if_due(self) -> None:
+        if self._collecting and not self._may_collect():
+            self._collecting.unpark()
 
     def _may_collect(self) -> bool:
         has_work = self.runner.queue and self.runner.slots.working
