@@ -40,7 +40,6 @@ from grid.worker import recall
 from grid.worker.checkpoints import CheckpointCourier
 from grid.worker.fetches import Fetches
 from grid.worker.pace import LONG_S
-from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.room import OutputRoom
 from grid.worker.sandbox.visible import asks_for_gpu
 from grid.worker.scheduler_link import SchedulerLink
@@ -607,10 +606,6 @@ class TaskRunner:
                 self.put_back(piece)
             else:
                 self._give(worker, piece, stage, stage.held[segment.first])
-
-    def give_up(self, error: WorkerStartError) -> None:
-        """Raise `error` in the job's nursery, because workers have repeatedly failed to start."""
-        raise error
 
     # ---- periodic checks, called by `Slots` ----
 

@@ -205,9 +205,7 @@ class Slots:
         kept = self._promised.get(party, 0) + self.reservations.held_by(party.job).cpus
         return 0 if self.draining else self.spare + kept
 
-    def request(
-        self, job: bytes, epoch: int, slots: int, known_stages: Ranges = (), bare: bool = False
-    ) -> Steal:
+    def request(self, job: bytes, epoch: int, slots: int, known_stages: Ranges = ()) -> Steal:
         """Return the request with which this machine asks another for tasks to fill `slots`."""
         reserved, free_bytes = self.reservations.held_by(job), self._free_memory_bytes()
         return Steal(
@@ -216,7 +214,6 @@ class Slots:
             slots,
             tuple(sorted(self.tags)),
             known_stages,
-            bare=bare,
             memory_bytes=self.memory_bytes,
             gpus=len(self.gpus.devices),
             free_gpus=max(self.gpus.room, reserved.gpus),

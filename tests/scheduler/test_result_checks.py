@@ -23,7 +23,7 @@ def scheduler():
 
 @pytest.fixture
 def completions(scheduler):
-    return Completions(scheduler, Mock(), EPOCH, Mock(), Mock(), Mock())
+    return Completions(scheduler, Mock(), EPOCH, Mock(), Mock(), Mock(), Mock(), Mock())
 
 
 def batch(epoch):

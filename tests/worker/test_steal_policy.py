@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections import Counter
 
@@ -37,20 +38,20 @@ def test_new_job_is_asked_for_at_once_and_at_its_leader() -> None:
 
 
 def test_no_job_no_ask() -> None:
-    assert thief().next(0.0, lambda job: 3) == Wait(None)
+    assert thief().next(0.0, lambda job: 3) == Wait(math.inf)
 
 
 def test_one_ask_of_a_job_at_a_time() -> None:
     made = thief(J)
     assert victim(made, 0.0) == LEADER
-    assert made.next(5.0, lambda job: 2) == Wait(None)
+    assert made.next(5.0, lambda job: 2) == Wait(math.inf)
     made.granted(J, 5.0)
     assert victim(made, 5.0) == LEADER
 
 
 def test_no_ask_without_a_free_slot() -> None:
     made = thief(J)
-    assert made.next(0.0, lambda job: 0) == Wait(None)
+    assert made.next(0.0, lambda job: 0) == Wait(math.inf)
     assert victim(made, 0.0) == LEADER
 
 
@@ -62,7 +63,7 @@ def test_backoff_doubles_up_to_its_bound() -> None:
         made.refused(J, (), now_s)
         decision = made.next(now_s, lambda job: 2)
         assert isinstance(decision, Wait)
-        assert decision.until_s is not None
+        assert decision.until_s < math.inf
         pauses.append(decision.until_s - now_s)
         assert victim(made, decision.until_s - 1e-6) is None
         now_s = decision.until_s
@@ -98,7 +99,7 @@ def test_leader_that_many_ask_is_asked_less_often() -> None:
         made.refused(J, (), now_s)
         decision = made.next(now_s, lambda job: 2)
         assert isinstance(decision, Wait)
-        assert decision.until_s is not None
+        assert decision.until_s < math.inf
         now_s, asks = decision.until_s, asks + 1
     assert 10 <= asks <= 10 + 80 / 4
     made.poked(J, LEADER, now_s - 0.1)
@@ -386,8 +387,8 @@ class AnyOrder(RuleBasedStateMachine):
             self.under_way.add(decision.job)
         else:
             idle = self.known - self.under_way
-            assert (decision.until_s is None) == (not idle)
-            if decision.until_s is not None:
+            assert (decision.until_s == math.inf) == (not idle)
+            if decision.until_s < math.inf:
                 assert (
                     self.now_s < decision.until_s <= self.now_s + 1.5 * limits.STEAL_BACKOFF_S_MAX
                 )

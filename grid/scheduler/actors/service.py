@@ -440,7 +440,7 @@ class Actors:
             link.held += positions
             link.post(wire.ActorStalled(), b"")
             return
-        if link is not self.script or replayer is None or not replayer.keeps_order:
+        if link is not self.script or replayer is None or replayer.order.over:
             self._send(link, positions)
             return
         # Consecutive positions have the same distance from their places in the list.

@@ -93,8 +93,8 @@ class Completions:
         outgoing: OutgoingQueue,
         nursery: trio.Nursery,
         on_missing: Callable[[PeerId, str], None],
-        on_fetched: Callable[[PeerId, bytes], None] = lambda peer, blob: None,
-        on_timed: Timed = lambda peer, stage, task_s, size: None,
+        on_fetched: Callable[[PeerId, bytes], None],
+        on_timed: Timed,
     ) -> None:
         """`epoch` is the number of this leader's term. If a result can't be fetched from a peer,
         `on_missing` is called with the peer and the reason. `on_fetched` is called with the peer

@@ -486,11 +486,6 @@ class Replayer:
         """Return the tasks that wait for a recorded result or for a comparison of arguments."""
         return [*self._recalling.values(), *(one.work for one in self._comparing.values())]
 
-    @property
-    def keeps_order(self) -> bool:
-        """True while results must pass through `in_order`."""
-        return not self.order.over
-
     def in_order(
         self, stage: int, lo: int, hi: int, item: Item
     ) -> list[tuple[int, int, int, Item]]:

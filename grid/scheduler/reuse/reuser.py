@@ -16,7 +16,7 @@ import bisect
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
@@ -31,7 +31,7 @@ from grid.ipc.segment_format import CALL, HAS_FILES
 from grid.protocol import codec
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import Stored
-from grid.replication.state.events import DIGEST_BYTES, JobEvent, StageClosed, StageOpened
+from grid.replication.state.events import DIGEST_BYTES, StageClosed, StageOpened
 from grid.scheduler.ledger import Table
 from grid.scheduler.replay.calls import Arguments
 from grid.scheduler.replay.items import kind_of
@@ -103,7 +103,6 @@ class Reuser:
 
     known: book.Book
     scheduler: Dispatcher
-    record: Callable[[JobEvent], None]
     copies: CopyManager
     counts: StoredBlobs
     nursery: trio.Nursery
@@ -272,12 +271,12 @@ class Reuser:
         for task, name in match.among(earlier.nested):
             index, parent = scheduler.ledger.next_stage, (stage.index, task)
             scheduler.ledger.next_stage += 1
-            self.record(
+            scheduler.recorder.again(
                 StageOpened(
                     index, bytes(32), 0, name, ordered=True, options=stage.options, parent=parent
                 )
             )
-            self.record(StageClosed(index, 0))
+            scheduler.recorder.again(StageClosed(index, 0))
         for task, part in match.among(earlier.blobs):
             self.counts.add(part.blob, (stage.index, task))
             stored_by = scheduler.me, (stage.index, task)

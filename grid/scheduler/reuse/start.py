@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from grid.ipc import segment_hints
 from grid.ipc.reuse.book import Book
 from grid.protocol import codec
-from grid.replication.state.events import Noted
 from grid.scheduler.extension import Extension, Run
 from grid.scheduler.reuse.earlier import NAMESPACE, REUSED
 from grid.scheduler.reuse.reuser import Reuser
@@ -41,15 +40,12 @@ class Reuse(Extension):
         place.setup = replace(place.setup, logs_keys=True)
         if run.spec.reuse is None:
             return
-        record = scheduler.recorder.again
         path = await place.data.path(run.spec.reuse.id, run.spec.reuse.size)
         known = await trio.to_thread.run_sync(lambda: codec.decode(path.read_bytes(), Book))
         self._is_first_start = bool(run.spec.after) and not known.earlier.stages
-        record(Noted(NAMESPACE, known.earlier.namespace.encode()))
-        record(Noted(REUSED, bytes.fromhex(known.job)))
-        scheduler.reuser = Reuser(
-            known, scheduler, record, run.copies, place.data.counts, self.nursery
-        )
+        scheduler.recorder.note(NAMESPACE, known.earlier.namespace.encode())
+        scheduler.recorder.note(REUSED, bytes.fromhex(known.job))
+        scheduler.reuser = Reuser(known, scheduler, run.copies, place.data.counts, self.nursery)
         place.setup = replace(place.setup, reuse=str(await place.data.lend(path)))
         if not place.setup.replay:
             # Large arguments are known only by their segment's hash, so maps must be cut as before.

@@ -144,7 +144,7 @@ def report(error: BaseException, setup: wire.Setup) -> int:
     """Print an uncaught exception as Python would, without this module's frames, and return 1."""
     unsent_messages.explain(error, setup)
     trace = error.__traceback__
-    while trace is not None and trace.tb_frame.f_code.co_filename in (__file__,):
+    while trace is not None and trace.tb_frame.f_code.co_filename == __file__:
         trace = trace.tb_next
     sys.last_type, sys.last_value, sys.last_traceback = type(error), error, trace
     sys.excepthook(type(error), error.with_traceback(trace), trace)

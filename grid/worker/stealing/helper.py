@@ -465,7 +465,7 @@ class Helper:
             if isinstance(decision, Ask):
                 self._nursery.start_soon(self._ask, decision)
                 continue
-            with trio.move_on_at(decision.until_s if decision.until_s is not None else math.inf):
+            with trio.move_on_at(decision.until_s):
                 await self._wake.park()
 
     async def _ask(self, ask: Ask) -> None:

@@ -17,6 +17,7 @@ The policy does no I/O and never blocks. Time and randomness are passed in, so i
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -65,9 +66,9 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """A decision to send nothing before `until_s`, or before the next event if that is None."""
+    """A decision to send nothing before `until_s`, or before the next event if that is infinite."""
 
-    until_s: float | None
+    until_s: float
 
 
 class StealPolicy:
@@ -189,7 +190,7 @@ class StealPolicy:
 
         `wanted(job)` returns the number of slots that a job could use on this machine now.
         """
-        wake_s: float | None = None
+        wake_s = math.inf
         for job, source in sorted(
             self._sources.items(), key=lambda item: (item[1].served_s, item[0])
         ):
@@ -199,7 +200,7 @@ class StealPolicy:
             if slots <= 0 and not source.must_greet:
                 continue
             if source.not_before_s > now_s:
-                wake_s = source.not_before_s if wake_s is None else min(wake_s, source.not_before_s)
+                wake_s = min(wake_s, source.not_before_s)
                 continue
             if not source.hints and now_s < source.away_until_s:
                 others = [peer for peer in self._neighbours() if peer != source.leader]
