@@ -41,6 +41,7 @@ from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload, SpoolFile
 
 if TYPE_CHECKING:
+    from grid.scheduler.replay.record import First
     from grid.scheduler.replay.replayer import Replayer
 
 Post = Callable[[wire.ToChild, Payload], None]
@@ -198,7 +199,7 @@ class Producer(StageOwner):
     def _lacks(self, number: int) -> bool:
         return number not in self._stages and number not in self._unopened
 
-    def _stage(self, number: int, first: tuple[int, bytes] | None = None) -> StageState:
+    def _stage(self, number: int, first: First = None) -> StageState:
         """Return the stage that the process calls `number`. Open it if opening was deferred."""
         if number in self._stages:
             return self._stages[number]
@@ -223,7 +224,7 @@ class Producer(StageOwner):
         else:
             self._begin(message, None)
 
-    def _begin(self, message: wire.Stage, first: tuple[int, bytes] | None) -> StageState:
+    def _begin(self, message: wire.Stage, first: First) -> StageState:
         function = self._functions[message.fn]._replace(key=message.key)
         parent = (message.parent_stage, message.parent_index) if self._nested else None
         options = merged(

@@ -32,7 +32,7 @@ import trio
 
 from dht.core.rates import Buckets
 from grid.ipc import wire
-from grid.ipc.ranges import RangeSet, TaskRange
+from grid.ipc.ranges import RangeSet, StageTasks, TaskRange
 from grid.protocol import limits
 from grid.protocol.resources import Resources
 from grid.storage.payload import Spool
@@ -208,7 +208,7 @@ class TaskRunner:
 
     # ---- current state ----
 
-    def held(self) -> dict[int, RangeSet]:
+    def held(self) -> StageTasks:
         """Return the ranges that this runner has not reported yet, by stage."""
         works = [*self.queue.ranges(), *self.fetches, *self.supervisor.reruns]
         works += self.checkpoints.held()

@@ -20,7 +20,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 
-from grid.ipc.ranges import Range, RangeSet, StageRange, TaskRange, joined, size_of
+from grid.ipc.ranges import Range, RangeSet, StageRange, StageTasks, TaskRange, joined, size_of
 
 STEAL_RANGES_MAX = 64
 """The maximum number of ranges that one steal takes. The stolen ranges are sent as a signed list,
@@ -177,7 +177,7 @@ class TaskQueue:
         ]
 
 
-def by_stage(works: Iterable[StageRange], table: dict[int, RangeSet]) -> dict[int, RangeSet]:
+def by_stage(works: Iterable[StageRange], table: StageTasks) -> StageTasks:
     """Add each range (stage, lo, hi) to its stage's set in `table`, and return the table."""
     for stage, lo, hi in works:
         table.setdefault(stage, RangeSet()).add(lo, hi)

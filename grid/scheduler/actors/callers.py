@@ -70,7 +70,7 @@ def step(identity: bytes, *path: object) -> bytes:
     return blake3(repr((identity, path)).encode()).digest(IDENTITY_BYTES)
 
 
-def origin_of(ledger: Ledger, actors: Mapping[int, bytes], caller: tuple[int, int, int]) -> Origin:
+def origin_of(ledger: Ledger, actors: Mapping[int, bytes], caller: wire.Caller) -> Origin:
     """Return the origin of a `wire.Caller`. `actors` has the actor of each stage that runs one.
 
     Raises RefusedError if the job has no such stage.

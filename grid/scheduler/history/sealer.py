@@ -7,7 +7,7 @@ import errno
 from typing import TYPE_CHECKING, Final
 
 from dht.ticks import next_tick
-from grid.ipc.ranges import RangeSet
+from grid.ipc.ranges import RangeSet, StageTasks
 from grid.protocol.errors import NotLeadingError, in_one_line
 from grid.protocol.limits import TASKS_MAX
 from grid.replication import minority
@@ -114,7 +114,7 @@ class Sealer(Extension):
             await self._delete(list(merged))
         return draft.is_full
 
-    def _leave_failures_out(self, opened: RangeSet, settled: dict[int, RangeSet]) -> None:
+    def _leave_failures_out(self, opened: RangeSet, settled: StageTasks) -> None:
         """Remove the failed tasks from `settled`, because a sealed task can't be reopened."""
         room = OPEN_FAILURES_MAX
         for index, stage in sorted(self._replica.job_state.stages.items(), reverse=True):

@@ -43,7 +43,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from dht.core.bounded import BoundedTable
-from grid.ipc.ranges import Range, RangeSet, size_of
+from grid.ipc.ranges import Range, RangeSet, StageTasks, size_of
 from grid.ipc.segment_format import CALL
 from grid.ipc.wire import ACTOR_CALLS
 from grid.protocol.job import Stored
@@ -116,10 +116,10 @@ class RecordMatcher:
         self.diverged: set[int] = set()
         """The stages in which a call's pickled arguments were not found in the record."""
         self._pools = BoundedTable[tuple[bytes, Parent], Pool](POOLS_MAX)
-        self._used: dict[int, RangeSet] = {}
+        self._used: StageTasks = {}
         """The recorded tasks whose results have been handed out, by stage."""
         self._used_turns = RangeSet()
-        self._moved: dict[int, RangeSet] = {}
+        self._moved: StageTasks = {}
         """The moved tasks of each stage. A task has moved if every copy of its result was lost, and
         the task then ran again and was recorded under a different stage or task number.
         """

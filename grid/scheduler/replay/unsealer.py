@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from grid.ipc.ranges import RangeSet
+from grid.ipc.ranges import RangeSet, StageTasks
 from grid.replication.state.events import (
     JobEvent,
     RangeCancelled,
@@ -31,7 +31,7 @@ class Unsealer:
         self._record = matcher.record
         self._matcher = matcher
         self._log = log
-        self._declared: dict[int, RangeSet] = {}
+        self._declared: StageTasks = {}
 
     def forget(self, stage: int) -> None:
         """Forget a stage that has ended in this run."""

@@ -7,7 +7,7 @@ with which other members can help, from all other failures of uv.
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
@@ -24,7 +24,7 @@ another Python version than the peer, and then needs another copy of it.
 _LACKING: Final = re.compile(r"No solution found|Hash mismatch|404 Not Found")
 _UNREACHABLE: Final = re.compile(r"Failed to (fetch|download)|error sending request")
 
-FromIndex: TypeAlias = Callable[["list[Pin]", Mapping[str, str]], Awaitable[None]]
+FromIndex: TypeAlias = Callable[["list[Pin]", Variables], Awaitable[None]]
 """A function that installs packages from this machine's index, with defaults for uv's environment
 variables. After it has raised IndexFailed, it may be called again.
 """

@@ -18,7 +18,7 @@ import os
 import shutil
 import tempfile
 import tomllib
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -85,7 +85,7 @@ async def for_installs(cache_dir: Path) -> AsyncIterator[Settings]:
         yield Settings(env | dict(found.variables), found, folder)
 
 
-def _write_filtered(target: Path, env: Mapping[str, str]) -> None:
+def _write_filtered(target: Path, env: tools.Variables) -> None:
     """Combine the machine's files into `target`, with only the settings of the first kind."""
     settings: dict[str, Any] = {}
     for file in indexes.uv_files(env):
