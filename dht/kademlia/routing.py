@@ -85,7 +85,7 @@ class Table(RoutingTable):  # type: ignore[misc]
 
     def get(self, node: KademliaNode) -> Contact | None:
         """Return the contact that has `node`'s id, or None if it is not in the table."""
-        contact: Contact | None = self.buckets[self.get_bucket_for(node)].nodes.get(node.id)
+        contact: Contact | None = self.bucket_of(node).nodes.get(node.id)
         return contact
 
     def add_contact(self, node: Contact) -> Contact | None:

@@ -186,13 +186,7 @@ class RaftLoop:
             self.heard_s = now_s
             # Every release takes a rejection of index 0 for a sign of life and nothing more.
             reply = AppendReply(
-                raft.term,
-                ok=False,
-                index=0,
-                hint_index=0,
-                hint_term=0,
-                sent_us=message.sent_us,
-                grace_ms=raft.grace_ms,
+                raft.term, ok=False, index=0, sent_us=message.sent_us, grace_ms=raft.grace_ms
             )
             self._send(leader, reply)
 

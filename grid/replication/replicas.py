@@ -27,6 +27,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
+from weakref import WeakValueDictionary
 
 import trio
 from msgspec.structs import replace
@@ -179,7 +180,7 @@ class ReplicaManager:
         self.name = name
         """A function that returns a machine's name for a message to the user."""
         self._recoveries: dict[Replica, QuorumRecovery] = {}
-        self._busy: dict[JobId, trio.Lock] = {}
+        self._busy = WeakValueDictionary[JobId, trio.Lock]()
         # Each item is the job, the branch and this peer's incarnation in an abandoned group.
         self._given_up: deque[tuple[bytes, bytes, int]] = deque(maxlen=GIVEN_UP_MAX)
         self._loaded = trio.Event()
@@ -475,7 +476,7 @@ class ReplicaManager:
         If this peer has replicas of several branches, a replica that has data is preferred. Among
         those, the replica whose branch has the most ancestors is chosen.
         """
-        held = self._held.get(job, {}).values()
+        held = self._of(job)
         return max(
             held,
             key=lambda replica: (not replica.empty, len(replica.branch.ancestors)),
@@ -641,12 +642,6 @@ class ReplicaManager:
 
     def _lock(self, job: JobId) -> trio.Lock:
         """Return the lock that ensures that only one replica of the job is created at a time."""
-        for idle in [
-            each
-            for each, lock in self._busy.items()
-            if each not in self._held and not lock.locked()
-        ]:
-            del self._busy[idle]
         return self._busy.setdefault(job, trio.Lock())
 
     def _of_branch(self, job: bytes, branch: bytes) -> Replica | None:

@@ -249,6 +249,13 @@ class Mesh:
         """Close the connections of revoked or expired members. Call this after a revocation."""
         self._connections.close_former_members(self._membership.amendments, self._clock())
 
+    def owner_of(self, peer: PeerId) -> bytes | None:
+        """Return the id of the owner of this peer or of a connected one, and otherwise None."""
+        if peer == self.id:
+            return self._membership.owner
+        hello = self.hello(peer)
+        return hello.chain[-1].owner if hello else None
+
     # ---- finding peers ----
 
     def grid_addresses(self) -> list[Address]:

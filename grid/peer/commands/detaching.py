@@ -24,11 +24,11 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.peer.takeover.detach_wait import until_durable
-from grid.peer.takeover.replicated_run import ReplicatedRun
+from grid.peer.takeover.replicated_run import ReplicatedRun, is_placed_script
 from grid.peer.takeover.standby import until_standby
 from grid.peer.takeover.successors import PAUSE_S_MIN, REASONS_MAX, Candidates
 from grid.protocol.errors import NotLeadingError
-from grid.protocol.job import JobId, JobKind, JobSpec, kind_of
+from grid.protocol.job import JobId, JobSpec
 from grid.protocol.lifecycle import WAITING
 from grid.replication.absence import DETACHED
 from grid.replication.state.events import Noted
@@ -75,7 +75,7 @@ class Detaching:
         With `stays`, the job is not handed over.
         """
         pair = self._pair(job)
-        moves = pair is not None and not stays and not _is_placed_script(pair[0].spec)
+        moves = pair is not None and not stays and not is_placed_script(pair[0].spec)
         delay = pair[0].delayed_start() if pair and moves else nullcontext()
         with self.queue.detaching(job), delay:
             if warning := await until_durable(self.candidates.jobs, job, report):
@@ -117,7 +117,7 @@ class Detaching:
         with trio.move_on_after(HAND_OVER_S), suppress(NotLeadingError):
             await replica.committed(replica.propose([Noted(DETACHED, jobs.me)]))
             # Once the queue has chosen a script's machine, the job goes there and stays there.
-            is_placed = _is_placed_script(run.spec) and run.output.life.phase not in WAITING
+            is_placed = is_placed_script(run.spec) and run.output.life.phase not in WAITING
             # A reluctant machine would pass the job straight back (see `grid.peer.rest.scripts`).
             is_busy = run.place is not None and run.place.runner.held_s > BUSY_S
             if stays or is_placed or is_busy or self.neighbours.reluctance(other, run.spec):
@@ -128,7 +128,3 @@ class Detaching:
                         return
                     await run.hand_over([other])
                 await trio.sleep(PAUSE_S_MIN)
-
-
-def _is_placed_script(spec: JobSpec) -> bool:
-    return spec.placement is not None and kind_of(spec) is JobKind.SCRIPT

@@ -63,12 +63,8 @@ class Cancellations:
             self._nursery.start_soon(self._ask_again, job, leader, self._is_forced[job])
 
     async def _ask_again(self, job: JobId, leader: PeerId, force: bool) -> None:
-        queries = self._queries
         try:
-            if leader == queries.mesh.id:
-                await queries.local.answer(job, "cancel", {"force": force}, leader)
-            else:
-                await queries.request_unproved(leader, job, "cancel", {"force": force})
+            await self._queries.ask_peer(leader, job, "cancel", {"force": force})
         except ControlError as error:
             self._note(job, error)
         finally:

@@ -525,7 +525,7 @@ class HostedJobs:
         files = [file.blob.id for file in outcome.files] if outcome is not None else []
         if outcome is not None and held.history == replica.branch.name:
             with contained(f"keeping the results of job {short_id(replica.job)}"):
-                files = [*files, *keeping.keep(replica, held.folder, self.led.identity, self.store)]
+                files += keeping.keep(replica, held.folder, self.led.identity, self.store)
         self.copy_holder.release(replica.job, files, final=outcome is not None)
         if outcome is not None and replica.job not in self.jobs.archived:
             self.jobs.archive(replica.job, replica.spec, outcome, held.describe())

@@ -28,7 +28,7 @@ from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import Cancelled, Description, Explanation, Reason
 from grid.ipc.control_client import ControlError
 from grid.ipc.watching import task_notes
-from grid.peer.archive.archive import REMOVED, Archive
+from grid.peer.archive.archive import REMOVED
 from grid.peer.job_registry import HostedJob, JobRegistry, KnownJob
 from grid.peer.jobs.queue_reasons import why_queued
 from grid.peer.takeover.replicated_run import ReplicatedRun
@@ -135,7 +135,7 @@ class JobAnswers:
             await self.for_owner(job, method, asker, notice)
             return {}, b""
         if source is None and self.jobs.archived.was_removed(job):
-            error = removed_error(self.jobs.archived, job, self.jobs.names([self.jobs.me]))
+            error = removed_error(self.jobs, job)
             # Older releases don't know the error code "removed". Such a release gives up if a
             # leader sends that code, although a replica may still have the job. Questions meant for
             # a leader are therefore answered with "unknown-job", which makes the asker try the
@@ -364,9 +364,11 @@ class JobAnswers:
             raise ControlError("not-final", text, "check the job's state with: grid show JOB")
 
 
-def removed_error(archive: Archive, job: JobId, machine: str) -> ControlError:
-    """Return the error for a job that this peer has removed. `machine` is this peer's name."""
-    tombstone, text = archive.tombstone(job), f"job {short_id(job)} was removed from {machine}"
+def removed_error(jobs: JobRegistry, job: JobId) -> ControlError:
+    """Return the error for a job that this peer has removed."""
+    machine = jobs.names([jobs.me])
+    tombstone = jobs.archived.tombstone(job)
+    text = f"job {short_id(job)} was removed from {machine}"
     if row := tombstone.row:
         when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(row.removed_s or 0))
         # A peer that has missed the job's end doesn't know how it ended.

@@ -188,6 +188,12 @@ class JobQueries:
             raise ControlError("leader-unreachable", f"{name} can't be reached: {why}") from None
         raise ControlError("leader-unreachable", f"{name} gave no answer")
 
+    async def ask_peer(self, peer: PeerId, job: JobId, method: str, params: QueryParams) -> Reply:
+        """Ask as `request_unproved` does, except that `peer` may also be this peer."""
+        if peer == self.local.jobs.me:
+            return await self.local.answer(job, method, params, peer)
+        return await self.request_unproved(peer, job, method, params)
+
     def holders(self, job: JobId) -> list[PeerId]:
         """Return the other peers that may have a job's data: its replicas, then all connected."""
         return list(dict.fromkeys((*self.replicas(job), *self.mesh.connected())))
@@ -235,6 +241,11 @@ class _Search:
         self._error = _unknown_job_error(job)
         """The most informative error so far."""
 
+    @property
+    def _entry(self) -> Entry | None:
+        """The job's entry on the board, which may change during any wait."""
+        return self._jobs.board.get(self._job)
+
     async def run(self) -> Reply:
         """Ask until there is an answer. Raises ControlError."""
         began_s: float | None = None
@@ -252,7 +263,7 @@ class _Search:
 
     def _raise_if_hopeless(self, waited_s: float) -> None:
         """Raise ControlError if waiting any longer is unlikely to produce an answer."""
-        entry, hosted = self._jobs.board.get(self._job), self._jobs.hosted.get(self._job)
+        entry, hosted = self._entry, self._jobs.hosted.get(self._job)
         if self._is_task_log_lost():
             raise self._error
         if hosted is None and (removed := self._error_if_removed(entry)) is not None:
@@ -293,7 +304,7 @@ class _Search:
     def _error_if_removed(self, entry: Entry | None) -> ControlError | None:
         """Return the "removed" error if the job seems to have been removed, else None."""
         if self._jobs.archived.was_removed(self._job):
-            return removed_error(self._jobs.archived, self._job, self._jobs.names([self._jobs.me]))
+            return removed_error(self._jobs, self._job)
         if recently_live(entry):
             return None
         if self._error.code == REMOVED:
@@ -312,7 +323,7 @@ class _Search:
     # ---- places to ask ----
 
     def _status(self) -> _JobStatus:
-        entry, hosted = self._jobs.board.get(self._job), self._jobs.hosted.get(self._job)
+        entry, hosted = self._entry, self._jobs.hosted.get(self._job)
         has_outcome = self._job in self._jobs.archived or (
             hosted is not None and hosted.output.outcome is not None
         )
@@ -341,7 +352,7 @@ class _Search:
 
     async def _ask_leader(self) -> Reply | None:
         """Ask the leader that was announced."""
-        entry = self._jobs.board.get(self._job)
+        entry = self._entry
         if entry is None or entry.leader == self._jobs.me:
             return None
         leader, leadership = entry.leader, _leadership(entry)
@@ -374,7 +385,7 @@ class _Search:
 
     async def _ask_unannounced(self) -> Reply | None:
         """Ask the connected peers that are not known replicas, unless the job was recently live."""
-        entry, known = self._jobs.board.get(self._job), self._queries.replicas(self._job)
+        entry, known = self._entry, self._queries.replicas(self._job)
         if recently_live(entry):
             return None
         others = [peer for peer in self._queries.holders(self._job) if peer not in known]
@@ -499,7 +510,7 @@ class _Search:
         """
         if self._method != "poll":
             return True
-        entry = self._jobs.board.get(self._job)
+        entry = self._entry
         poll, output = answer
         if entry is not None and poll.state == FAILED and recently_live(entry):
             # A branch that was cut off from the majority may have failed for that reason alone.

@@ -58,15 +58,12 @@ class Snapshots:
 async def send_all(call: Call, queries: JobQueries, job: JobId) -> None:
     """Send a command one event for each machine that runs the job, or a note of its failure."""
     shown = await queries.show(job)
-    me, names = queries.local.jobs.me, queries.local.jobs.names
+    names = queries.local.jobs.names
 
     async def ask(machine: str) -> list[str]:
         peer, params = peer_from_hex(machine), {"wait_s": COPY_S_MAX}
         try:
-            if peer == me:
-                snapshot, page = await queries.local.snapshot(job)
-            else:
-                snapshot, page = await queries.request_unproved(peer, job, "snapshot", params)
+            snapshot, page = await queries.ask_peer(peer, job, "snapshot", params)
         except ControlError as error:
             is_old = error.code in ("unknown-method", "unknown-job", "not-leader")
             why = "it runs a release before 0.11.0" if is_old else error.message

@@ -120,18 +120,14 @@ class OwnerRequests:
         )
 
     async def _forget_on(self, peer: PeerId, job: JobId, order: Notice) -> None:
-        params = {"notice": codec.encode(order).hex()}
-        if peer == self.jobs.me:
-            await self.queries.local.answer(job, "forget", params, peer)
-            return
-        if not self.removals.holdings.understands(peer):
+        if peer != self.jobs.me and not self.removals.holdings.understands(peer):
             # First find out whether the peer has the job. We use the "credentials" request for
             # that, because peers of every release answer it if they have the job. The request also
             # opens a connection, whose handshake shows which features the peer has.
             await self.queries.request_unproved(peer, job, "credentials", {})
             if not self._understands(peer):
                 raise ControlError("too-old", "it runs an older release, which can't forget jobs")
-        await self.queries.request_unproved(peer, job, "forget", params)
+        await self.queries.ask_peer(peer, job, "forget", {"notice": codec.encode(order).hex()})
 
     def _understands(self, peer: PeerId) -> bool:
         return self.queries.mesh.supports(peer, features.FORGET)
@@ -160,10 +156,7 @@ class OwnerRequests:
     async def _send_fetched(self, peer: PeerId, job: JobId) -> None:
         # A machine that misses this request merely keeps the job for longer.
         with contextlib.suppress(ControlError):
-            if peer == self.jobs.me:
-                await self.queries.local.answer(job, "fetched", {}, peer)
-            else:
-                await self.queries.request_unproved(peer, job, "fetched", {})
+            await self.queries.ask_peer(peer, job, "fetched", {})
 
     # ---- answering ----
 

@@ -136,10 +136,7 @@ class Placer:
         self._unable_until_s.renew((peer, trial_key(spec)), trio.current_time() + UNABLE_S)
 
     def _is_owners(self, peer: PeerId, spec: JobSpec) -> bool:
-        if peer == self.services.me:
-            return self.neighbours.profile.membership.owner == spec.owner
-        hello = self.candidates.mesh.hello(peer)
-        return hello is not None and hello.chain[-1].owner == spec.owner
+        return self.candidates.mesh.owner_of(peer) == spec.owner
 
 
 def _meets(peer: PeerId, offer: Offer, placement: Placement) -> bool:

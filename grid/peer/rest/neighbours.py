@@ -74,13 +74,14 @@ class Neighbours:
         """
         state = self.states.get(peer, WORKING)
         if peer == self.mesh.id:
-            tenure, owner = self.profile.tenure, bytes(self.profile.membership.owner)
+            tenure = self.profile.tenure
         elif hello := self.mesh.hello(peer):
-            tenure, owner = placement.tenure(hello.info), hello.chain[-1].owner
+            tenure = placement.tenure(hello.info)
         else:
             return DEPARTS
         if state.departs:
             return DEPARTS
-        if peer == first_leader(spec) or (owner == spec.owner and tenure != Tenure.BORROWED):
+        is_owners = self.mesh.owner_of(peer) == spec.owner
+        if peer == first_leader(spec) or (is_owners and tenure != Tenure.BORROWED):
             return 0
         return RESTS if state.rests else tenure

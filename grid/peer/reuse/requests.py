@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import trio
 from msgspec.structs import replace
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, peer_from_hex, short_id
 from dht.core.membership import Membership
 from grid.ipc.control_client import ControlError
 from grid.ipc.reuse import book
@@ -77,16 +77,10 @@ class ReuseRequests:
     def jobs(self) -> JobRegistry:
         return self.queries.local.jobs
 
-    def _owner_of(self, peer: PeerId) -> bytes | None:
-        if peer == self.jobs.me:
-            return self.membership.owner
-        hello = self.queries.mesh.hello(peer)
-        return hello.chain[-1].owner if hello is not None else None
-
     async def answer(self, job: JobId, asker: PeerId) -> bytes:
         """Return the encoded answer for a machine of the job's owner. Raises ControlError."""
         source, held = self.jobs.get(job), self.jobs.hosted.get(job)
-        if source is None or self._owner_of(asker) != source.spec.owner:
+        if source is None or self.queries.mesh.owner_of(asker) != source.spec.owner:
             raise _foreign(job)
         hello = self.queries.mesh.hello(asker)
         if hello and features.OUTPUTS in set(source.describe().needs) - set(hello.features):
@@ -102,7 +96,7 @@ class ReuseRequests:
             blob = BlobRef(bytes(await self.store.put(earlier)), len(earlier))
         except (OSError, ValueError, RefusedError, *BLOB_ERRORS):
             code = "no-room" if (folder / folders.REUSABLE_BLOBS).exists() else "too-old"
-            raise ControlError(code, f"the results of job {job.hex()[:8]} are not kept") from None
+            raise ControlError(code, f"the results of job {short_id(job)} are not kept") from None
         return codec.encode(_Answer(signed, blob, kept.env_digest, key))
 
     async def prepare(
@@ -116,8 +110,8 @@ class ReuseRequests:
         named = await self.find(job, pins)
         job, holders, old, earlier, digest, key = await self.with_results(named, pins)
         if old.in_place and not submission.get("retry"):
-            text = f"job {job.hex()[:8]} can't be reused, because it was submitted with --in-place"
-            raise ControlError("not-reusable", text, f"type: grid retry {job.hex()[:8]}")
+            text = f"job {short_id(job)} can't be reused, because it was submitted with --in-place"
+            raise ControlError("not-reusable", text, f"type: grid retry {short_id(job)}")
         _check_verified(job, old, spec)
         if (submission.get("options") or {}).get("seed") is None:
             spec = replace(spec, seed=old.seed)
@@ -177,7 +171,7 @@ class ReuseRequests:
         except ControlError as error:
             hint = WITHOUT if error.code == REMOVED else error.hint
             raise ControlError(error.code, error.message, hint) from None
-        name = job.hex()[:8]
+        name = short_id(job)
         if shown.owner != self.membership.owner.hex():
             raise _foreign(job)
         if shown.state not in FINAL:
@@ -186,7 +180,7 @@ class ReuseRequests:
                 f"job {name} is still running, and only an ended job can be reused",
                 f"wait for it with: grid wait {name}. To stop it: grid cancel {name}",
             )
-        replicas = [PeerId(bytes.fromhex(peer)) for peer in shown.replicas]
+        replicas = [peer_from_hex(peer) for peer in shown.replicas]
         here = [self.jobs.me] if self.jobs.get(job) is not None else []
         others = [peer for peer in (*replicas, *self.queries.replicas(job)) if peer != self.jobs.me]
         connected = self.queries.mesh.connected()
@@ -215,7 +209,7 @@ class ReuseRequests:
             why = "its results were dropped, because disk space was running low"
         elif codes and all(code in ("too-old", "unknown-method") for code in codes):
             why = "an earlier release or grid.connect() ran it, so its results were not kept"
-        raise ControlError("not-reusable", f"job {job.hex()[:8]} can't be reused: {why}", WITHOUT)
+        raise ControlError("not-reusable", f"job {short_id(job)} can't be reused: {why}", WITHOUT)
 
     async def _path(self, ref: BlobRef, holders: Sequence[PeerId], pins: str) -> Path:
         others = [peer for peer in holders if peer != self.jobs.me]
@@ -256,7 +250,7 @@ class ReuseRequests:
 
 
 def _foreign(job: JobId) -> ControlError:
-    text = f"job {job.hex()[:8]} belongs to another owner, and only your own jobs can be reused"
+    text = f"job {short_id(job)} belongs to another owner, and only your own jobs can be reused"
     hint = "use the machine that submitted it, or one that joined with its --same-owner invite"
     return ControlError("not-owner", text, hint)
 
@@ -271,7 +265,7 @@ def _check_verified(job: JobId, old: JobSpec, new: JobSpec) -> None:
     ):
         raise ControlError(
             "not-reusable",
-            f"job {job.hex()[:8]} ran with --verify {old.options.verify or 'none'}, "
+            f"job {short_id(job)} ran with --verify {old.options.verify or 'none'}, "
             f"which is less strict than --verify {new.options.verify}",
             f"{WITHOUT}, or with --verify {old.options.verify or 'none'}",
         )
@@ -290,6 +284,6 @@ def _check_kept(
         if not any(book.is_named(name, [each]) for name in names):
             raise ControlError(
                 "not-reusable",
-                f"job {job.hex()[:8]} made no calls of {each}",
+                f"job {short_id(job)} made no calls of {each}",
                 f"give --keep-results-of one of: {', '.join(names[:20])}" if names else WITHOUT,
             )

@@ -29,6 +29,7 @@ from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import first_few
 from grid.peer.archive.archive import REMOVED
+from grid.peer.asking import for_each
 from grid.peer.jobs.queries import recently_live
 from grid.peer.steps.inheritance import SHOWN_MAX, Ended, Inheritance
 from grid.protocol import codec, features, limits, listing, queueing
@@ -55,6 +56,9 @@ NOTE: Final = queueing.DEPENDENCIES_NOTE
 AGAIN_S: Final = 2.0
 """The pause before other machines are asked again for a step's outcome or its files."""
 LOST_FILES: Final = "the job waits for a machine that has the earlier jobs' files: switch those on"
+
+
+_EndedStep = tuple[Step, Description, Outcome]
 
 
 class StepFailed(PeerError):
@@ -169,7 +173,7 @@ class _Wait:
 
     # ---- the steps' outcomes ----
 
-    async def _outcomes(self) -> list[tuple[Step, Description, Outcome]]:
+    async def _outcomes(self) -> list[_EndedStep]:
         """Wait until all steps have ended, and return them in order. Raises StepFailed."""
         run, found = self._run, dict[Step, tuple[Description, Outcome]]()
         held = self._holdings.jobs.hosted[run.job]
@@ -179,9 +183,7 @@ class _Wait:
             found[step] = await self._outcome(step)
             held.waits_for.remove(step)
 
-        async with trio.open_nursery() as nursery:
-            for step in run.spec.after:
-                nursery.start_soon(watch, step)
+        await for_each(watch, run.spec.after)
         return [(step, *found[step]) for step in run.spec.after]
 
     async def _outcome(self, step: Step) -> tuple[Description, Outcome]:
@@ -222,7 +224,7 @@ class _Wait:
 
     # ---- the steps' files ----
 
-    async def _inherit(self, steps: Sequence[tuple[Step, Description, Outcome]]) -> Inherited:
+    async def _inherit(self, steps: Sequence[_EndedStep]) -> Inherited:
         """Store the lists of the job's files and folders. Raises as `run` does."""
         spec, in_thread = self._run.spec, trio.to_thread.run_sync
         own_inputs = await self._path(spec.inputs) if spec.inputs else None
@@ -243,9 +245,7 @@ class _Wait:
             await self._run.commit(notice)
         return Inherited(inputs, await self._store(merged.layout()))
 
-    async def _about_namesakes(
-        self, steps: Sequence[tuple[Step, Description, Outcome]], merged: Inheritance
-    ) -> list[str]:
+    async def _about_namesakes(self, steps: Sequence[_EndedStep], merged: Inheritance) -> list[str]:
         """Return a warning for each step that has only some items of an earlier job of its name.
 
         On a cluster, users repeat the failed items of an array as a new job, and the files of both

@@ -47,7 +47,16 @@ from grid.peer.takeover.successors import Candidates, Search
 from grid.protocol import codec, queueing
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of
 from grid.protocol.features import QUEUE
-from grid.protocol.job import CANCELLED, FAILED, RUNNING, JobKind, Outcome, first_leader, kind_of
+from grid.protocol.job import (
+    CANCELLED,
+    FAILED,
+    RUNNING,
+    JobKind,
+    JobSpec,
+    Outcome,
+    first_leader,
+    kind_of,
+)
 from grid.protocol.lifecycle import Event
 from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.messages import Claims, Completed, Message, Prepared
@@ -107,6 +116,11 @@ def note_startable(replica: Replica) -> None:
     if replica.job_state.notes.get(STARTABLE) != YES:
         with suppress(NotLeadingError):
             replica.propose([Noted(STARTABLE, YES)], patient=True)
+
+
+def is_placed_script(spec: JobSpec) -> bool:
+    """Return True if the job is a script for which the queue chooses a machine."""
+    return spec.placement is not None and kind_of(spec) is JobKind.SCRIPT
 
 
 class ReplicatedRun(JobRun):
@@ -249,7 +263,7 @@ class ReplicatedRun(JobRun):
     async def _before_start(self) -> None:
         lines = await floor.raise_floor(self.replica, self.copies, self.candidates)
         events = self.notice("floor", lines)
-        if self._is_queued_script and self.script is None:
+        if is_placed_script(self.spec) and self.script is None:
             events.append(Noted(kept_scripts.NOTE, codec.encode(self.term)))
         if events:
             await self.commit(events)
@@ -374,10 +388,6 @@ class ReplicatedRun(JobRun):
 
     # ---- processes that outlive a run ----
 
-    @property
-    def _is_queued_script(self) -> bool:
-        return self.spec.placement is not None and kind_of(self.spec) is JobKind.SCRIPT
-
     def _workspace(self, scheduler: Scheduler) -> Tenancy:
         if (kept := self._kept.by_job.pop(self.job, None)) is None:
             return super()._workspace(scheduler)
@@ -410,7 +420,7 @@ class ReplicatedRun(JobRun):
             return False
         # A failure without the majority counts only in this history.
         has_failed_alone = script.driver.status and minority.unmet(replica, ())
-        return self._is_queued_script and script.is_independent and not has_failed_alone
+        return is_placed_script(self.spec) and script.is_independent and not has_failed_alone
 
     # ---- failing without the majority ----
 

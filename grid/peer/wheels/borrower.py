@@ -207,11 +207,11 @@ class Borrower:
 
     def _may_vouch(self, peer: PeerId) -> bool:
         """Return whether a member may supply code for this job that no lock vouches for."""
-        entry, hello = self.jobs.board.get(self.job), self.mesh.hello(peer)
+        entry = self.jobs.board.get(self.job)
         return (
             peer == first_leader(self.spec)
             or (entry is not None and peer == entry.leader)
-            or (hello is not None and hello.chain[-1].owner == self.spec.owner)
+            or self.mesh.owner_of(peer) == self.spec.owner
         )
 
     async def _search(

@@ -23,7 +23,7 @@ from grid.protocol.job import Stored
 from grid.replication.state.actors import ActorTable
 from grid.replication.state.events import Checkpointed, FilesAnswered, StageOpened, TaskFailed
 from grid.replication.state.history import SealedWork
-from grid.replication.state.job_state import Dropped, JobState, Provisional
+from grid.replication.state.job_state import FDS, Dropped, JobState, Provisional
 from grid.replication.state.range_table import Columns
 from grid.replication.state.records import (
     NO_TURN,
@@ -125,13 +125,13 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
             VERSION_WITH_NEEDS if job_state.needs else VERSION,
             job_state.next_stage,
             job_state.next_turn,
-            tuple(job_state.output_length[fd] for fd in sorted(job_state.output_length)),
+            tuple(job_state.output_length[fd] for fd in FDS),
             job_state.outcome,
             tuple((key, *span) for key, span in sorted(job_state.told.items())),
             tuple(names.blobs[number] for number in renumbering.blobs),
             tuple(names.peers[number] for number in renumbering.peers),
             stages,
-            tuple(bytes(job_state.output[fd]) for fd in sorted(job_state.output)),
+            tuple(bytes(job_state.output[fd]) for fd in FDS),
             provisional or job_state.provisional,
             tuple(job_state.checkpoints.values()),
             job_state.dropped,
@@ -166,7 +166,7 @@ def _stage(stage: StageRecord, renumbering: _Renumbering) -> _Stage:
         renumbering.rows(stage.lost),
         renumbering.rows(stage.left_segments),
         renumbering.rows(stage.left_results),
-        tuple(sorted(stage.blobs.items(), key=lambda item: item[0])),
+        tuple(sorted(stage.blobs.items())),
     )
 
 
@@ -186,7 +186,7 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     version = VERSION_WITH_NEEDS if snapshot.needs else VERSION
     if (
         snapshot.version != version
-        or len(snapshot.lengths) != len(job_state.output_length)
+        or len(snapshot.lengths) != len(FDS)
         or min(snapshot.lengths) < 0
     ):
         raise ValueError(
@@ -198,14 +198,10 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     names.peers += snapshot.peers
     names.index()
     job_state.next_stage, job_state.next_turn = snapshot.next_stage, snapshot.next_turn
-    job_state.output_length = dict(
-        zip(sorted(job_state.output_length), snapshot.lengths, strict=True)
-    )
+    job_state.output_length = dict(zip(FDS, snapshot.lengths, strict=True))
     job_state.outcome, job_state.provisional = snapshot.outcome, snapshot.provisional
     job_state.told = {key: (lo, hi) for key, lo, hi in snapshot.told}
-    for fd, length, kept in zip(
-        sorted(job_state.output), snapshot.lengths, snapshot.output, strict=False
-    ):
+    for fd, length, kept in zip(FDS, snapshot.lengths, snapshot.output, strict=False):
         if len(kept) > length:
             raise CodecError(f"stream {fd} holds {len(kept)} bytes, but only {length} were written")
         job_state.output[fd] = bytearray(kept)

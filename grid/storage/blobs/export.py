@@ -18,7 +18,7 @@ from typing import Final
 
 from grid.platform.files import copy_some
 from grid.storage.blobs.blob import BlobId
-from grid.storage.blobs.disk import WRITE_BYTES_MAX, Disk, hash_file, opened
+from grid.storage.blobs.disk import WRITE_BYTES_MAX, Disk, opened
 from grid.storage.blobs.room import Room
 from grid.storage.blobs.writer import Writer
 
@@ -76,11 +76,6 @@ class Export(Writer):
         """Close the file if it is open, and keep it for the next attempt."""
         if self._fd >= 0:
             self._shut()
-
-    def _whole(self) -> BlobId:
-        if (found := hash_file(self._disk, self._path)) == self.blob:
-            self._finish()
-        return found
 
     def _finish(self) -> None:
         self._disk.fsync(self._fd)

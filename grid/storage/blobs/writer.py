@@ -210,8 +210,12 @@ class Writer:
         """Return the hash of the whole file, and make the file read-only if the hash is correct."""
         found = hash_file(self._disk, self._path)
         if found == self.blob:
-            os.fchmod(self._fd, FILE_MODE)
+            self._finish()
         return found
+
+    def _finish(self) -> None:
+        """Complete the file, whose hash is right."""
+        os.fchmod(self._fd, FILE_MODE)
 
     def _matching(self, hashes: bytes) -> list[Range]:
         found = []
