@@ -274,7 +274,7 @@ class Node:
     async def ask_info(self, contact: Contact, timeout_s: float = 2.0) -> bytes:
         """Return the result of another node's `info` function. Raises `Unanswered`."""
         with trio.move_on_after(timeout_s):
-            return await self._protocol.call_info(contact)
+            return await self._protocol.call(contact, Kind.INFO, b"")
         raise Unanswered(f"no answer from {format_address(contact.address)} within {timeout_s} s")
 
     async def add(

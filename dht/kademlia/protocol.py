@@ -121,6 +121,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self.trust = Trust(membership)
         self.rpc = Rpc(membership, socket, tunnel, rng, self.handle, self.trust)
         self.introductions = Introductions(membership, self.trust, self.rpc, storage, clock)
+        self.chain_of = self.introductions.chain_of
         self.router = Table(K, source, trio.current_time)
         self.storage: Storage = storage
         self.source_node: Contact = source
@@ -147,10 +148,6 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         raise AttributeError(name)
 
     # ---- maintaining the routing table ----
-
-    def chain_of(self, key: bytes) -> Chain | None:
-        """Return the valid certificate chain of a peer or of a record's issuer, or None."""
-        return self.introductions.chain_of(key)
 
     def heard(self, contact: Contact) -> None:
         """Record that a member has just proven to be alive at the address of `contact`."""
@@ -274,7 +271,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             case Kind.STORE:
                 return encode(self.rpc_store(sender, decode(body, Store)))
             case Kind.INFO:
-                return self.rpc_info(sender)
+                return self.info_for(sender.id)[:INFO_BYTES_MAX]
         raise CodecError(f"a datagram of kind {kind!r} is not a request")
 
     def rpc_hello(self, sender: Contact, hello: Hello) -> tuple[Kind, bytes]:
@@ -338,9 +335,6 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         is_kept = self.storage.put(record, chain)
         self.on_kept(record.key)
         return is_kept
-
-    def rpc_info(self, sender: Contact) -> bytes:
-        return self.info_for(sender.id)[:INFO_BYTES_MAX]
 
     def _infos(self, target: bytes, asker: Contact, count: int) -> tuple[ContactInfo, ...]:
         """Return up to `count` contacts nearest to `target`, as many as fit into a datagram.
@@ -426,9 +420,6 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             await self.introductions.push(node_to_ask, chain)
             stored = await self._ask_for(node_to_ask, Kind.STORE, Store(record), Stored)
         return stored.status in (STORED, STALE)
-
-    async def call_info(self, node_to_ask: Contact) -> bytes:
-        return await self.call(node_to_ask, Kind.INFO, b"")
 
     async def believe(self, source: Contact, record: Record) -> bool:
         """Return whether `record` is valid and was issued by a member.

@@ -129,7 +129,6 @@ class JobData:
         fetcher: Fetcher | None = None,
         find: FindHolders = no_holders,
         count_slots: Callable[[], Awaitable[tuple[int, str]]] | None = None,
-        recover: Callable[[Task | None, bytes], Awaitable[None]] | None = None,
     ) -> None:
         """`count_slots` returns the grid's slots, and a warning if the number may be too low."""
         self.job = job
@@ -148,7 +147,7 @@ class JobData:
         """
         self.files_waiting = 0
         """The number of finished output files that wait for room on this disk."""
-        self.recover = recover or _give_up
+        self.recover: Callable[[Task | None, bytes], Awaitable[None]] = _give_up
         """A callback that tries to restore a blob that no peer could provide. It receives the
         requesting task, or None for the driver. The download is then tried once more. On the
         leader, `JobRun` assigns it, because its `LostBlobs` is built on this object.

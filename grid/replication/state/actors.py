@@ -294,7 +294,7 @@ class ActorTable(msgspec.Struct, array_like=True):
         if isinstance(event, ActorCreated):
             if actor is None:
                 self.actors[event.actor] = Actor(event, [])
-                self.size += _created_bytes(event)
+                self.size += len(codec.encode(event))
         elif actor is None:
             pass
         elif isinstance(event, ActorCalled):
@@ -509,10 +509,6 @@ def _run_bytes(run: Run) -> int:
 
 def _trimmed_bytes(tasks: list[Range]) -> int:
     return RECORD_BYTES + 12 * len(tasks) if tasks else 0
-
-
-def _created_bytes(event: ActorCreated) -> int:
-    return len(codec.encode(event))
 
 
 def received_bytes(call: Received) -> int:

@@ -17,7 +17,6 @@ checked at the end.
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
@@ -26,7 +25,6 @@ import trio
 from trio.abc import HalfCloseableStream
 
 from dht.address import UNSPECIFIED, format_address, parse_address
-from dht.core.callbacks import Entropy
 from dht.core.codec import CodecError
 from dht.core.identity import Identity
 from dht.core.invite import Invite
@@ -71,7 +69,6 @@ class Applicant:
         *,
         name: str = "",
         via: Sequence[Address] = (),
-        entropy: Entropy = os.urandom,
     ) -> None:
         """Prepare to join the grid with `invite`, under the machine name `name`.
 
@@ -92,7 +89,6 @@ class Applicant:
             chain=lambda: (),
             check=lambda chain: verify_chain(invite.grid, chain, ANY_TIME),
             claim=make_claim(identity, name, invite),
-            entropy=entropy,
         )
 
     @property
