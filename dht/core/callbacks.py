@@ -15,6 +15,8 @@ NameOf: TypeAlias = Callable[[PeerId], str]
 """Returns a machine's name, for a message to the user."""
 NamesOf: TypeAlias = Callable[[Iterable[PeerId]], str]
 """Returns the names of several machines as one phrase, for a message to the user."""
+ListPeers: TypeAlias = Callable[[], Iterable[PeerId]]
+"""Returns the current members of a set of peers that changes, such as the connected ones."""
 PeerPredicate: TypeAlias = Callable[[PeerId], bool]
 SendNote: TypeAlias = Callable[[str], Awaitable[None]]
 """Shows a remark to the user who waits for a command."""

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import trio
 
-from dht.core.callbacks import PeerPredicate
+from dht.core.callbacks import ListPeers, PeerPredicate
 from dht.core.identity import PeerId
 from grid.filesystem.messages import Request, Standing, Status, Statuses, Survey
 from grid.ipc.phrases import series
@@ -84,7 +84,7 @@ class Peers:
     def __init__(
         self,
         mesh: Mesh,
-        contacts: Callable[[], Iterable[PeerId]],
+        contacts: ListPeers,
         may_submit: PeerPredicate,
         members: Members,
     ) -> None:

@@ -11,7 +11,7 @@ callers react to all three in the same way.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import trio
@@ -38,6 +38,7 @@ from grid.protocol.messages import (
     encode,
 )
 from grid.replication import placement
+from grid.replication.placement import MayRun
 from grid.replication.raft.messages import NodeId
 from grid.replication.replica import Replica
 from grid.replication.stop_reason import StopReason
@@ -77,7 +78,7 @@ class ReplicaClient:
         clock: Clock,
         wall: Clock,
         has_left: PeerPredicate,
-        runs: Callable[[PeerId, JobSpec], bool],
+        runs: MayRun,
     ) -> None:
         """Create a client that sends over `links`.
 

@@ -108,5 +108,5 @@ def _noted(state: JobState, key: str) -> Groups:
     if noted := state.notes.get(key):
         # A malformed note from an earlier leader must not keep this peer from leading the job.
         with suppress(codec.CodecError):
-            return codec.decode(noted, tuple[tuple[bytes, ...], ...])
+            return codec.decode(noted, Groups)
     return ()

@@ -14,7 +14,7 @@ about it gains only more work and no rights. This module does no I/O.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, TypeAlias
 
 import msgspec
@@ -22,6 +22,7 @@ import msgspec
 from dht.core.identity import PeerId
 from grid.protocol import codec
 from grid.protocol.codec import CodecError
+from grid.protocol.job import JobSpec
 from grid.protocol.policy import Policy
 
 
@@ -35,6 +36,8 @@ class Tenure(enum.IntEnum):
     """The machine will leave at a set time."""
 
 
+MayRun: TypeAlias = Callable[[PeerId, JobSpec], bool]
+"""Returns True if a peer may take part in a job."""
 Rank: TypeAlias = tuple[Tenure, float]
 """A peer's tenure and its Unix start time. The peer with the lowest rank is chosen first."""
 

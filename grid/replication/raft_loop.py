@@ -82,6 +82,7 @@ new leader until the old leader has been silent for a while (see `stickiness.py`
 message they accept a new leader at once.
 """
 
+TakeEffect = Callable[[fx.Effect], Awaitable[None]]
 Post = Callable[[PeerId, Mail, bool], object]
 """A function that sends a message. If the flag is set, the message overtakes those that wait."""
 
@@ -232,7 +233,7 @@ class RaftLoop:
         """Wake the loop, so that it checks its inbox and its deadlines again."""
         self._wake.unpark_all()
 
-    async def run(self, take: Callable[[fx.Effect], Awaitable[None]]) -> None:
+    async def run(self, take: TakeEffect) -> None:
         """Run until cancelled.
 
         The loop handles writes, messages and timers itself, and passes all other effects to `take`.
@@ -241,7 +242,7 @@ class RaftLoop:
             nursery.start_soon(self._send_pulses)
             await self._run_rounds(take)
 
-    async def _run_rounds(self, take: Callable[[fx.Effect], Awaitable[None]]) -> None:
+    async def _run_rounds(self, take: TakeEffect) -> None:
         effects = self._first
         while True:
             if self.raft.progress:
@@ -264,7 +265,7 @@ class RaftLoop:
             await self._until_due()
             effects = self._round()
 
-    async def _do(self, effect: fx.Effect, take: Callable[[fx.Effect], Awaitable[None]]) -> None:
+    async def _do(self, effect: fx.Effect, take: TakeEffect) -> None:
         if isinstance(effect, fx.Send):
             self._journal.at(f"before {effect.point}")
             self._send(effect.to, effect.message)

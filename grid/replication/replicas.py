@@ -65,6 +65,7 @@ from grid.replication.journal.journal import (
     ReplicaInfo,
     no_fault,
 )
+from grid.replication.placement import MayRun
 from grid.replication.raft.limits import DOUBT_S
 from grid.replication.raft.log import InvariantError
 from grid.replication.raft.messages import NodeId, config_of
@@ -133,7 +134,7 @@ class Admission:
     """A function that verifies a job's signed description, and returns its id and its content."""
     has_left: PeerPredicate
     """A function that returns whether a peer has announced that it is leaving the grid."""
-    runs: Callable[[PeerId, JobSpec], bool] = lambda peer, spec: True
+    runs: MayRun = lambda peer, spec: True
     """A function that returns whether a peer is allowed to run a job."""
     revoked: Callable[[], Collection[bytes]] = lambda: ()
     """A function that returns the peers whose membership of the grid was revoked."""

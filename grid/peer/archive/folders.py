@@ -19,7 +19,7 @@ from typing import Final
 from dht.core.identity import PeerId, short_id
 from grid.ipc.answers.jobs import Description
 from grid.protocol import answers, codec
-from grid.protocol.codec import BlobSizes
+from grid.protocol.codec import BlobSizes, SizedBlob
 from grid.protocol.job import JobId, JobSpec, Outcome, SignedSpec, first_leader, job_id
 from grid.protocol.lifecycle import Event
 from grid.protocol.messages import Announcement, decode
@@ -180,7 +180,7 @@ def reusable_blobs(folder: str) -> BlobSizes | None:
 def sizes_in(path: str) -> BlobSizes | None:
     """Return the sizes of the blobs that a file lists, or None if it can't be read."""
     try:
-        return dict(codec.decode(read(path), list[tuple[bytes, int]]))
+        return dict(codec.decode(read(path), list[SizedBlob]))
     except (OSError, codec.CodecError):
         return None
 

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Final, cast
 import trio
 from blake3 import blake3
 
-from dht.core.callbacks import PeerPredicate
+from dht.core.callbacks import ListPeers, PeerPredicate
 from dht.core.identity import PeerId
 from dht.supervision import Nursery, contained
 from grid.peer.router import SENDER_ERRORS
@@ -89,7 +89,7 @@ class Hubs:
 
     # ---- choosing hubs ----
 
-    def offer(self, peer: PeerId, helpers: Callable[[], Iterable[PeerId]]) -> None:
+    def offer(self, peer: PeerId, helpers: ListPeers) -> None:
         """Offer `peer` a hub if that is due. `helpers` lists the longest-serving ones first."""
         detour, now_s = self._detours.get(peer), trio.current_time()
         if detour and now_s < detour.offered_s + OFFER_S:

@@ -16,12 +16,12 @@ would let members frame each other.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from dht.core.callbacks import Clock
+from dht.core.callbacks import Clock, ListPeers
 from dht.core.identity import BadSignature, PeerId
 from dht.core.membership import Membership, MembershipError
 from grid.peer.wiring import Wiring
@@ -51,7 +51,7 @@ class Quarantine:
         membership: Membership,
         wall_s: Clock,
         post: Callable[[PeerId, Evidence], None],
-        connected: Callable[[], Iterable[PeerId]],
+        connected: ListPeers,
     ) -> None:
         """Load the evidence that is saved at `path`.
 

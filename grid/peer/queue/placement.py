@@ -8,7 +8,7 @@ into the spec of each detached job. A script without one doesn't queue, and star
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -21,6 +21,7 @@ from grid.peer.takeover.readiness import trial_key
 from grid.protocol import limits, queueing
 from grid.protocol.job import JobKind, JobSpec, Placement, first_leader, kind_of
 from grid.protocol.messages import Offer
+from grid.replication.placement import MayRun
 
 if TYPE_CHECKING:
     from grid.peer.queue.offers import Offers
@@ -40,7 +41,7 @@ class Placer:
     services: Services
     candidates: Candidates
     neighbours: Neighbours
-    may_help: Callable[[PeerId, JobSpec], bool]
+    may_help: MayRun
     """A function that returns True if a peer may run a job's tasks."""
     _unable_until_s: BoundedTable[Hashable, float] = field(
         default_factory=lambda: BoundedTable(limits.JOBS_KNOWN_MAX), init=False

@@ -9,16 +9,16 @@ or until each machine has spoken. One that has neither tasks nor free slots stay
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 import trio
 
+from dht.core.callbacks import ListPeers
 from grid.ipc.ranges import RangeSet
 from grid.protocol.limits import HEARTBEAT_S, LEASE_S
 
 if TYPE_CHECKING:
-    from dht.core.identity import PeerId
     from grid.replication.state.records import StageRecord
     from grid.scheduler.helpers.helpers import Helpers
     from grid.scheduler.tasks.claims import ClaimTable
@@ -28,7 +28,7 @@ LONG_US: Final = 1_000_000
 
 
 async def await_claims(
-    stages: Iterable[StageRecord], helpers: Helpers, machines: Callable[[], Iterable[PeerId]]
+    stages: Iterable[StageRecord], helpers: Helpers, machines: ListPeers
 ) -> None:
     """Wait for the claims of `machines`, at most for as long as any helper may be silent."""
     awaited = list(filter(_is_worth_waiting, stages))

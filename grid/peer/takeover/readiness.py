@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, cast
 
@@ -32,6 +32,7 @@ import trio
 
 from dht.core.backoff import Backoff
 from dht.core.bounded import BoundedTable
+from dht.core.callbacks import ListPeers
 from dht.core.identity import PeerId, short_id
 from dht.supervision import Nursery
 from grid.peer.job_registry import JobRegistry
@@ -109,7 +110,7 @@ class Readiness:
     jobs: JobRegistry
     nursery: Nursery
     is_leaving: Callable[[], bool]
-    connected: Callable[[], Iterable[PeerId]]
+    connected: ListPeers
 
     def __post_init__(self) -> None:
         self._records = BoundedTable[JobId, _StartAttempts](limits.JOBS_KNOWN_MAX, _cancel_trial)

@@ -27,8 +27,8 @@ from grid.ipc.answers.jobs import Reason
 from grid.peer.asking import for_each, try_request
 from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX
 from grid.protocol import features
-from grid.protocol.job import JobSpec
 from grid.protocol.messages import Prepare, Prepared
+from grid.replication.placement import MayRun
 from grid.scheduler.waiting import names_or_count
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ class Candidates:
 
     jobs: JobRegistry
     mesh: Mesh
-    may_run: Callable[[PeerId, JobSpec], bool]
+    may_run: MayRun
     """A function that returns True if a peer is connected, and its role and policy allow a job."""
     connect_widely: Callable[[], Awaitable[None]]
     """A function that connects to further members of the grid."""

@@ -32,7 +32,7 @@ import trio
 from dht.core.identity import short_id
 from grid.protocol import codec
 from grid.protocol.branches import Branch
-from grid.protocol.codec import CodecError
+from grid.protocol.codec import CodecError, SizedBlob
 from grid.protocol.errors import PeerError
 from grid.protocol.job import SignedSpec
 from grid.protocol.lineage import Lineage
@@ -92,7 +92,7 @@ class ReplicaInfo(codec.Struct, frozen=True):
     node: NodeId
     signed: SignedSpec
     """The job's description, signed by its submitter."""
-    blobs: tuple[tuple[bytes, int], ...] = ()
+    blobs: tuple[SizedBlob, ...] = ()
     """The hash and size of each file that a peer needs in order to run the job's script."""
     wrapped_key: bytes = b""
     """The job's key, encrypted for this peer (see `grid.protocol.sealing`)."""

@@ -372,7 +372,7 @@ class ActorDied(Event, tag=40, frozen=True):
 class ActorsTrimmed(Event, tag=41, frozen=True):
     """The leader has dropped recorded answers, because there is no room for them."""
 
-    tasks: tuple[tuple[bytes, int, tuple[tuple[int, int], ...]], ...]
+    tasks: tuple[tuple[bytes, int, tuple[Range, ...]], ...]
     """The finished tasks, as a stage's identity, its `Origin.root` and ranges of its tasks. Only
     earlier releases list any.
     """

@@ -74,7 +74,7 @@ class Provisional(msgspec.Struct, array_like=True, frozen=True):
 
     lengths: tuple[int, int]
     """The lengths of stdout and stderr when the branch was opened. Later output is held back."""
-    groups: tuple[tuple[bytes, ...], ...]
+    groups: Groups
     """The voters of the group that lost its majority. There are several groups if the branch was
     opened from another unconfirmed branch.
     """

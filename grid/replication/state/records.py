@@ -74,6 +74,10 @@ class Piece(msgspec.Struct, array_like=True, frozen=True, gc=False):
     arguments: Where
 
 
+NamedBlob = tuple[bytes, int, tuple[bytes, ...]]
+"""A blob's hash, its size, and the peers that had it."""
+
+
 class Names:
     """The numbers by which the tables of one job refer to blobs and peers.
 
@@ -85,9 +89,9 @@ class Names:
     __slots__ = ("_blob_numbers", "_peer_numbers", "blobs", "peers")
 
     def __init__(self) -> None:
-        self.blobs: list[tuple[bytes, int, tuple[bytes, ...]]] = []
+        self.blobs: list[NamedBlob] = []
         self.peers: list[bytes] = []
-        self._blob_numbers: dict[tuple[bytes, int, tuple[bytes, ...]], int] = {}
+        self._blob_numbers: dict[NamedBlob, int] = {}
         self._peer_numbers: dict[bytes, int] = {}
 
     def blob(self, stored: Stored) -> int:

@@ -19,9 +19,14 @@ from grid import msgpack
 from grid.ipc.ranges import RangeSet
 from grid.protocol import codec, features, limits
 from grid.protocol.codec import CodecError
-from grid.protocol.job import Stored
 from grid.replication.state.actors import ActorTable
-from grid.replication.state.events import Checkpointed, FilesAnswered, StageOpened, TaskFailed
+from grid.replication.state.events import (
+    Checkpointed,
+    FilesAnswered,
+    StageOpened,
+    TaskBlobs,
+    TaskFailed,
+)
 from grid.replication.state.history import SealedWork
 from grid.replication.state.job_state import FDS, Dropped, JobState, Provisional
 from grid.replication.state.range_table import Columns
@@ -30,6 +35,7 @@ from grid.replication.state.records import (
     NOWHERE,
     NUMBER_MAX,
     PEER,
+    NamedBlob,
     Names,
     Results,
     Segments,
@@ -58,7 +64,7 @@ class _Stage(msgspec.Struct, array_like=True, frozen=True):
     lost: tuple[_Row, ...]
     left_segments: tuple[_Row, ...]
     left_results: tuple[_Row, ...]
-    blobs: tuple[tuple[int, tuple[Stored, ...]], ...] = ()
+    blobs: TaskBlobs = ()
 
 
 class _Snapshot(msgspec.Struct, array_like=True, frozen=True):
@@ -68,7 +74,7 @@ class _Snapshot(msgspec.Struct, array_like=True, frozen=True):
     lengths: tuple[int, ...]
     outcome: bytes | None
     told: tuple[tuple[str, int, int], ...]
-    blobs: tuple[tuple[bytes, int, tuple[bytes, ...]], ...]
+    blobs: tuple[NamedBlob, ...]
     peers: tuple[bytes, ...]
     stages: tuple[_Stage, ...]
     output: tuple[bytes, ...] = ()

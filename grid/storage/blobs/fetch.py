@@ -27,7 +27,7 @@ from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId, BlobUnavailable
 from grid.storage.blobs.disk import CREATE_FLAGS, opened, unlink_quietly, write_all
 from grid.storage.blobs.export import Export
 from grid.storage.blobs.store import BlobStore
-from grid.storage.blobs.transfer import Read, Transfer
+from grid.storage.blobs.transfer import MoreHolders, Read, Transfer
 from grid.transport.meter import Meter
 
 CHUNKS_IN_FLIGHT_MAX = 32
@@ -46,8 +46,6 @@ Request: TypeAlias = Callable[[PeerId, bytes, float], Awaitable[bytes]]
 """A function that takes a peer, an encoded message and a timeout in seconds, and returns the peer's
 answer. It may raise any exception.
 """
-MoreHolders: TypeAlias = Callable[[BlobId], Awaitable[Sequence[PeerId]]]
-"""A function that searches for further peers that have a blob."""
 
 
 class _Shared:

@@ -57,6 +57,8 @@ Read: TypeAlias = Callable[[PeerId, bytes, int, int], Awaitable[bytes]]
 """A function that takes a peer, a blob's name, an offset and a length, and returns those bytes from
 that peer. It may raise any exception. BlobMissing means that the peer does not have the blob.
 """
+MoreHolders: TypeAlias = Callable[[BlobId], Awaitable[Sequence[PeerId]]]
+"""A function that searches for further peers that have a blob."""
 Write: TypeAlias = Callable[[bytes, int], Awaitable[object]]
 """A function that receives a piece of a requested range and the piece's offset within that range.
 Pieces arrive in any order. The function may raise OSError.
@@ -93,7 +95,7 @@ class Transfer:
         blob: BlobId,
         size: int,
         holders: Sequence[PeerId],
-        more_holders: Callable[[BlobId], Awaitable[Sequence[PeerId]]] | None,
+        more_holders: MoreHolders | None,
         owner: str,
         look: Look,
         first: int,
