@@ -35,38 +35,33 @@ class _Introduction:
     failed: bool = False
 
 
+@dataclass(eq=False)
 class Introductions:
     """Finds members' chains, and fetches the missing ones. `clock` returns the Unix time."""
 
-    def __init__(
-        self,
-        membership: Membership,
-        trust: Trust,
-        rpc: Rpc,
-        storage: Storage,
-        clock: Clock,
-    ) -> None:
-        self._trust = trust
-        self._rpc = rpc
-        self._membership = membership
-        self._storage = storage
-        self._clock = clock
+    membership: Membership
+    trust: Trust
+    rpc: Rpc
+    storage: Storage
+    clock: Clock
+
+    def __post_init__(self) -> None:
         self._going_on: dict[bytes, _Introduction] = {}
 
     def is_member(self, key: bytes) -> bool:
         """Return whether this peer has learned a certificate of `key` that is still valid."""
-        return self._trust.member(key, self._clock()) is not None
+        return self.trust.member(key, self.clock()) is not None
 
     def chain_of(self, key: bytes) -> Chain | None:
         """Return the valid certificate chain of `key`, or None if there is none.
 
         The key may belong to a peer, or to the issuer of a DHT record that this node stores.
         """
-        now_s = self._clock()
-        chain = self._trust.chain(key, now_s)
-        if chain is None and (chain := self._storage.chain_of(key)) is not None:
+        now_s = self.clock()
+        chain = self.trust.chain(key, now_s)
+        if chain is None and (chain := self.storage.chain_of(key)) is not None:
             try:
-                self._membership.check(chain, now_s)
+                self.membership.check(chain, now_s)
             except MembershipError:
                 return None
         return chain
@@ -84,10 +79,10 @@ class Introductions:
                 return
         introduction = self._going_on[contact.id] = _Introduction()
         try:
-            if not self._rpc.has_token(contact):
+            if not self.rpc.has_token(contact):
                 # Confirm the address with a small datagram before sending certificates to it.
-                await self._rpc.confirm(contact)
-            await self.push(contact, self._membership.chain)
+                await self.rpc.confirm(contact)
+            await self.push(contact, self.membership.chain)
             await self.pull(contact, contact.key)
         except Unanswered:
             introduction.failed = True
@@ -103,7 +98,7 @@ class Introductions:
         """
         for start in range(0, len(chain), CERTIFICATES_MAX):
             hello = Hello(tuple(chain[start : start + CERTIFICATES_MAX]), contact.key)
-            packet = await self._rpc.ask(contact, Kind.HELLO, encode(hello))
+            packet = await self.rpc.ask(contact, Kind.HELLO, encode(hello))
             if packet.kind == Kind.ANSWER and start == 0:
                 self._learn(packet.body)
         if packet.kind != Kind.ANSWER:
@@ -116,9 +111,9 @@ class Introductions:
         """
         try:
             welcome = decode(body, Welcome)
-            self._trust.learn(welcome.certificates, self._clock())
+            self.trust.learn(welcome.certificates, self.clock())
         except (CodecError, MembershipError) as error:
-            self._rpc.counters["bad_certificate"] += 1
+            self.rpc.counters["bad_certificate"] += 1
             raise Unanswered(f"the peer did not prove that it is a member: {error}") from None
         return welcome.length
 
@@ -129,7 +124,7 @@ class Introductions:
         """
         offset = 0
         while not self.is_member(key):
-            packet = await self._rpc.ask(contact, Kind.HELLO, encode(Hello((), key, offset)))
+            packet = await self.rpc.ask(contact, Kind.HELLO, encode(Hello((), key, offset)))
             if packet.kind != Kind.ANSWER:
                 raise Unanswered("the remote peer does not accept this peer as a member")
             offset += CERTIFICATES_MAX

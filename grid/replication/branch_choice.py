@@ -40,6 +40,7 @@ deletes its own branch.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -66,16 +67,16 @@ it would ask too early and be refused.
 """
 
 
+@dataclass(eq=False)
 class BranchChoice:
     """The rules by which this peer keeps, replaces or stops its replicas of a job."""
 
-    def __init__(
-        self, me: PeerId, client: ReplicaClient, knowledge: Knowledge, clock: Clock
-    ) -> None:
-        self._me = me
-        self._client = client
-        self._knowledge = knowledge
-        self._clock = clock
+    me: PeerId
+    client: ReplicaClient
+    knowledge: Knowledge
+    clock: Clock
+
+    def __post_init__(self) -> None:
         self._in_doubt: set[Replica] = set()
         """The replicas for which `give_way` is waiting for the winner's answer."""
 
@@ -109,11 +110,11 @@ class BranchChoice:
         )
 
     def _is_announced(self, peer: PeerId, job: JobId, branch: Branch) -> bool:
-        known = self._knowledge.standing(job)
+        known = self.knowledge.standing(job)
         return known is not None and known[1] == peer and known[0][0].name == branch.name
 
     def _is_orphaned(self, replica: Replica) -> bool:
-        return not replica.loop.was_led or self._clock() - replica.loop.heard_s >= ORPHANED_S
+        return not replica.loop.was_led or self.clock() - replica.loop.heard_s >= ORPHANED_S
 
     def check_first_enlist(
         self, peer: PeerId, job: JobId, branch: Branch, former: Former | None
@@ -125,7 +126,7 @@ class BranchChoice:
         job. The same happens if `branch` is not confirmed, and may lack entries of the replica that
         this peer has had before.
         """
-        known = self._knowledge.standing(job)
+        known = self.knowledge.standing(job)
         if known is not None and known[1] != peer and known[2] < RECOVERY_S:
             raise RefusedError("another peer leads the job")
         announced = known[0][0] if known is not None else None
@@ -158,7 +159,7 @@ class BranchChoice:
             raise RefusedError("the branch lacks entries that may have been committed")
         elif (
             replica.branch.name not in branch.ancestors
-            and self._clock() - replica.loop.heard_s < RECOVERY_S
+            and self.clock() - replica.loop.heard_s < RECOVERY_S
         ):
             raise RefusedError(
                 "this peer holds another branch of the job, which may get a leader soon"
@@ -195,7 +196,7 @@ class BranchChoice:
             stays = not branch.is_shown
         if not final and (stays or may_lack(branch, replica)):
             return False
-        return wins(announced, standing(replica, self._knowledge))
+        return wins(announced, standing(replica, self.knowledge))
 
     async def is_overtaken(self, replica: Replica) -> bool:
         """Ask the other members whether a confirmed branch has replaced the replica's history.
@@ -204,32 +205,30 @@ class BranchChoice:
         permanent). After that, users see the branch's output, so the old history must not resume.
         """
         survey = Survey(replica.job, replica.branch.name)
-        surveys = {
-            node: survey for node in replica.raft.log.config.members if node.peer != self._me
-        }
-        answers = await self._client.survey_all(surveys, SURVEY_TIMEOUT_S)
+        surveys = {node: survey for node in replica.raft.log.config.members if node.peer != self.me}
+        answers = await self.client.survey_all(surveys, SURVEY_TIMEOUT_S)
         return any(answer.overtaken for answer in answers.values())
 
     async def give_way(self, replica: Replica, announced: Standing) -> None:
         """Stop `replica` if the announced winner still leads the job, or its outcome is stored."""
-        known = self._knowledge.standing(replica.job)
+        known = self.knowledge.standing(replica.job)
         if (
             replica in self._in_doubt
             or known is None
             or known[0][0].name != announced[0].name
-            or known[1] == self._me
+            or known[1] == self.me
         ):
             return
         self._in_doubt.add(replica)
         try:
-            answer = await self._client.survey(
+            answer = await self.client.survey(
                 known[1], Survey(replica.job, announced[0].name), SURVEY_TIMEOUT_S
             )
             alive = answer is not None and (
                 answer.final if announced[3] else answer.led and answer.incarnation != 0
             )
             if announced[3] and not alive:
-                alive = bool(await self._client.keepers(replica, SURVEY_TIMEOUT_S))
+                alive = bool(await self.client.keepers(replica, SURVEY_TIMEOUT_S))
             if alive and self.beats(announced, replica):
                 replica.stop(StopReason.SUPERSEDED)
         finally:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 import trio
@@ -42,22 +43,17 @@ starts a race over addresses of that member's choice, and uses this peer's allow
 """
 
 
+@dataclass(eq=False)
 class BlobReader:
     """Opens one mesh's connections for blobs, and reads through them."""
 
-    def __init__(
-        self,
-        remotes: Remotes,
-        connections: Connections,
-        dialler: Dialler,
-        paths: Paths,
-        nursery: Callable[[], Overseer],
-    ) -> None:
-        self._remotes = remotes
-        self._connections = connections
-        self._dialler = dialler
-        self._paths = paths
-        self._nursery = nursery
+    remotes: Remotes
+    connections: Connections
+    dialler: Dialler
+    paths: Paths
+    nursery: Callable[[], Overseer]
+
+    def __post_init__(self) -> None:
         self._reverse_dials = Buckets(*REVERSE_DIALS)
 
     async def read(self, peer: PeerId, blob: bytes, offset: int, length: int) -> bytes:
@@ -65,7 +61,7 @@ class BlobReader:
 
         Raises BlobMissing or PeerUnreachable.
         """
-        remote = self._remotes.of(peer)
+        remote = self.remotes.of(peer)
         async with remote.reads:
             link = await self.link_to(remote)
             try:
@@ -114,7 +110,7 @@ class BlobReader:
         async with remote.blobs_lock:
             for reverse, patience_s in ((False, REVERSE_AFTER_S), (True, math.inf)):
                 if remote.usable_blobs is None and reverse not in remote.blob_attempts:
-                    self._nursery().start_soon(attempt, reverse)
+                    self.nursery().start_soon(attempt, reverse)
                     remote.blob_attempts.add(reverse)
                 with trio.move_on_after(patience_s):
                     while remote.blob_attempts and remote.usable_blobs is None:
@@ -135,7 +131,7 @@ class BlobReader:
 
     async def _dial(self, remote: Remote) -> None:
         try:
-            channel = await self._dialler.reach(remote.id, BLOBS, relays=self._paths)
-            self._connections.adopt_for_blobs(remote, channel)
+            channel = await self.dialler.reach(remote.id, BLOBS, relays=self.paths)
+            self.connections.adopt_for_blobs(remote, channel)
         except Refused as error:
             raise PeerUnreachable(remote.id, error.text) from error

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 import trio
@@ -33,33 +34,27 @@ from grid.transport.service import Service
 log = logging.getLogger(__name__)
 
 
+@dataclass(eq=False)
 class Connections:
     """The running links of one mesh. `answer(remote, kind, message)` answers their requests."""
 
-    def __init__(
-        self,
-        remotes: Remotes,
-        service: Service,
-        paths: Paths,
-        nursery: Callable[[], Overseer],
-        answer: Callable[[Remote, int, bytes], Awaitable[bytes]],
-        counters: Counter[str],
-    ) -> None:
+    remotes: Remotes
+    service: Service
+    paths: Paths
+    nursery: Callable[[], Overseer]
+    answer: Callable[[Remote, int, bytes], Awaitable[bytes]]
+    counters: Counter[str]
+
+    def __post_init__(self) -> None:
         self.links: dict[Link, None] = {}
         """All running links, including those for blobs."""
-        self._remotes = remotes
-        self._service = service
-        self._paths = paths
-        self._nursery = nursery
-        self._answer = answer
-        self._counters = counters
         self._traffic = Traffic()
 
     def traffic(self) -> Traffic:
         """Return the bytes of messages and blobs since the start, including those relayed for
         others. The DHT's datagrams are not counted.
         """
-        own, relayed = self._traffic, self._paths.relay.relayed_bytes
+        own, relayed = self._traffic, self.paths.relay.relayed_bytes
         return Traffic(own.sent_bytes + relayed, own.received_bytes + relayed)
 
     def adopt(self, remote: Remote, channel: SecureChannel, first: bytes | None = None) -> None:
@@ -70,7 +65,7 @@ class Connections:
             remote.dial.scope.cancel()
         link = Link(
             channel,
-            partial(self._answer, remote),
+            partial(self.answer, remote),
             REQUESTS_RUNNING_MAX,
             first,
             kept=lambda: remote.kept,
@@ -78,13 +73,13 @@ class Connections:
         remote.link, remote.protocol = link, None
         remote.forget_failures()
         remote.unreported_links.append(link)
-        self._counters["connections"] += 1
+        self.counters["connections"] += 1
         if remote.kept:
             link.ping()
-        self._paths.attach(link, control=True)
-        self._nursery().start_soon(self._run_link, remote, link)
+        self.paths.attach(link, control=True)
+        self.nursery().start_soon(self._run_link, remote, link)
         if len(remote.unreported_links) == 1:
-            self._nursery().start_soon(self._service.dispatch, remote, self.lose)
+            self.nursery().start_soon(self.service.dispatch, remote, self.lose)
         remote.up.unpark_all()
 
     def adopt_for_blobs(
@@ -93,13 +88,13 @@ class Connections:
         """Make `channel` the connection that new reads of blobs from `remote` use."""
         meter = Meter()
         link = Link(
-            channel, partial(self._service.read_blob, remote.id, meter), BLOB_SERVED_AT_ONCE, first
+            channel, partial(self.service.read_blob, remote.id, meter), BLOB_SERVED_AT_ONCE, first
         )
         link.meter = meter
         link.known.set()
-        self._paths.attach(link, control=False)
+        self.paths.attach(link, control=False)
         remote.add_blob_link(link)
-        self._nursery().start_soon(self._run_link, remote, link)
+        self.nursery().start_soon(self._run_link, remote, link)
 
     async def _run_link(self, remote: Remote, link: Link) -> None:
         self.links[link] = None
@@ -116,7 +111,7 @@ class Connections:
     def lose(self, remote: Remote, link: Link, why: str) -> None:
         """End `link` if it is still running, and stop using it as the control connection."""
         link.end(why)
-        self._paths.routes.remove(link)
+        self.paths.routes.remove(link)
         if remote.link is link:
             log.debug("connection to %s: %s", short_id(remote.id, 10), link.why)
             remote.link = None
@@ -129,7 +124,7 @@ class Connections:
         if oldest is None:
             return False
         self.lose(
-            self._remotes[oldest.channel.peer],
+            self.remotes[oldest.channel.peer],
             oldest,
             "there are too many connections, and this one was idle longest",
         )
@@ -148,15 +143,15 @@ class Connections:
         """End the connections from addresses that this machine has lost."""
         for link in list(self.links):
             if link.channel.path.local_host in lost_hosts:
-                remote = self._remotes.of(link.channel.peer)
+                remote = self.remotes.of(link.channel.peer)
                 self.lose(remote, link, "this machine's address changed")
 
     def close_former_members(self, amendments: Amendments, now_s: float) -> None:
         """End the connections and the relayed circuits of revoked or expired members."""
-        for link in [*self.links, *self._remotes.links().values()]:
+        for link in [*self.links, *self.remotes.links().values()]:
             try:
                 amendments.check(link.channel.hello.chain, now_s)
             except MembershipError as error:
-                remote = self._remotes.of(link.channel.peer)
+                remote = self.remotes.of(link.channel.peer)
                 self.lose(remote, link, f"the peer is not a member any more: {error}")
-        self._paths.relay.close_unless(lambda hello: amendments.holds(hello.chain, now_s))
+        self.paths.relay.close_unless(lambda hello: amendments.holds(hello.chain, now_s))

@@ -29,6 +29,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import InitVar, dataclass
 from typing import TypeAlias
 
 import trio
@@ -84,43 +85,33 @@ MORE_HOLDERS_ROUNDS_MAX = 3
 NOT_HELD = (BlobMissing, transport.BlobMissing)
 
 
+@dataclass(eq=False)
 class Transfer:
-    """The download of one blob, or of one range of it. An instance can be used only once."""
+    """The download of one blob, or of one range of it. An instance can be used only once.
 
-    def __init__(
-        self,
-        store: BlobStore,
-        read: Read,
-        chunk_slots: trio.Semaphore,
-        blob: BlobId,
-        size: int,
-        holders: Sequence[PeerId],
-        more_holders: MoreHolders | None,
-        owner: str,
-        look: Look,
-        first: int,
-        is_connected: PeerPredicate,
-    ) -> None:
-        """Prepare a download from `holders`. If all of them fail, `more_holders` is called to find
-        others.
+    The blob is read from `holders`. If all of them fail, `more_holders` is called to find others.
 
-        `chunk_slots` limits the number of chunks in memory, across all of this peer's downloads.
-        The stored blob is pinned (protected from eviction) in the name of `owner`. `look` asks a
-        peer which chunks it has. The download starts at chunk `first`, modulo the number of chunks.
-        `is_connected` is explained at `Fetcher`.
-        """
-        self._store = store
-        self._read = read
-        self._chunk_slots = chunk_slots
-        self.blob = blob
-        self.size = size
+    `chunk_slots` limits the number of chunks in memory, across all of this peer's downloads. The
+    stored blob is pinned (protected from eviction) in the name of `owner`. `look` asks a peer which
+    chunks it has. The download starts at chunk `first`, modulo the number of chunks. `is_connected`
+    is explained at `Fetcher`.
+    """
+
+    store: BlobStore
+    read: Read
+    chunk_slots: trio.Semaphore
+    blob: BlobId
+    size: int
+    holders: InitVar[Sequence[PeerId]]
+    more_holders: MoreHolders | None
+    owner: str
+    look: Look
+    first: int
+    is_connected: PeerPredicate
+
+    def __post_init__(self, holders: Sequence[PeerId]) -> None:
         self._holders = {peer: Source(peer) for peer in holders}
-        self._more_holders = more_holders
         self._more_rounds = 0
-        self._owner = owner
-        self._look = look
-        self._first = first
-        self._is_connected = is_connected
 
     async def run(self) -> None:
         """Download the whole blob into the store. Raises BlobUnavailable, StoreFull or OSError.
@@ -131,7 +122,7 @@ class Transfer:
         if self.size <= CHUNK_BYTES:
             await self._run_single()
             return
-        await self.fill(self._store.open_writer(self.blob, self.size))
+        await self.fill(self.store.open_writer(self.blob, self.size))
 
     async def fill(self, writer: Writer) -> None:
         """Download the whole blob into `writer`, and close it. Raises as `run` does."""
@@ -149,12 +140,12 @@ class Transfer:
             usable = [holder for holder in self._holders.values() if holder.usable]
             if usable:
                 return sorted(usable, key=lambda holder: holder.failures)
-            if self._more_holders is None or self._more_rounds >= MORE_HOLDERS_ROUNDS_MAX:
+            if self.more_holders is None or self._more_rounds >= MORE_HOLDERS_ROUNDS_MAX:
                 raise BlobUnavailable(
                     self.blob, {h.peer: h.gone or h.doubt for h in self._holders.values()}
                 )
             self._more_rounds += 1
-            for peer in await self._more_holders(self.blob):
+            for peer in await self.more_holders(self.blob):
                 self._holders.setdefault(peer, Source(peer))
 
     async def _best(self) -> Source:
@@ -173,14 +164,14 @@ class Transfer:
         asked_s = trio.current_time()
         error = ""
         timeout_s = READ_S + extra_s + length * READ_S_PER_BYTE
-        if self._is_connected(holder.peer) and not any(
+        if self.is_connected(holder.peer) and not any(
             other is not holder and other.usable and not other.failures
             for other in self._holders.values()
         ):
             timeout_s = math.inf
         try:
             with trio.move_on_after(timeout_s) as timeout_scope:
-                data = await self._read(holder.peer, name, offset, length)
+                data = await self.read(holder.peer, name, offset, length)
                 if len(data) == length:
                     holder.failures = 0
                     return data
@@ -236,7 +227,7 @@ class Transfer:
         while True:
             async with choosing:
                 holder = await self._best()
-            async with self._chunk_slots:
+            async with self.chunk_slots:
                 data = await self.ask(
                     holder, self.blob + CHECKED_SUFFIX, offset, length, self.size * SCAN_S_PER_BYTE
                 )
@@ -248,11 +239,11 @@ class Transfer:
     async def _run_single(self) -> None:
         while True:
             holder = await self._best()
-            async with self._chunk_slots:
+            async with self.chunk_slots:
                 data = await self.ask(holder, self.blob, 0, self.size) if self.size else b""
                 if data is not None:
                     if blob_id(data) == self.blob:
-                        await self._store.put(data, owner=self._owner, blob=self.blob)
+                        await self.store.put(data, owner=self.owner, blob=self.blob)
                         return
                     holder.gone = "sent bytes that don't match the blob's hash"
 
@@ -275,10 +266,10 @@ class Transfer:
                 )
                 return False
             await Swarm(
-                self.ask, self._look, self._chunk_slots, writer, hashes, holders, self._first
+                self.ask, self.look, self.chunk_slots, writer, hashes, holders, self.first
             ).run()
         try:
-            await writer.publish(owner=self._owner)
+            await writer.publish(owner=self.owner)
         except BadBlob:
             self._reject_hash_list(list_source, "gave a false list of chunk hashes")
             return False

@@ -22,6 +22,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 import trio
@@ -85,24 +86,18 @@ class _Port(NamedTuple):
     endpoints: tuple[Address, ...] = ()
 
 
+@dataclass(eq=False)
 class DirectPaths:
     """This peer's attempts to move its relayed links."""
 
-    def __init__(
-        self,
-        network: Network,
-        credentials: Credentials,
-        dialler: Dialler,
-        tickets: Tickets,
-        routes: Routes,
-        welcome: Welcome,
-    ) -> None:
-        self._network = network
-        self._credentials = credentials
-        self._dialler = dialler
-        self._tickets = tickets
-        self._routes = routes
-        self._welcome = welcome
+    network: Network
+    credentials: Credentials
+    dialler: Dialler
+    tickets: Tickets
+    routes: Routes
+    welcome: Welcome
+
+    def __post_init__(self) -> None:
         self._following: dict[Link, None] = {}
         self._attempts = Buckets(*ATTEMPTS)
 
@@ -124,8 +119,8 @@ class DirectPaths:
     async def _attempt(self, link: Link) -> None:
         self._count_attempt(link)
         port = await self._map_port()
-        ticket = self._credentials.entropy(TICKET_BYTES)
-        async with self._tickets.expect(link.channel.peer, ticket) as meeting:
+        ticket = self.credentials.entropy(TICKET_BYTES)
+        async with self.tickets.expect(link.channel.peer, ticket) as meeting:
             asked_s = trio.current_time()
             with trio.fail_after(PROPOSAL_S):
                 data = await link.request(
@@ -139,7 +134,7 @@ class DirectPaths:
             async def identify(stream: HalfCloseableStream, path: Path) -> None:
                 channel, _ = await initiate(
                     stream,
-                    self._credentials,
+                    self.credentials,
                     TICKET,
                     expected=meeting.peer,
                     path=path,
@@ -176,7 +171,7 @@ class DirectPaths:
         self._following[link] = None
         try:
             port = await self._map_port()
-            meeting = self._tickets.expect(link.channel.peer, proposal.ticket)
+            meeting = self.tickets.expect(link.channel.peer, proposal.ticket)
         except BaseException:
             del self._following[link]
             raise
@@ -211,7 +206,7 @@ class DirectPaths:
         try:
             async with meeting, trio.open_nursery() as nursery:
                 nursery.cancel_scope.deadline = trio.current_time() + 2 * ATTEMPT_S
-                self._start(nursery, meeting, port, proposal.endpoints, punch_at_s, self._welcome)
+                self._start(nursery, meeting, port, proposal.endpoints, punch_at_s, self.welcome)
                 await take_candidate()
         finally:
             del self._following[link]
@@ -236,14 +231,14 @@ class DirectPaths:
         async def dial() -> None:
             with suppress(TransportError):
                 await meeting.add(
-                    await self._dialler.reach(meeting.peer, TICKET, ticket=meeting.ticket)
+                    await self.dialler.reach(meeting.peer, TICKET, ticket=meeting.ticket)
                 )
 
         async def punch(endpoint: Address) -> None:
             await trio.sleep_until(punch_at_s)
             while True:
                 try:
-                    stream = await open_stream(self._network, endpoint, port.number)
+                    stream = await open_stream(self.network, endpoint, port.number)
                     break
                 except OSError:
                     await trio.sleep(PUNCH_AGAIN_S)
@@ -260,22 +255,22 @@ class DirectPaths:
         A neighbour outside this machine's subnets is preferred, because only it sees the effect of
         a NAT. The port's local endpoints are offered too, for two firewalled machines on one LAN.
         """
-        channels = [link.channel for link in self._routes.links.values()]
+        channels = [link.channel for link in self.routes.links.values()]
         dialled = [channel for channel in channels if channel.path.way is Way.DIALLED]
         witness = min(
-            dialled, key=lambda each: self._network.is_near(each.path.address[0]), default=None
+            dialled, key=lambda each: self.network.is_near(each.path.address[0]), default=None
         )
         if witness is None:
             return _Port()
         with trio.move_on_after(MAPPING_S), suppress(*_FAILURES):
-            stream = await open_stream(self._network, witness.path.address, source_port=0)
+            stream = await open_stream(self.network, witness.path.address, source_port=0)
             number = local_address(stream)[1]
             channel, _ = await initiate(
-                stream, self._credentials, KNOCK, expected=witness.peer, path=witness.path
+                stream, self.credentials, KNOCK, expected=witness.peer, path=witness.path
             )
             await channel.aclose()
             found = [parse_address(channel.hello.seen)]
-            found += [(host, number) for host in self._network.own_hosts()]
+            found += [(host, number) for host in self.network.own_hosts()]
             usable = [each for each in found if each and is_endpoint(each)]
             return _Port(number, tuple(dict.fromkeys(usable))[:ENDPOINTS_MAX])
         return _Port()
