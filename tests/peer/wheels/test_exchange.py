@@ -119,12 +119,10 @@ class Group:
         await trio.lowlevel.checkpoint()
 
     def supports(self, peer: PeerId, feature: str) -> bool:
-        hello = self.hello(peer)
-        return hello is not None and feature in hello.features
+        return feature in self.members[peer].features
 
-    def hello(self, peer: PeerId) -> Any:
-        member = self.members[peer]
-        return SimpleNamespace(features=member.features, chain=[member])
+    def owner_of(self, peer: PeerId) -> bytes:
+        return self.members[peer].owner
 
     async def request(self, peer: PeerId, message: bytes, timeout_s: float) -> bytes:
         member, request = self.members[peer], decode(message)
