@@ -82,6 +82,7 @@ new leader until the old leader has been silent for a while (see `stickiness.py`
 message they accept a new leader at once.
 """
 
+TakeEffect = Callable[[fx.Effect], Awaitable[None]]
 Post = Callable[[PeerId, Mail, bool], object]
 """A function that sends a message. If the flag is set, the message overtakes those that wait."""
 
@@ -186,13 +187,7 @@ class RaftLoop:
             self.heard_s = now_s
             # Every release takes a rejection of index 0 for a sign of life and nothing more.
             reply = AppendReply(
-                raft.term,
-                ok=False,
-                index=0,
-                hint_index=0,
-                hint_term=0,
-                sent_us=message.sent_us,
-                grace_ms=raft.grace_ms,
+                raft.term, ok=False, index=0, sent_us=message.sent_us, grace_ms=raft.grace_ms
             )
             self._send(leader, reply)
 
@@ -238,7 +233,7 @@ class RaftLoop:
         """Wake the loop, so that it checks its inbox and its deadlines again."""
         self._wake.unpark_all()
 
-    async def run(self, take: Callable[[fx.Effect], Awaitable[None]]) -> None:
+    async def run(self, take: TakeEffect) -> None:
         """Run until cancelled.
 
         The loop handles writes, messages and timers itself, and passes all other effects to `take`.
@@ -247,7 +242,7 @@ class RaftLoop:
             nursery.start_soon(self._send_pulses)
             await self._run_rounds(take)
 
-    async def _run_rounds(self, take: Callable[[fx.Effect], Awaitable[None]]) -> None:
+    async def _run_rounds(self, take: TakeEffect) -> None:
         effects = self._first
         while True:
             if self.raft.progress:
@@ -270,7 +265,7 @@ class RaftLoop:
             await self._until_due()
             effects = self._round()
 
-    async def _do(self, effect: fx.Effect, take: Callable[[fx.Effect], Awaitable[None]]) -> None:
+    async def _do(self, effect: fx.Effect, take: TakeEffect) -> None:
         if isinstance(effect, fx.Send):
             self._journal.at(f"before {effect.point}")
             self._send(effect.to, effect.message)
