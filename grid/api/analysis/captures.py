@@ -33,6 +33,7 @@ from grid.api.pickling import own_variables
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.fingerprint import Policy, by_address, dump
 from grid.api.pickling.foreign import FIELD
+from grid.api.pickling.main_module import Namespace
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.settings.modules import MODULES
 from grid.ipc.phrases import format_size
@@ -87,7 +88,7 @@ class Captures:
     def _record(self, thing: Any) -> None:
         pickler = CloudPickler(io.BytesIO())
         pickler.dump(thing)
-        self._bound: dict[int, tuple[Any, dict[str, Any]]] = {}
+        self._bound: dict[int, tuple[Any, Namespace]] = {}
         """The watched namespaces, keyed by `id`. Each comes with a snapshot of its values. A
         namespace is a function's globals, or the attributes of a function or class.
         """
@@ -163,7 +164,7 @@ class Captures:
             if name[:2] != "__" and name != "_abc_impl":
                 yield f"attribute {name!r}", value
 
-    def _note(self, namespace: Any) -> dict[str, Any]:
+    def _note(self, namespace: Any) -> Namespace:
         """Return the dictionary of recorded values for a namespace, and create it if necessary."""
         return self._bound.setdefault(id(namespace), (namespace, {}))[1]
 

@@ -12,8 +12,8 @@ import functools
 import hashlib
 import itertools
 import pickle
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.analysis import hidden_state, library_updates, lost_updates
 from grid.api.analysis.budget import Budget
@@ -25,6 +25,7 @@ from grid.api.analysis.uses import ARGUMENT, OBJECT, plain, uses_of
 from grid.api.analysis.ways import WHOLE
 from grid.api.errors import GridError, type_name
 from grid.api.folders import outside_writes
+from grid.api.pickling.functions import States
 from grid.api.pickling.unsendable import SHARING_ADVICE
 
 _LOST: Final = (
@@ -42,6 +43,9 @@ _ADVANCED: Final = (
     "items: pass the items to the tasks, or create a new iterator in each task"
 )
 _TURN_OFF: Final = f"To turn this check off, set {lost_updates.SETTING}=0"
+
+_Task: TypeAlias = Callable[[Any], Any]
+"""A function that runs one task, given its item."""
 
 
 class _Check(NamedTuple):
@@ -66,10 +70,10 @@ def _budget_of(name: str | None, *codes: Any) -> Budget:
 class Guard:
     """Checks the tasks of one function. `states` holds the entries from `lost_updates.watched`."""
 
-    def __init__(self, function: Any, states: Mapping[str, Any]) -> None:
+    def __init__(self, function: Any, states: States) -> None:
         self.reset(function, states)
 
-    def reset(self, function: Any, states: Mapping[str, Any]) -> None:
+    def reset(self, function: Any, states: States) -> None:
         """Take the present values as the original ones, also for calls that are wrapped already."""
         names, generators = states[lost_updates.NAME]
         doubtful, self._marks = states.get(lost_updates.DOUBTFUL, ((), []))
@@ -102,9 +106,7 @@ class Guard:
                 if checks:
                     self._variables[name] = checks
 
-    def seeding(
-        self, call: Callable[[Any], Any], seed_of: Callable[[int], int]
-    ) -> Callable[[Any], Any]:
+    def seeding(self, call: _Task, seed_of: Callable[[int], int]) -> _Task:
         """Wrap `call` so that the script's random number generators are reseeded before each task.
 
         `seed_of` takes the hash of a generator's original state and returns the seed for the
@@ -118,7 +120,7 @@ class Guard:
 
         return seeded if self._generators else call
 
-    def around(self, call: Callable[[Any], Any], count: int) -> Callable[[Any], Any]:
+    def around(self, call: _Task, count: int) -> _Task:
         """Wrap `call` for a bundle of `count` tasks. The wrapper raises GridError or warns if it
         finds that a task has changed a watched value.
         """
@@ -137,7 +139,7 @@ class Guard:
 
         return guarded if self._variables else call
 
-    def _watching(self, call: Callable[[Any], Any], budget: Budget, item: Any) -> Any:
+    def _watching(self, call: _Task, budget: Budget, item: Any) -> Any:
         """Run one task, and report a change of its arguments."""
         if not budget.is_due():
             return call(item)

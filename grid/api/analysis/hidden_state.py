@@ -24,10 +24,11 @@ import mmap
 import types
 import zlib
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from grid.api.analysis.kinds import ITEMS_MAX, is_from_library, parts_of
 from grid.api.analysis.ways import CALLED, LENGTH, METHOD, SENT, STORED
+from grid.api.call_types import Args
 
 if TYPE_CHECKING:
     from grid.api.analysis.liveness import Later
@@ -49,6 +50,10 @@ class Kind(NamedTuple):
         """Return a function that tells whether the state of `thing` has changed since now."""
         before = self.state(thing)
         return lambda: self.state(thing) != before
+
+
+_Holders: TypeAlias = list[tuple[Kind, Any]]
+"""Objects with hidden state, each with the kind of that state."""
 
 
 def _position(generator: Any) -> int | None:
@@ -94,12 +99,12 @@ def _kind_of(kind: Any) -> Kind | None:
     return MAPPED if has("__array_interface__") and has("base") and has("dtype") else None
 
 
-def holders_in(value: Any, libraries: bool = True) -> list[tuple[Kind, Any]]:
+def holders_in(value: Any, libraries: bool = True) -> _Holders:
     """Return the objects in `value` that may have hidden state, each with its kind."""
     return _holders(parts_of(value, libraries=libraries))
 
 
-def _holders(parts: list[Any]) -> list[tuple[Kind, Any]]:
+def _holders(parts: list[Any]) -> _Holders:
     return [(kind, part) for part in parts if (kind := _kind_of(type(part)))]  # type: ignore[arg-type]
 
 
@@ -114,7 +119,7 @@ def _writes_through(array: Any) -> bool:
 
 def marks(
     held: Iterable[Any],
-    given: tuple[Any, ...],
+    given: Args,
     passed: list[Any],
     reseeded: set[int],
     named: Callable[[], set[str]],
@@ -150,7 +155,7 @@ def marks(
     return sorted({kind.mark(part) for kind, part in found if id(part) in observed}, key=str)
 
 
-def _generators(holders: list[tuple[Kind, Any]]) -> set[int]:
+def _generators(holders: _Holders) -> set[int]:
     return {id(part) for kind, part in holders if kind is GENERATOR}
 
 
@@ -166,7 +171,7 @@ def _repeats(source: Any) -> list[Any]:
     return [value for value in values if not isinstance(value, list | tuple | dict)]
 
 
-def _in_several_items(passed: list[Any], given: tuple[Any, ...]) -> set[int]:
+def _in_several_items(passed: list[Any], given: Args) -> set[int]:
     """Return the ids of the generators that occur in more than one item of a map's input."""
     seen: set[int] = set()
     twice: set[int] = set()
@@ -197,7 +202,7 @@ def _observed_generators(named: set[str], later: Later) -> set[int]:
     return found
 
 
-def _observed_gradients(found: list[tuple[Kind, Any]], later: Later) -> set[int]:
+def _observed_gradients(found: _Holders, later: Later) -> set[int]:
     """Return the ids of the tensors whose gradients the script uses without supplying them."""
     if STORED in later.names.get(".grad", ()) or "backward" in later.names:
         return set()

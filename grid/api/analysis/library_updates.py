@@ -16,7 +16,7 @@ the rules.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from grid.api.analysis.kinds import is_from_library, parts_of
 from grid.api.analysis.ways import (
@@ -45,15 +45,18 @@ NAME: Final = "library objects"
 _OVERWRITING: Final = ("clear", "fit", "load", "reset", "set")
 """By convention, a method whose name starts with one of these replaces its object's state."""
 
+_Ways: TypeAlias = dict[str, list[str]]
+"""The ways in which the script uses each name."""
+
 
 class GuardPlan(NamedTuple):
     """The instructions for a `Guard`. It is sent as a plain tuple, which any release can load."""
 
-    variables: dict[str, list[str]]
+    variables: _Ways
     """The ways (see `ways.py`) in which the script reads each key of `Uses.values`."""
-    arguments: dict[str, list[str]]
+    arguments: _Ways
     """The ways in which the script reads the tasks' arguments, by the name of their class."""
-    members: dict[str, list[str]]
+    members: _Ways
     """The ways in which the script uses each attribute or method, of whichever object."""
 
 
@@ -92,7 +95,7 @@ def plan(
     for value, ways in read_later().values:
         for thing in objects_in(value, attributes=False):
             by_object.setdefault(id(thing), set()).update(of_objects(value, ways))
-    variables, arguments = {}, dict[str, list[str]]()
+    variables, arguments = {}, _Ways()
     for name, things in held.items():
         ways = read.get(name.rstrip("'"), set()) - {ATTRIBUTE, CALLED}
         ways = of_objects(values[name], ways)
@@ -111,7 +114,7 @@ def plan(
     return {NAME: (variables, arguments, members)} if variables or arguments else {}
 
 
-def view_of(thing: Any, ways: list[str], members: dict[str, list[str]], named: set[str]) -> View:
+def view_of(thing: Any, ways: list[str], members: _Ways, named: set[str]) -> View:
     """Return the view that the script has of a library's object.
 
     `ways` and `members` come from the `GuardPlan`, and `named` holds the names in the task's code.

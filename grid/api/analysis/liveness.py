@@ -53,6 +53,7 @@ from grid.api.analysis.ways import (
     Path,
     summary,
 )
+from grid.api.pickling.main_module import Namespace
 from grid.api.pickling.module_origin import is_user_code
 
 OPTIMIZED: Final = 1
@@ -118,7 +119,7 @@ class Later:
         """The entries of `roots`, with the summaries of their paths."""
         return [(value, set().union(*map(summary, paths))) for value, paths in self.roots]
 
-    def _add(self, variables: dict[str, Any], reads: Reads) -> None:
+    def _add(self, variables: Namespace, reads: Reads) -> None:
         for name, value in variables.items():
             if paths := reads.get(name):
                 self.roots.append((value, paths))
@@ -143,7 +144,7 @@ def _user_frames() -> Iterator[_Frame]:
         ]
     for top in tops:
         frame: types.FrameType | None = top
-        inner: tuple[str, Position, dict[str, Any]] | None = None
+        inner: tuple[str, Position, Namespace] | None = None
         while frame is not None:
             code = frame.f_code
             if is_user_code(frame.f_globals.get("__name__")):
@@ -213,7 +214,7 @@ def _names_read(
     return found
 
 
-def locals_of(frame: types.FrameType) -> dict[str, Any]:
+def locals_of(frame: types.FrameType) -> Namespace:
     """Return a copy of a frame's local variables.
 
     Before Python 3.13, reading `f_locals` leaves a dictionary in the frame that would keep the

@@ -23,7 +23,7 @@ import sys
 import types
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from cloudpickle import cloudpickle
 
@@ -47,6 +47,9 @@ CHUNK_ITEMS: Final = 1 << 20
 """The number of an array's items that are compared at a time, because that copies them."""
 CONTAINERS: Final = (dict, list, tuple, set, frozenset, deque)
 _CONSTANTS: Final = (type, types.ModuleType, types.CodeType, types.FrameType, str, bytes)
+
+_Walked: TypeAlias = list[tuple[Any, list[Any] | None]]
+"""The parts of a value, each with its contents, or with None if the walk didn't enter it."""
 
 
 def is_array(kind: type) -> bool:
@@ -90,9 +93,9 @@ class Walker:
         """Variables and attributes, each with the `id` of its owner."""
         self._code = code
 
-    def walk(self, value: Any, enters: Callable[[Any], bool]) -> list[tuple[Any, list[Any] | None]]:
+    def walk(self, value: Any, enters: Callable[[Any], bool]) -> _Walked:
         """Return `value` and its parts, each with its contents, or with None if not entered."""
-        found: list[tuple[Any, list[Any] | None]] = []
+        found: _Walked = []
         pending, seen = [value], {id(value)}
         for part in pending:
             contents = self._contents(part) if enters(part) and len(seen) < PARTS_MAX else None
@@ -237,7 +240,7 @@ class Watch:
     def _enters(self, part: Any) -> bool:
         return id(part) not in self._restored and not is_library(type(part))  # type: ignore[arg-type]
 
-    def _walk(self, value: Any) -> list[tuple[Any, list[Any] | None]]:
+    def _walk(self, value: Any) -> _Walked:
         found = self._walker.walk(value, self._enters) + [(part, []) for part in self._inner]
         return [(part, contents) for part, contents in found if id(part) not in self._restored]
 

@@ -15,7 +15,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from grid.api.analysis.liveness import end_of, start_of
+from grid.api.analysis.liveness import Position, end_of, start_of
+from grid.api.pickling.main_module import Namespace
 from grid.api.pickling.module_origin import is_user_code
 
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
@@ -87,7 +88,7 @@ def _parse(source: str) -> ast.Module:
     return ast.Module([], [])
 
 
-def find_loop(file: str, place: tuple[int, int], is_stream: bool) -> LoopSource | None:
+def find_loop(file: str, place: Position, is_stream: bool) -> LoopSource | None:
     """Return the first loop with checkpoints that runs after `place`, a line and a column.
 
     For a stream, return the loop whose head is at that place.
@@ -101,7 +102,7 @@ def find_loop(file: str, place: tuple[int, int], is_stream: bool) -> LoopSource 
 
 
 @functools.lru_cache(32)
-def _find_loop(place: tuple[int, int], is_stream: bool, *trees: ast.Module) -> LoopSource | None:
+def _find_loop(place: Position, is_stream: bool, *trees: ast.Module) -> LoopSource | None:
     program = Program(*trees)
     around = [
         node
@@ -128,7 +129,7 @@ def _find_loop(place: tuple[int, int], is_stream: bool, *trees: ast.Module) -> L
     return None
 
 
-def _statements_from(node: ast.AST, place: tuple[int, int], program: Program) -> Iterator[ast.stmt]:
+def _statements_from(node: ast.AST, place: Position, program: Program) -> Iterator[ast.stmt]:
     """Yield the statements in `node` from `place` on.
 
     A compound statement is replaced with its parts if `place` is in its body, or if it encloses a
@@ -262,7 +263,7 @@ def saving(source: LoopSource) -> list[ast.AST]:
     return found
 
 
-def starts_over(loop: ast.For | ast.While, restored: set[str], values: dict[str, Any]) -> bool:
+def starts_over(loop: ast.For | ast.While, restored: set[str], values: Namespace) -> bool:
     """Return True for a `for` loop that would begin at its first item again after a restart.
 
     We assume that a restored variable decides which iterations run if any condition, comparison or
@@ -274,7 +275,7 @@ def starts_over(loop: ast.For | ast.While, restored: set[str], values: dict[str,
     return isinstance(loop, ast.For) and _is_fixed(loop.iter, values) and not deciding & restored
 
 
-def _is_fixed(items: ast.expr, values: dict[str, Any]) -> bool:
+def _is_fixed(items: ast.expr, values: Namespace) -> bool:
     """Return True if the iterable of a `for` loop yields the same items in every run. A range does,
     but a queue does not.
     """

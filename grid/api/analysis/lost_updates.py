@@ -39,7 +39,7 @@ import sys
 import types
 from collections.abc import Callable, Iterable, Iterator, Sized
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from grid.api.analysis import hidden_state, library_updates
 from grid.api.analysis.bytecode import mentioned
@@ -71,6 +71,7 @@ from grid.api.analysis.ways import (
     WHOLE,
     Path,
 )
+from grid.api.call_types import Args
 from grid.api.pickling import own_variables
 from grid.api.pickling.definitions import SCALARS
 
@@ -103,10 +104,13 @@ _CONSTANT: Final[tuple[type, ...]] = (
     *DEFINED,
 )
 
+_Reads: TypeAlias = dict[str, list[Path]]
+"""The access paths by which the script reads each variable, or each sort of argument."""
+
 
 def watched(
     function: Any,
-    given: tuple[Any, ...] = (),
+    given: Args = (),
     may_refuse: bool = True,
     expects_copies: bool = False,
     uses: Uses | None = None,
@@ -136,7 +140,7 @@ def _generators(uses: Uses) -> tuple[str, ...]:
 
 
 def _watched(
-    function: Any, given: tuple[Any, ...], may_refuse: bool, expects_copies: bool, uses: Uses
+    function: Any, given: Args, may_refuse: bool, expects_copies: bool, uses: Uses
 ) -> dict[str, Any]:
     values = {
         name: value
@@ -200,7 +204,7 @@ def _later(uses: Uses) -> Later:
 
 def _read_later(
     uses: Uses, given: Iterable[Any], later: Callable[[], Later]
-) -> tuple[dict[str, list[Path]], dict[str, list[Path]]]:
+) -> tuple[_Reads, _Reads]:
     """Return the paths that the script may read of the variables that tasks can change, and those
     of the tasks' arguments, by their `sort_of`.
     """
@@ -222,7 +226,7 @@ def _read_later(
         for path in paths:
             _follow(value, path, reached, DEPTH_MAX)
     read, closed = later().paths, {name for code in uses.codes for name in code.co_freevars}
-    variables, arguments = {}, dict[str, list[Path]]()
+    variables, arguments = {}, _Reads()
     for name, value in sorted(values.items()):
         paths = read.get(name.rstrip("'"), set()) | reached.get(id(value), set())
         paths |= read.get(f"{name}@", set()) if name in closed else set()
@@ -271,9 +275,9 @@ def _distinct(value: Any, paths: set[Path]) -> list[Path]:
     return sorted(found, key=repr)
 
 
-def _sure(uses: Uses, variables: Iterable[str], later: Later) -> dict[str, list[Path]]:
+def _sure(uses: Uses, variables: Iterable[str], later: Later) -> _Reads:
     """Return the variables whose change can be a certain loss, each with the path to compare."""
-    found: dict[str, list[Path]] = {}
+    found: _Reads = {}
     for name, value, paths in later.sure:
         if name in variables and uses.values[name]() is value and not is_cache(name, value):
             if paths & {(TEXT,), (WHOLE,)} and not is_iterator(value):

@@ -22,6 +22,7 @@ from grid.api.analysis.kinds import is_compared_by_content, is_from_pandas
 from grid.api.analysis.uses import is_own
 from grid.api.analysis.ways import ANY, CALLS, ITEMS, LENGTH, SENT, TEXT, VALUE, WHOLE, Path
 from grid.api.pickling.fingerprint import Policy, by_address, dump
+from grid.api.pickling.main_module import Namespace
 
 DEFINED: Final = (type, types.ModuleType, types.FunctionType, types.MethodType)
 
@@ -96,9 +97,9 @@ def is_record(kind: Any) -> bool:
     return kind.__name__.endswith("Namespace") or (is_own(kind) and not is_collection)
 
 
-def attributes_of(part: Any) -> dict[str, Any]:
+def attributes_of(part: Any) -> Namespace:
     """Return an object's stored attributes, without running any of its code."""
-    found: dict[str, Any] = {}
+    found: Namespace = {}
     for name in ("__dict__", *copyreg._slotnames(type(part))):  # type: ignore[attr-defined]
         with contextlib.suppress(AttributeError, TypeError):
             value = object.__getattribute__(part, name)
@@ -181,7 +182,7 @@ class View:
                 found.get(way, found[VALUE]).extend(parts)
         return found
 
-    def _visible(self, way: str, record: Any) -> dict[str, Any]:
+    def _visible(self, way: str, record: Any) -> Namespace:
         """Return the attributes that the script sees if it reads a record in this way."""
         kind = type(record)
         prints_all = hasattr(kind, "__dataclass_fields__") or not is_own(kind)

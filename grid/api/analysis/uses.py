@@ -22,6 +22,7 @@ from cloudpickle import cloudpickle
 
 from grid.api.analysis import unknown
 from grid.api.analysis.bytecode import operands
+from grid.api.call_types import Args, Kwargs
 from grid.api.pickling.definitions import SCALARS, nested
 from grid.api.pickling.module_origin import is_user_code
 
@@ -166,7 +167,7 @@ class _Search:
             if code.co_freevars:
                 self.bound.update(set(operands(code, "STORE_DEREF")) & set(code.co_freevars))
 
-    def _add_arguments(self, args: tuple[Any, ...] | None, keywords: dict[str, Any] | None) -> None:
+    def _add_arguments(self, args: Args | None, keywords: Kwargs | None) -> None:
         if SCALARS.issuperset(map(type, [*(args or ()), *(keywords or {}).values()])):
             self.scalars.add(_unique(ARGUMENT, self.others))
         _add_unique(self.others, ARGUMENT, (args, keywords))

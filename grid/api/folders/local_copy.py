@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
 from grid.api.folders import changes, large_files, observer, opens, watcher
-from grid.api.folders.changes import Change, State
+from grid.api.folders.changes import Change, Changed, State, States
 from grid.api.folders.merging.arrivals import Arrivals
 from grid.platform import open_log
 from grid.platform.notifications import CLOSE_WRITE, CREATE, DELETE, IS_FOLDER, MODIFY, MOVED
@@ -66,7 +66,7 @@ class LocalCopy:
         self.adapt({})
         self.settle()
 
-    def _copy_all(self, room_bytes: int) -> dict[str, State]:
+    def _copy_all(self, room_bytes: int) -> States:
         """Copy the base snapshot, and return the states of the copies."""
         submitted = changes.scan(self.base_snapshot)
         # Without inotify, the script's edit of a shared file can't keep the file's time.
@@ -78,7 +78,7 @@ class LocalCopy:
             self.copy_submitted(name)
         return changes.scan(self.root)
 
-    def _lower_states(self) -> dict[str, State]:
+    def _lower_states(self) -> States:
         """Return the states in a new overlay. One worker scans the snapshot for all others."""
         saved = f"{os.path.dirname(self.root)}/.states-{changes.compares_ctime}"
         with large_files.locked(self.root):
@@ -88,7 +88,7 @@ class LocalCopy:
                 os.rename(partial.name, saved)
         return dict(pickle.loads(changes.read(saved)))
 
-    def adapt(self, states: dict[str, State]) -> None:
+    def adapt(self, states: States) -> None:
         """Begin to compare change times once inotify has run out of watches.
 
         The times are added to `states`, which must describe the folder as it is.
@@ -102,7 +102,7 @@ class LocalCopy:
                 if name in known and _looks_same(known[name], state):
                     known[name] = state
 
-    def _too_large(self, submitted: dict[str, State], room_bytes: int) -> set[str]:
+    def _too_large(self, submitted: States, room_bytes: int) -> set[str]:
         """Return the inputs that remain if the smallest ones are copied into the room."""
         sizes = {}
         for name, state in submitted.items():
@@ -192,7 +192,7 @@ class LocalCopy:
         """Return the path of the file or folder that has this name within the copy."""
         return os.path.join(self.root, name)
 
-    def changed(self, events: Events, before: dict[str, State]) -> dict[str, State | None]:
+    def changed(self, events: Events, before: States) -> Changed:
         """Return the current state of each name that has changed, or None if it was removed.
 
         `events` says which names to examine, and `before` holds their earlier states. A file that
@@ -251,9 +251,7 @@ class LocalCopy:
         is_replaced = bool(mask & (CREATE | MOVED)) and name not in self._private
         return is_replaced and stat.S_ISREG(state.mode)
 
-    def _with_other_names(
-        self, found: dict[str, State | None], before: dict[str, State]
-    ) -> dict[str, State | None]:
+    def _with_other_names(self, found: Changed, before: States) -> Changed:
         """Add the hard links of the changed files, and warn that other copies won't have links.
 
         The kernel reports a write only under the name by which the file was opened.
@@ -284,9 +282,9 @@ class LocalCopy:
             return False
         return stat.S_ISREG(status.st_mode) and status.st_nlink > 1
 
-    def _examine(self, events: Events) -> dict[str, State]:
+    def _examine(self, events: Events) -> States:
         """Return the states of the names in `events`, and of the contents of changed folders."""
-        now: dict[str, State] = {}
+        now: States = {}
         scanned: set[str] = set()
         for name in sorted(events):
             # Skip names inside a folder that this loop has already handled. If that folder still
@@ -305,7 +303,7 @@ class LocalCopy:
                     now |= self._scan(name)
         return now
 
-    def _scan(self, below: str) -> dict[str, State]:
+    def _scan(self, below: str) -> States:
         """Scan a folder recursively, and watch every folder in it.
 
         Each watch is set before the folder is listed, so that a new file shows up in the listing,
@@ -332,7 +330,7 @@ def _may_hide_link(events: Events) -> bool:
     return is_transient and observer.has_run_programs()
 
 
-def _in_moved_folders(events: Events, before: dict[str, State]) -> list[str]:
+def _in_moved_folders(events: Events, before: States) -> list[str]:
     """Return the former contents of renamed folders. The kernel sends no events for those
     contents.
     """
@@ -351,7 +349,7 @@ def _lies_in(name: str, folders: set[str]) -> bool:
     return False
 
 
-def removals(changed: dict[str, State | None], before: dict[str, State]) -> list[Change]:
+def removals(changed: Changed, before: States) -> list[Change]:
     """Return a `REMOVED` change for each removed name, with contents before their folder.
 
     A folder that was replaced by a file or a link also counts as removed.

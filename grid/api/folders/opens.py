@@ -20,7 +20,7 @@ import os
 import stat
 from collections.abc import Callable
 from io import FileIO
-from typing import Final
+from typing import Final, TypeAlias
 
 from grid.api.folders import large_files, observer
 from grid.api.folders.observer import Action, Event
@@ -70,7 +70,10 @@ on_reread: Callable[[str], None] = lambda path: None  # noqa: E731
 _root = ""
 _log = ""
 _script_log: _ScriptLog | None = None
-_appends: dict[str, list[Entry]] = {}
+_Appends: TypeAlias = dict[str, list[Entry]]
+"""The log's entries about appends, by the file's name."""
+
+_appends: _Appends = {}
 """The appends to each name in the latest task that had any. `pass_on_appends` needs them."""
 
 
@@ -288,8 +291,8 @@ def recall_appends(path: str) -> None:
 
 
 @functools.cache
-def _passed_on() -> dict[str, list[Entry]]:
-    found: dict[str, list[Entry]] = {}
+def _passed_on() -> _Appends:
+    found: _Appends = {}
     for entry in open_log.read(open_log.interrupted_path(_root), remove=False):
         # Each worker's entries for a name begin with its first append.
         if entry.number <= 0 or entry.name not in found:

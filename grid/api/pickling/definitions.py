@@ -22,7 +22,7 @@ import hashlib
 import pickle
 import sys
 import types
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from operator import is_
 from typing import Any
 
@@ -55,7 +55,7 @@ class _Snapshot:
     `before` is the previous snapshot. Its pickles are reused if they are still valid.
     """
 
-    def __init__(self, values: Mapping[str, Any], before: _Snapshot | None) -> None:
+    def __init__(self, values: Namespace, before: _Snapshot | None) -> None:
         self.count = len(values)
         self.definitions = {
             name: value for name, value in values.items() if _is_definition(name, value)
@@ -142,7 +142,7 @@ class _Snapshot:
             )
         )
 
-    def same_bindings(self, values: Mapping[str, Any]) -> bool:
+    def same_bindings(self, values: Namespace) -> bool:
         """Return True if the number of globals is unchanged, and no definition or data global of
         the snapshot has been rebound.
         """
@@ -312,7 +312,7 @@ def _submodules(packages: Iterable[ImportName], used: set[str]) -> tuple[str, ..
     return tuple(sorted(name for name in names if used.issuperset(name.split(".")[1:])))
 
 
-def _users_of(missing: Iterable[str], definitions: Mapping[str, Any]) -> set[str]:
+def _users_of(missing: Iterable[str], definitions: Namespace) -> set[str]:
     """Return the names in `missing`, plus the names of all definitions that use them directly or
     indirectly.
     """
@@ -328,7 +328,7 @@ def _users_of(missing: Iterable[str], definitions: Mapping[str, Any]) -> set[str
     return found
 
 
-def _describe(values: Mapping[str, Any]) -> Namespace:
+def _describe(values: Namespace) -> Namespace:
     """Return the module attributes of `__main__`, such as `__file__`, in a form that is valid on
     every machine.
     """
@@ -359,7 +359,7 @@ def dump(value: Any, size: int, part: str, memo: dict[int, Any] | None = None) -
     return paths.relocatable(out.getvalue())
 
 
-def _dump_values(data: Mapping[str, Any], missing: Missing) -> dict[str, bytes]:
+def _dump_values(data: Namespace, missing: Missing) -> dict[str, bytes]:
     """Pickle each data global separately. For each failure, add the name and the reason to
     `missing`.
     """

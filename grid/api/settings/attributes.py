@@ -24,7 +24,7 @@ import sys
 import types
 import warnings
 from functools import reduce
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.module_origin import is_installed
@@ -53,7 +53,10 @@ SIMPLE: Final = (
     types.BuiltinFunctionType,
 )
 """Only values of these types are sent, because a change in them can be detected by comparison."""
-_originals: dict[Path, Any] = {}
+_Values: TypeAlias = dict[Path, Any]
+"""The value of each attribute."""
+
+_originals: _Values = {}
 """In a worker, the value that each attribute had before the script's value replaced it."""
 
 
@@ -166,7 +169,7 @@ def _expanded(owner: Any, rest: str) -> list[str]:
     ]
 
 
-def _read() -> dict[Path, Any]:
+def _read() -> _Values:
     names = vars(sys.modules["__main__"])
     paths = dict.fromkeys(_originals)
     for name, rest, imported in assigned():
@@ -175,7 +178,7 @@ def _read() -> dict[Path, Any]:
             paths.update(((place[0], place[1] + each), None) for each in _expanded(owner, rest))
     # This hook must run in the script's process, so `warning_hooks.py` covers it.
     paths.pop(("warnings", "showwarning"), None)
-    found: dict[Path, Any] = {}
+    found: _Values = {}
     for module, rest in paths:
         # The module or the attribute may not exist yet.
         with contextlib.suppress(AttributeError, KeyError):
@@ -185,7 +188,7 @@ def _read() -> dict[Path, Any]:
     return found
 
 
-def _pack(value: dict[Path, Any], _base: Any) -> list[tuple[Path, Any]]:
+def _pack(value: _Values, _base: Any) -> list[tuple[Path, Any]]:
     """Return the attributes whose values can be pickled, and warn about the others.
 
     `can_send` completes the warning by appending "can't be sent" and the error.
@@ -197,7 +200,7 @@ def _pack(value: dict[Path, Any], _base: Any) -> list[tuple[Path, Any]]:
     ]
 
 
-def _apply(value: dict[Path, Any]) -> None:
+def _apply(value: _Values) -> None:
     undone = {path: original for path, original in _originals.items() if path not in value}
     for path, wanted in (undone | value).items():
         *folders, name = path[1].split(".")

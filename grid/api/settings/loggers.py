@@ -23,6 +23,7 @@ import warnings
 from collections.abc import Mapping
 from typing import Any
 
+from grid.api.call_types import Reduced
 from grid.api.errors import warn
 from grid.api.pickling import paths
 from grid.api.pickling.pickler import cloud_dumps
@@ -135,7 +136,7 @@ class _Packed:
     def __init__(self, *parts: Any) -> None:
         self._parts = parts
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return _load_handler, (self._parts[0].__qualname__, cloud_dumps(self._parts))
 
 

@@ -75,7 +75,7 @@ class _Reading(threading.local):
         self.polled_values: tuple[Any, ...] = ()
         """A copy of the result of `polled_values`."""
         self.context: contextvars.Context | None = None
-        self.values: dict[str, Any] = {}
+        self.values: Values = {}
         self.versions: dict[str, int] = {}
         self.effects = 0
         """The value of `Effects.version` when the settings were read."""
@@ -133,10 +133,10 @@ class Process:
         """True if one of the libraries listed in `switches.py` is loaded. The options of those
         libraries are read at every submit.
         """
-        self._base: dict[str, Any] = {}
+        self._base: Values = {}
         """The baseline: the value of each setting in a fresh process of the job."""
         self._seen = _Reading()
-        self._target: dict[str, Any] = {}
+        self._target: Values = {}
         """The value that each setting must have at the start of a worker's next task."""
         self._effects = Effects()
         self._entered: tuple[bytes | None, int] = None, 0
@@ -386,7 +386,7 @@ class Process:
             seen.state = _UNKNOWN
             seen.changes += 1
 
-    def _dump(self, packed: dict[str, Any]) -> bytes:
+    def _dump(self, packed: Values) -> bytes:
         """Pickle the operating system's settings separately, so that `_load` can apply them
         first.
         """
@@ -398,7 +398,7 @@ class Process:
         others = {name: value for name, value in packed.items() if name not in system}
         return pickle.dumps((self._dump_part(system), self._dump_part(others)), 5)
 
-    def _dump_part(self, packed: dict[str, Any]) -> bytes:
+    def _dump_part(self, packed: Values) -> bytes:
         """Pickle these settings. Leave out any that can't be pickled, with a warning."""
         try:
             return cloud_dumps(packed)
@@ -415,7 +415,7 @@ class Process:
 
     # ---- changing ----
 
-    def _load(self, data: bytes, base: dict[str, Any]) -> Snapshot:
+    def _load(self, data: bytes, base: Values) -> Snapshot:
         """Unpickle `data`, a result of `_dump`, and return all its settings.
 
         The operating system's settings are also applied at once.
@@ -424,7 +424,7 @@ class Process:
         handlers. The system's settings must be in place by then. The libraries have to be on
         `sys.path`, and they read variables such as KERAS_BACKEND only once.
         """
-        values: dict[str, Any] = {}
+        values: Values = {}
         for part in pickle.loads(data):
             self.apply(values)
             packed = pickle.loads(part)
@@ -435,7 +435,7 @@ class Process:
             }
         return values, overridden
 
-    def apply(self, values: dict[str, Any]) -> None:
+    def apply(self, values: Values) -> None:
         """Give the settings these values. Raises GridError if that is impossible."""
         now = self._refresh().values
         for name, value in values.items():

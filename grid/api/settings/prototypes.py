@@ -27,7 +27,7 @@ import sys
 import types
 from collections.abc import Iterator
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 PARTS: Final = ("restype", "argtypes", "errcheck")
 """The attributes that make up a function's prototype."""
@@ -45,6 +45,9 @@ Changes = dict[Place, dict[str, Any]]
 _prototype: Final = attrgetter(*PARTS)
 _CACHE: Final = type(functools.cache(len))
 _LEAVES: Final = frozenset({int, float, str, bytes, bool, type(None), types.FunctionType})
+
+_Held: TypeAlias = dict[Place, Any]
+"""The libraries and foreign functions that a module holds, by their place in it."""
 
 
 def _loaded() -> list[type]:
@@ -88,9 +91,9 @@ def _members(value: Any, module: str) -> Iterator[tuple[Step, Any]]:
                         yield ("attribute", name), slot.__get__(value)
 
 
-def _search(module: types.ModuleType) -> dict[Place, Any]:
+def _search(module: types.ModuleType) -> _Held:
     """Return the libraries and the foreign functions that `module` holds, by place."""
-    found: dict[Place, Any] = {}
+    found: _Held = {}
     waiting: list[tuple[tuple[Step, ...], Any]] = [
         ((("attribute", name),), value)
         for name, value in list(vars(module).items())
@@ -111,7 +114,7 @@ def _search(module: types.ModuleType) -> dict[Place, Any]:
     return found
 
 
-def _functions(held: dict[Place, Any]) -> Iterator[tuple[Place, Any]]:
+def _functions(held: _Held) -> Iterator[tuple[Place, Any]]:
     """Yield the functions in a result of `_search`, and those that its libraries have looked up."""
     for (module, steps), value in held.items():
         if not _is_a(value, "CDLL"):
@@ -166,7 +169,7 @@ class Prototypes:
 
     def __init__(self) -> None:
         self._modules: dict[str, types.ModuleType] = {}
-        self._held: dict[str, dict[Place, Any]] = {}
+        self._held: dict[str, _Held] = {}
         """The result of `_search` for each module in which it found something."""
         self._searched: list[type] = []
         """The result of `_loaded` when all modules were last searched."""

@@ -25,11 +25,14 @@ from collections.abc import Iterable
 from itertools import chain, count
 from operator import attrgetter, is_
 from posix import stat
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from grid.api.pickling.module_origin import is_interactive
 
 _patchable: Final = attrgetter("__code__", "__closure__")
+
+_Texts: TypeAlias = dict[str, bytes]
+"""The source code of modules, by the module's name."""
 
 
 def on_cell_end(callback: Any) -> None:
@@ -116,15 +119,15 @@ class Sources:
     def __init__(self) -> None:
         self.versions: dict[str, _Version] = {}
         """The version of each module, in the order in which their imports ended."""
-        self.reloaded: dict[str, bytes] = {}
+        self.reloaded: _Texts = {}
         """The source code of each module that this process has reloaded."""
         self.borrowed: dict[tuple[str, str], tuple[types.ModuleType, str]] = {}
         """The names that were imported from a module before its reload, as by `from a import b`.
         Each (module's name, name) maps to the reloaded module and the name in it.
         """
-        self.given: dict[str, bytes] = {}
+        self.given: _Texts = {}
         """In a worker, the argument of the last call of `run`."""
-        self.sent: dict[str, bytes] = {}
+        self.sent: _Texts = {}
         """The last state that `enter` got. It is empty if the caller runs an earlier release."""
         self._reloads = count()
         self.on_run: Any = None
@@ -176,7 +179,7 @@ class Sources:
                 else:
                     now.stamp, now.values, self.versions[name] = version.stamp, version.values, now
 
-    def capture(self) -> dict[str, bytes] | None:
+    def capture(self) -> _Texts | None:
         """Return the source code of each module whose file a worker can't rely on, or None."""
         self.refresh()
         found = {
@@ -188,7 +191,7 @@ class Sources:
         found = self.given | found
         return found if found and (is_interactive() or found != self.reloaded) else None
 
-    def changed(self, state: dict[str, bytes] | None) -> bool:
+    def changed(self, state: _Texts | None) -> bool:
         """Return True if a module no longer runs the code in `state`, a result of `capture`."""
         return is_interactive() and any(
             version.is_patched() or (state or {}).get(name) != version.source
@@ -197,11 +200,11 @@ class Sources:
 
     # ---- the worker ----
 
-    def enter(self, state: dict[str, bytes] | None) -> None:
+    def enter(self, state: _Texts | None) -> None:
         """Use the code in `state` for later imports. `Modules.enter` updates the other modules."""
         self.sent = state or {}
 
-    def run(self, sources: dict[str, bytes]) -> None:
+    def run(self, sources: _Texts) -> None:
         """Run `sources` in the modules that have other code, and undo the previous caller's."""
         previous, self.given, stale = self.given, sources, set[str]()
         # The caller's order comes first, in which a module follows those that it imports.

@@ -29,8 +29,9 @@ import threading
 import time
 import warnings
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
+from grid.api.call_types import Function, Reduced
 from grid.api.pickling import paths
 from grid.api.pickling.pickler import cloud_dumps
 from grid.api.settings import warning_hooks
@@ -39,6 +40,12 @@ from grid.api.settings.warning_hooks import FORWARDED
 from grid.platform import processes
 
 Converter = Callable[[Any, Any], Any]
+
+_Limits: TypeAlias = dict[int, tuple[int, int]]
+"""The soft and the hard limit of each resource."""
+
+_Handlers: TypeAlias = dict[int, Any]
+"""The handler of each signal."""
 
 
 def _unchanged(value: Any, _base: Any) -> Any:
@@ -299,7 +306,7 @@ class _PickledSeparately:
     def __init__(self, value: Any) -> None:
         self._value = value
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return bytes, (cloud_dumps(self._value),)
 
 
@@ -349,17 +356,17 @@ class Handler:
     running task.
     """
 
-    def __init__(self, handler: Callable[..., Any] | None, data: bytes = b"") -> None:
+    def __init__(self, handler: Function | None, data: bytes = b"") -> None:
         self._handler, self._data = handler, data
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return Handler, (None, self._data or cloud_dumps(self._handler))
 
     def __call__(self, number: int, frame: Any) -> Any:
         return pickle.loads(self._data)(number, frame)
 
 
-def _pack_signals(value: dict[int, Any], base: dict[int, Any]) -> dict[int, Any]:
+def _pack_signals(value: _Handlers, base: _Handlers) -> _Handlers:
     found = _pack_changed({number: value[number] for number in SIGNALS_SENT}, base)
     return {
         number: Handler(part) if getattr(part, "__module__", "") == "__main__" else part
@@ -367,7 +374,7 @@ def _pack_signals(value: dict[int, Any], base: dict[int, Any]) -> dict[int, Any]
     }
 
 
-def _apply_signals(value: dict[int, Any]) -> None:
+def _apply_signals(value: _Handlers) -> None:
     for number, handler in value.items():
         if handler is not None and signal.getsignal(number) != handler:
             signal.signal(number, handler)
@@ -378,15 +385,13 @@ LIMITS = tuple(
 )
 
 
-def _apply_limits(value: dict[int, tuple[int, int]]) -> None:
+def _apply_limits(value: _Limits) -> None:
     for number, limit in value.items():
         if resource.getrlimit(number) != limit:
             resource.setrlimit(number, limit)
 
 
-def _unpack_limits(
-    packed: dict[int, tuple[int, int]], base: dict[int, tuple[int, int]]
-) -> dict[int, tuple[int, int]]:
+def _unpack_limits(packed: _Limits, base: _Limits) -> _Limits:
     """Return the caller's soft resource limits, capped at this machine's hard limits.
 
     Hard limits are never lowered, because a worker could not raise them again.

@@ -19,13 +19,16 @@ from __future__ import annotations
 import importlib
 import sys
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.pickling.pickler import can_send
 from grid.api.settings.standard import Setting
 
 Key = tuple[str, str]
 """The name of a library's module and the name of one of its switches."""
+
+_Values: TypeAlias = dict[Key, Any]
+"""The value of each switch."""
 
 
 class Switch(NamedTuple):
@@ -110,7 +113,7 @@ KNOWN: Final = {
         )
     },
 }
-_originals: dict[Key, Any] = {}
+_originals: _Values = {}
 """The value that each switch had in this worker before it was set for a caller."""
 
 
@@ -119,7 +122,7 @@ def any_loaded() -> bool:
     return not sys.modules.keys().isdisjoint(KNOWN)
 
 
-def _read() -> dict[Key, Any]:
+def _read() -> _Values:
     found = {}
     for module, switches in KNOWN.items():
         for name, switch in switches.items() if module in sys.modules else ():
@@ -133,7 +136,7 @@ def _read() -> dict[Key, Any]:
     return found
 
 
-def _apply(values: dict[Key, Any]) -> None:
+def _apply(values: _Values) -> None:
     undone = {key: _originals.pop(key) for key in list(_originals) if key not in values}
     for key, value in (undone | values).items():
         library, switch = importlib.import_module(key[0]), KNOWN[key[0]][key[1]]
@@ -142,7 +145,7 @@ def _apply(values: dict[Key, Any]) -> None:
         switch.set(library, value)
 
 
-def _pack(values: dict[Key, Any], _base: Any) -> list[tuple[Key, Any]]:
+def _pack(values: _Values, _base: Any) -> list[tuple[Key, Any]]:
     return [
         (key, value)
         for key, value in values.items()

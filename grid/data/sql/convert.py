@@ -26,7 +26,7 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.files import drift
 from grid.data.sql.readers import Chunk, CutInQuotes
 from grid.data.sql.reading import blocks, columns, csv_files, findings, json_files, schemas
-from grid.data.sql.reading.columns import Evidence, Reading
+from grid.data.sql.reading.columns import Evidence, Reading, TableEvidence
 from grid.data.sql.reading.options import OF_871222D, checked
 from grid.data.sql.reading.share import Share, read_share
 from grid.data.sql.table import Partitions, Table
@@ -165,8 +165,8 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
     return Table(files, why_text=why_text, remarks=(*remarks, *findings.warnings(late)))
 
 
-def _combined(shares: list[Share]) -> dict[str, Evidence]:
-    evidence: dict[str, Evidence] = {}
+def _combined(shares: list[Share]) -> TableEvidence:
+    evidence: TableEvidence = {}
     for share in shares:
         for name, known in _respelled(share, evidence):
             evidence[name] = evidence.get(name, Evidence()) + known
@@ -175,14 +175,14 @@ def _combined(shares: list[Share]) -> dict[str, Evidence]:
 
 def _by_file(
     shares: list[list[Chunk]], results: list[Share], names: Collection[str]
-) -> list[list[dict[str, Evidence]]]:
+) -> list[list[TableEvidence]]:
     """Return the evidence of the file that each chunk of each share belongs to.
 
     It covers only columns whose notation differs between countries. The chunks of one file get the
     same dict.
     """
     found = []
-    own: dict[str, Evidence] = {}
+    own: TableEvidence = {}
     for chunks, result in zip(shares, results, strict=True):
         files = []
         for chunk in chunks:

@@ -18,7 +18,7 @@ import enum
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from grid.data.sql.protobuf import every, field, fields, get, without
 
@@ -121,6 +121,10 @@ class Split(NamedTuple):
         return (0, self.size) if span is None else (get(span, 1), get(span, 2))
 
 
+FileGroups: TypeAlias = tuple[tuple[Split, ...], ...]
+"""The splits that each partition of a scan reads."""
+
+
 @dataclass(frozen=True)
 class Node:
     """An operator of a physical plan, together with the operators that produce its input."""
@@ -135,7 +139,7 @@ class Node:
     """DataFusion's one-line description of the operator. It is empty for operators that we
     added.
     """
-    groups: tuple[tuple[Split, ...], ...] = ()
+    groups: FileGroups = ()
     """The files that each partition reads, if this is a scan."""
     stage: int | None = None
     """The number of the stage whose output this scan reads, or None if it reads no stage's
@@ -213,7 +217,7 @@ class Node:
         for node in self.inputs:
             yield from node.walk()
 
-    def with_files(self, groups: Callable[[Node], tuple[tuple[Split, ...], ...]]) -> Node:
+    def with_files(self, groups: Callable[[Node], FileGroups]) -> Node:
         """Return a copy of the plan in which each scan reads the files `groups(scan)`.
 
         Only scans keep their `text`, because tasks don't need the others' descriptions.

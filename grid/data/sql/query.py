@@ -37,14 +37,14 @@ from grid.data.sql import (
 )
 from grid.data.sql.engine import local, refit
 from grid.data.sql.errors import SEVERAL_ROWS, SqlError, without_traceback
-from grid.data.sql.plan import Node, Split, Unsplittable
+from grid.data.sql.plan import FileGroups, Node, Split, Unsplittable
 from grid.data.sql.planner import Plan, plan_query
 from grid.data.sql.reading.advice import advising
 from grid.data.sql.result import Result
-from grid.data.sql.shuffle import Piece
+from grid.data.sql.shuffle import Output, Piece
 from grid.data.sql.sources.gather import gather
 from grid.data.sql.stages import Stage
-from grid.data.sql.table import Table, Tables, files_of, queries_of
+from grid.data.sql.table import Table, Tables, ViewScope, files_of, queries_of
 from grid.data.sql.text import first_word, is_parsed, quoted, tokens
 
 THREADS_BYTES_MAX = 1 << 30
@@ -95,7 +95,7 @@ def sql(text: str, /, **tables: Any) -> Result:
     return result
 
 
-def _with_shared_queries(text: str, found: dict[str, Table]) -> tuple[str, dict[str, Table]]:
+def _with_shared_queries(text: str, found: Tables) -> tuple[str, Tables]:
     """Compute the WITH queries that must run only once, also those of views.
 
     Return the query and the tables that then remain.
@@ -121,9 +121,7 @@ class _NotShared(Exception):
     """A WITH query can't run by itself, for example because it uses an outer query's column."""
 
 
-def _share(
-    query: str, tables: dict[str, Table], scope: dict[str, str] | None
-) -> tuple[str, dict[str, str]]:
+def _share(query: str, tables: Tables, scope: ViewScope | None) -> tuple[str, ViewScope]:
     """Run the shared WITH queries of `query`, and add their results to `tables`.
 
     `scope` is that of a view, or None for the main query. Return the rest of the query, and the
@@ -131,7 +129,7 @@ def _share(
     """
     from grid.data.sql.language import shared_queries
 
-    added: dict[str, str] = {}
+    added: ViewScope = {}
     while shared := shared_queries.first(query, quoted(key := f"with {len(tables)}")):
         alone, given = shared.alone, dict(tables)
         if scope is not None:
@@ -149,7 +147,7 @@ def _share(
     return query, added
 
 
-def _run_within_memory(text: str, found: dict[str, Table]) -> Result:
+def _run_within_memory(text: str, found: Tables) -> Result:
     """Run the query, and once more in frugal mode if it may have run out of memory."""
     try:
         with _unless_out_of_memory():
@@ -202,7 +200,7 @@ def explain(text: str, /, **tables: Any) -> str:
     return "".join(asked) + plan.text + note
 
 
-def _tables(text: str, given: Mapping[str, Any], read: bool = True) -> dict[str, Table]:
+def _tables(text: str, given: Mapping[str, Any], read: bool = True) -> Tables:
     """Check the query and return its tables. Unless `read` is true, fetch no database rows."""
     _check_installed()
     _check_supported(text, given)
@@ -318,12 +316,12 @@ def _run_stages(
     A stage starts once the stages that it reads have finished. Its output is discarded when no
     remaining stage needs it.
     """
-    outputs: dict[int, list[list[Piece]]] = {}
-    running: dict[int, Iterator[list[list[Piece]]]] = {}
+    outputs: dict[int, Output] = {}
+    running: dict[int, Iterator[Output]] = {}
     titles: dict[int, tuple[str, int]] = {}
     waiting = {number: stage.needs for number, stage in enumerate(stages)}
 
-    def groups(scan: Node) -> tuple[tuple[Split, ...], ...]:
+    def groups(scan: Node) -> FileGroups:
         """Return the files for each partition of `scan`, from a table or from a finished stage."""
         if scan.stage is None:
             return tuple(
@@ -363,7 +361,7 @@ def _run_stages(
     return list(itertools.chain(*outputs[len(stages) - 1]))
 
 
-def _output(stage: Stage, results: list[list[list[Piece]]]) -> list[list[Piece]]:
+def _output(stage: Stage, results: list[Output]) -> Output:
     """Regroup the results of a stage's tasks into one list of pieces for each partition.
 
     A subquery that is used as a value must return at most one row. Raises SqlError if the stage

@@ -15,7 +15,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import grid
 from grid.api.extension import current
@@ -39,7 +39,11 @@ class Piece(NamedTuple):
     rows: int
 
 
-def write(partitions: Iterable[Iterable[Any]], folder: Path) -> list[list[Piece]]:
+Output: TypeAlias = list[list[Piece]]
+"""The pieces of each partition that a task or a stage has written."""
+
+
+def write(partitions: Iterable[Iterable[Any]], folder: Path) -> Output:
     """Store the record batches of each partition, and return the pieces of each partition.
 
     The files are first written to the scratch folder `folder`.

@@ -5,7 +5,7 @@ A table is a list of Parquet files. This module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeAlias
 
@@ -18,6 +18,9 @@ NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 
 Partitions: TypeAlias = dict[str, list[Any]]
 """The columns that are constant within each file of a table, with one value for each file."""
+
+ViewScope: TypeAlias = dict[str, str]
+"""The key in `Tables` of each name that a view's query uses."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +67,7 @@ class Table:
     """The table's `pyarrow.Schema`, or None to derive it from the files."""
     partitions: Partitions = field(default_factory=dict)
     """The columns that are constant within each file, with one value for each entry of `files`."""
-    view: tuple[str, dict[str, str]] | None = None
+    view: tuple[str, ViewScope] | None = None
     """The view's definition if this table is a view, and otherwise None. A view has no files.
 
     The definition consists of the view's query and a dict. All tables that the user's query needs,
@@ -102,7 +105,7 @@ class Table:
         return self.paths[index] if self.paths else self.files[index].name
 
 
-Tables: TypeAlias = Mapping[str, Table]
+Tables: TypeAlias = dict[str, Table]
 """The tables and views that a query uses, directly or through views, by their keys."""
 
 

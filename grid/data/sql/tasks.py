@@ -19,7 +19,7 @@ from grid.data.sql.engine import catalog, local, messages, resources, session
 from grid.data.sql.plan import Kind, Node, Split, Unsplittable
 from grid.data.sql.planner import result_schema
 from grid.data.sql.result import Result
-from grid.data.sql.shuffle import Piece
+from grid.data.sql.shuffle import Output
 from grid.data.sql.table import Tables, files_of, plain_schema
 
 
@@ -35,7 +35,7 @@ class StageTask:
         self._query = query
         self._frugal = frugal
 
-    def __call__(self, root: Node) -> list[list[Piece]]:
+    def __call__(self, root: Node) -> Output:
         """Run the plan `root`, store its output, and return the stored pieces of each partition.
 
         Raises `SqlError` if the data caused an error, and `MemoryError` if memory ran out. Any

@@ -56,7 +56,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -73,6 +73,9 @@ SETTLED_S: Final = 10
 """The age from which a file's size and modification time prove that it has not changed. File times
 are coarse, so a younger file could be rewritten without a change of either.
 """
+
+_Files: TypeAlias = dict[File, None]
+"""An ordered set of files."""
 
 
 class Sighting(msgspec.Struct, array_like=True):
@@ -175,7 +178,7 @@ def _is_being_compressed(file: File, by_path: dict[str, File]) -> bool:
     )
 
 
-def _continue_sightings(holders: Holders, free: dict[File, None]) -> None:
+def _continue_sightings(holders: Holders, free: _Files) -> None:
     """Do step 1: move the files that continue a sighting from `free` to `holders`."""
     by_inode = {file.inode: file for file in free}
     changed: list[tuple[Generation, Sighting]] = []
@@ -206,7 +209,7 @@ def _continue_sightings(holders: Holders, free: dict[File, None]) -> None:
 class _Descendants:
     """An index of the files that a rotation could have made from a file that was seen."""
 
-    def __init__(self, files: dict[File, None]) -> None:
+    def __init__(self, files: _Files) -> None:
         self._by_inode = {file.inode: file for file in files}
         self._rank = {file: rank for rank, file in enumerate(files)}
         self._by_origin: dict[str, list[File]] = {}
@@ -226,7 +229,7 @@ class _Descendants:
         yield from sorted(found, key=self._rank.__getitem__)
 
 
-def _find_short_copies(holders: Holders, free: dict[File, None]) -> None:
+def _find_short_copies(holders: Holders, free: _Files) -> None:
     """Do step 2: give each generation that has no file a copy that lacks its last lines."""
     for generation, held in holders.items():
         seen = generation.sightings[0]
@@ -245,7 +248,7 @@ def _find_short_copies(holders: Holders, free: dict[File, None]) -> None:
 
 
 def _add_other_files(
-    holders: Holders, free: dict[File, None], by_path: dict[str, File], inodes: dict[str, int]
+    holders: Holders, free: _Files, by_path: dict[str, File], inodes: dict[str, int]
 ) -> None:
     """Do step 3: add each free file as a copy or as a new generation.
 

@@ -26,7 +26,7 @@ from typing import Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
 from grid.data.streams.batch import BATCH_BYTES, WAIT_S, Batch
-from grid.data.streams.kafka_backlog import Backlog
+from grid.data.streams.kafka_backlog import Backlog, Offsets
 
 CONNECT_S: Final = 15.0
 """The time for which a stream's first read is retried, and for which an attempt awaits a broker."""
@@ -93,7 +93,7 @@ _idle: dict[str, tuple[_Connection, threading.Timer]] = {}
 """The connections that wait for the next read, by URL, each with the timer that will close it."""
 
 
-def read(url: str, follow: bool, position: dict[int, int] | None) -> Batch:
+def read(url: str, follow: bool, position: Offsets | None) -> Batch:
     """Return the values of the next messages of the topic at `url`.
 
     `position` maps partitions to offsets, and None is the oldest message that the brokers have. If
@@ -176,7 +176,7 @@ class _Connection:
     def close(self) -> None:
         self._consumer.close()
 
-    def read(self, follow: bool, position: dict[int, int] | None) -> Batch:
+    def read(self, follow: bool, position: Offsets | None) -> Batch:
         """Return the next batch. Retry failed attempts, and raise OSError on giving up."""
         first = position is None
         patience_s = CONNECT_S if first else RECONNECT_S
@@ -208,7 +208,7 @@ class _Connection:
             self._connect()
             pause_s = min(2 * pause_s, CONNECT_S)
 
-    def _offsets(self, position: dict[int, int] | None, timeout_s: float) -> dict[int, int]:
+    def _offsets(self, position: Offsets | None, timeout_s: float) -> Offsets:
         """Return the offset at which to start in each partition. Raises KafkaException."""
         found = self._consumer.list_topics(self._topic, timeout_s).topics[self._topic]
         if found.error is not None:
@@ -224,7 +224,7 @@ class _Connection:
         start = 0 if position else self._kafka.OFFSET_BEGINNING
         return dict.fromkeys(sorted(found.partitions), start) | (position or {})
 
-    def _fetch(self, offsets: dict[int, int], follow: bool) -> Batch:
+    def _fetch(self, offsets: Offsets, follow: bool) -> Batch:
         """Collect one batch. Raises KafkaException, or OSError if messages were lost."""
         consumer = self._consumer
         backlog = Backlog(

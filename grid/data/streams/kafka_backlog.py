@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from grid.data.streams.batch import BATCH_BYTES, Batch
 
@@ -36,6 +36,9 @@ RUN_BYTES: Final = 4 << 10
 """The size at which a run ends. Sorting runs is much faster than sorting single messages."""
 MESSAGE_BYTES: Final = 8
 """The size that a message counts for besides its value, so that empty messages fill a batch too."""
+
+Offsets: TypeAlias = dict[int, int]
+"""An offset for each partition."""
 
 
 @dataclass(slots=True)
@@ -59,7 +62,7 @@ class Backlog:
     at which a partition ends, and is called only for partitions that have given a message.
     """
 
-    def __init__(self, offsets: dict[int, int], end_of: Callable[[int], int]) -> None:
+    def __init__(self, offsets: Offsets, end_of: Callable[[int], int]) -> None:
         self.size = 0
         """The number of bytes that the batch would have after the latest `trim`."""
         self.silent = set(offsets)
@@ -68,7 +71,7 @@ class Backlog:
         self._runs: dict[int, list[_Run]] = {partition: [] for partition in offsets}
         self._spans: dict[int, tuple[int, int]] = {}
         """The first offset and the length of each partition's backlog."""
-        self._ends: dict[int, int] = {}
+        self._ends: Offsets = {}
         """The end offsets of the partitions whose messages are all here."""
         self._full: set[int] = set()
 

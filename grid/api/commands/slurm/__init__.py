@@ -24,6 +24,7 @@ from typing import IO, Any, Final, NamedTuple
 
 from grid.api.commands import plan, process
 from grid.api.commands.slurm.srun import formats, step
+from grid.api.commands.slurm.srun.formats import Variables
 from grid.api.session.current import current
 from grid.platform import processes
 
@@ -46,7 +47,7 @@ NOT_FOUND_HANDLER: Final = """() {{
 class Batch(NamedTuple):
     """The facts about a Slurm script that are the same for all of its commands."""
 
-    variables: dict[str, str]
+    variables: Variables
     directory: str = "."
     """The folder in which the script starts. The following patterns are relative to it."""
     output: str = os.devnull
@@ -83,7 +84,7 @@ def execute(call: plan.Call, argv: list[str], stdin: str, timeout_s: float) -> p
         return ended
 
 
-def install_tools(folder: str) -> dict[str, str]:
+def install_tools(folder: str) -> Variables:
     """Put the stand-ins for one run into `folder`, and return the variables that lead to them."""
     here = Path(__file__).parent
     os.mkdir(tools := f"{folder}/bin")
@@ -128,7 +129,7 @@ def report_loss(call: plan.Call, position: int, why: str) -> None:
             file.write(os.fsencode(f"grid: {why}. For what it had printed, type: {hint}\n"))
 
 
-def _variables(call: plan.Call, position: int) -> dict[str, str]:
+def _variables(call: plan.Call, position: int) -> Variables:
     """Return the SLURM_* variables of the command at this position in the plan."""
     first = FIRST_ID + int(current().setup.job[:7], 16)
     found = Batch(*call.slurm).variables | {"SLURM_SUBMIT_DIR": os.getcwd()}
@@ -141,12 +142,12 @@ def _variables(call: plan.Call, position: int) -> dict[str, str]:
     return found
 
 
-def _path(batch: Batch, pattern: str, variables: dict[str, str]) -> str:
+def _path(batch: Batch, pattern: str, variables: Variables) -> str:
     """Return the path that one of sbatch's filename patterns stands for."""
     return os.path.normpath(os.path.join(batch.directory, formats.file_name(pattern, variables)))
 
 
-def _open(batch: Batch, pattern: str, variables: dict[str, str]) -> IO[bytes]:
+def _open(batch: Batch, pattern: str, variables: Variables) -> IO[bytes]:
     """Open an output file, and create its folder if that is missing."""
     path = _path(batch, pattern, variables)
     os.makedirs(os.path.dirname(path) or ".", exist_ok=True)

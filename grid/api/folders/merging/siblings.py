@@ -13,7 +13,7 @@ import itertools
 import os
 from collections.abc import Callable
 from fnmatch import fnmatchcase
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from grid.api.errors import tell
 from grid.api.folders.changes import Key
@@ -42,13 +42,17 @@ class _Use(NamedTuple):
     """If the task wrote the file, this is the number of the first call that sees the change."""
 
 
+_Uses: TypeAlias = dict[str, list[_Use]]
+"""The latest uses of each file or folder."""
+
+
 class Siblings:
     """The recent readers and writers of each file. `shown` makes a name fit for a message."""
 
     def __init__(self, shown: Callable[[str], str]) -> None:
         self._shown = shown
-        self._readers: dict[str, list[_Use]] = {}
-        self._writers: dict[str, list[_Use]] = {}
+        self._readers: _Uses = {}
+        self._writers: _Uses = {}
         """The keys of both tables are files' names, and folders' names with a final slash."""
         self._told: set[str] = set()
         self.is_log: Callable[[str, Key], bool] = lambda name, key: False
@@ -105,7 +109,7 @@ class Siblings:
         )
 
 
-def _remember(table: dict[str, list[_Use]], place: str, use: _Use) -> None:
+def _remember(table: _Uses, place: str, use: _Use) -> None:
     uses = [each for each in table.pop(place, ()) if each[:2] != use[:2]]
     table[place] = [*uses[1 - USES_MAX :], use]
     if len(table) > NAMES_MAX:

@@ -10,7 +10,7 @@ import urllib.parse
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from grid.data.sql import text
 from grid.data.sql.arrow import pa, pq
@@ -30,6 +30,12 @@ SAMPLED_ROWS = 1000
 """The number of rows from each of that many files that show how a column of text is spelled."""
 SAMPLE_BUFFER_BYTES = 64 << 10
 """The size of one read for a sample. Without it, Arrow would read a row group's whole column."""
+
+_Layouts: TypeAlias = dict[str, layout.TableLayout]
+"""The layout of each table, by its name."""
+
+_Column: TypeAlias = tuple[str, str]
+"""The names of a table and of one of its columns."""
 
 
 class Registered(NamedTuple):
@@ -71,8 +77,8 @@ def register(
     read = _read_columns(queries)
     bounds: Counter[str] = Counter()
     misleads = False
-    layouts: dict[str, layout.TableLayout] = {}
-    marks: dict[str, tuple[str, str]] = {}
+    layouts: _Layouts = {}
+    marks: dict[str, _Column] = {}
     for index, (name, table) in enumerate(tables.items()):
         if table.view:
             continue
@@ -178,8 +184,8 @@ def _add_views(
     tables: Tables,
     query: str,
     found: Registered,
-    layouts: dict[str, layout.TableLayout],
-    marks: dict[str, tuple[str, str]],
+    layouts: _Layouts,
+    marks: dict[str, _Column],
 ) -> None:
     """Register the views, and raise as `register` does if `query` needs an unscanned column.
 
@@ -316,9 +322,7 @@ def _null_patterns(table: Table) -> set[tuple[str, ...]]:
     return patterns
 
 
-def _refuse_conflicts(
-    layouts: Mapping[str, layout.TableLayout], used: list[tuple[str, str]]
-) -> None:
+def _refuse_conflicts(layouts: _Layouts, used: list[_Column]) -> None:
     """Raise SqlError if one of the `used` pairs of a table and a column has no common type."""
     for name, column in used:
         if column in layouts[name].conflicts:
@@ -330,8 +334,8 @@ def _refuse_conflicts(
 
 def _needed(
     tables: Tables,
-    layouts: Mapping[str, layout.TableLayout],
-    used: list[tuple[str, str]],
+    layouts: _Layouts,
+    used: list[_Column],
     queries: list[str],
 ) -> Exception:
     """Return the exception that asks the script to rewrite files for the `used` columns."""

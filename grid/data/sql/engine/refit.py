@@ -24,7 +24,7 @@ from grid.data.sql.engine import local
 from grid.data.sql.engine.footers import row_groups
 from grid.data.sql.errors import SqlError, without_traceback
 from grid.data.sql.parquet import nested, types
-from grid.data.sql.table import Partitions, Table
+from grid.data.sql.table import Partitions, Table, Tables
 
 T = TypeVar("T")
 
@@ -54,7 +54,7 @@ class Needed(GridError):
     """
 
 
-def retried(attempt: Callable[[], T], tables: dict[str, Table]) -> T:
+def retried(attempt: Callable[[], T], tables: Tables) -> T:
     """Return `attempt()`. If it raises `Needed`, rewrite files, update `tables` and try again."""
     try:
         return attempt()

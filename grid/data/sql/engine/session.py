@@ -19,7 +19,7 @@ from grid.data.sql.engine import messages
 from grid.data.sql.engine.resources import pool_bytes
 from grid.data.sql.errors import SqlError
 from grid.data.sql.language import PARSER_SETTINGS, udfs
-from grid.data.sql.table import Table, Tables
+from grid.data.sql.table import Table, Tables, ViewScope
 
 SETTINGS = {
     **PARSER_SETTINGS,
@@ -209,7 +209,7 @@ def register_views(
     frames = {name: session.table(text.quoted(name)) for name in tables if name not in views}
     shown = list(frames)
 
-    def show(scope: Mapping[str, str]) -> None:
+    def show(scope: ViewScope) -> None:
         """Replace the registered tables with `scope`, which maps names to keys of `frames`."""
         for name in shown:
             session.deregister_table(text.quoted(name))

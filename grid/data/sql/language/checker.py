@@ -15,6 +15,7 @@ from sqlglot import exp
 from grid.data.sql.language.samples import Samples
 from grid.data.sql.language.scopes import Fields
 from grid.data.sql.language.text_comparisons import doubtful_comparisons
+from grid.data.sql.table import ViewScope
 
 
 class Checker:
@@ -35,7 +36,7 @@ class Checker:
         tree: exp.Expr,
         tables: Mapping[str, Fields],
         view: str = "",
-        scope: Mapping[str, str] | None = None,
+        scope: ViewScope | None = None,
     ) -> None:
         """Print the warnings about a translated `tree`, which uses `tables`.
 

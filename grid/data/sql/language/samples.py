@@ -13,6 +13,7 @@ from sqlglot import exp
 
 from grid.data.sql.language.engine import evaluated, is_a
 from grid.data.sql.language.scopes import Field, Fields, named
+from grid.data.sql.table import ViewScope
 
 _WRAPPERS = (exp.Alias, exp.Paren, exp.Any, exp.All, exp.Array, exp.Subquery, exp.Select)
 """The nodes that yield the values of their operands unchanged."""
@@ -31,7 +32,7 @@ class Samples:
         tree: exp.Expr,
         tables: Mapping[str, Fields],
         view: str,
-        scope: Mapping[str, str] | None,
+        scope: ViewScope | None,
     ) -> None:
         """Note where the columns of `tree` come from. `Checker.check` has the arguments."""
         self._views[view] = tree.meta.get("fields") or []

@@ -10,7 +10,7 @@ import contextlib
 import re
 import sys
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, TypeAlias
 
 from grid.data.sql import text
 from grid.data.sql.errors import SqlError
@@ -22,6 +22,9 @@ _ABOUT_TYPES = re.compile(r"(?i)\b(text|string|utf8|cast|coerc\w+|types?|pars(e|
 _ORDERING = ("min", "max", "greatest", "least", "min_by", "max_by", "arg_min", "arg_max")
 _COMPUTING = re.compile(r"sum|avg|mean|median|round|abs|corr|(stddev|var|\w*quantile)\w*")
 _PARSING = re.compile(r"(regexp_)?replace|translate|(try_)?strptime|to_(date|time\w*|unixtime)")
+
+_Uses: TypeAlias = list[tuple[str, Any]]
+"""The names of columns, each with the node that uses it, or with None if that is unknown."""
 
 
 @contextlib.contextmanager
@@ -66,7 +69,7 @@ def advising(query: str, tables: Tables) -> Iterator[None]:
         raise SqlError("\n".join([str(error), *lines])) from None
 
 
-def _uses(queries: list[str]) -> list[tuple[str, Any]]:
+def _uses(queries: list[str]) -> _Uses:
     """Return the lower-case name of each column that `queries` use, with the node that uses it.
 
     An alias or a position in ORDER BY counts as the column that it stands for. `*` counts as the
@@ -76,7 +79,7 @@ def _uses(queries: list[str]) -> list[tuple[str, Any]]:
 
     from grid.data.sql.language import parsing
 
-    uses: list[tuple[str, Any]] = []
+    uses: _Uses = []
     aliases: dict[str, str] = {}
     for query in queries:
         if (statement := parsing.parse(query)) is None:
@@ -149,7 +152,7 @@ def _needs_spelling(node: Any) -> bool:
     return not is_shown and not _PARSING.fullmatch(_function(node))
 
 
-def _suspects(said: str, uses: list[tuple[str, Any]], texts: Mapping[str, str]) -> list[str]:
+def _suspects(said: str, uses: _Uses, texts: Mapping[str, str]) -> list[str]:
     """Return those of the columns `texts` that may have caused the error message `said`."""
     from sqlglot import exp
 

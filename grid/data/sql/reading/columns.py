@@ -18,7 +18,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from grid.data.sql.arrow import pa, pc
 from grid.data.sql.errors import SqlError
@@ -29,6 +29,7 @@ from grid.data.sql.reading.notations import (
     ORDERS,
     PLAIN,
     POINT,
+    ByNotation,
     Calendar,
     Digits,
     Notation,
@@ -101,6 +102,10 @@ class Reading(NamedTuple):
     notation: Notation = PLAIN
 
 
+Readings: TypeAlias = dict[str, Reading]
+"""The way in which each column is read."""
+
+
 class Rules(NamedTuple):
     """The choices that a table's options leave for one column."""
 
@@ -151,7 +156,7 @@ def rules_of(name: str, options: Options) -> Rules:
 class Evidence:
     """The knowledge about a column that some of its rows give."""
 
-    kinds: dict[Notation, Any] | None = None
+    kinds: ByNotation | None = None
     """The notations that fit, best first, with their types. None means that no value was seen."""
     is_text: bool = False
     """True if some rows came as text that is to be parsed."""
@@ -262,7 +267,11 @@ class Evidence:
         return Reading(self.kinds[notation], notation)
 
 
-def decided(evidence: Mapping[str, Evidence], rules: Mapping[str, Rules]) -> dict[str, Reading]:
+TableEvidence: TypeAlias = dict[str, Evidence]
+"""The evidence about each column of a table or a file."""
+
+
+def decided(evidence: TableEvidence, rules: Mapping[str, Rules]) -> Readings:
     """Return how to read each column of a table, given the evidence of all its rows.
 
     If a column doesn't show whether the day or the month comes first, it follows the columns that
@@ -287,7 +296,7 @@ def decided(evidence: Mapping[str, Evidence], rules: Mapping[str, Rules]) -> dic
     return readings
 
 
-def for_file(readings: Mapping[str, Reading], own: Mapping[str, Evidence]) -> dict[str, Reading]:
+def for_file(readings: Readings, own: TableEvidence) -> Readings:
     """Return the table's `readings` as they apply to a file whose evidence is `own`.
 
     If some files have decimal points and others commas, `1.200` beside `3,5` is still 1200.
@@ -323,7 +332,7 @@ def examined_alone(
 
 def examined(
     known: Evidence, values: Any, column: Any, rules: Rules, file: str, row: int | None
-) -> tuple[Evidence, dict[Notation, Any]]:
+) -> tuple[Evidence, ByNotation]:
     """Add one block's `values` of the Arrow field `column` to the evidence that is `known`.
 
     `row` is the number of the block's first row in `file`. Returns the new evidence, and the parsed
@@ -345,7 +354,7 @@ def examined(
     if column.metadata[b"guess"] == b"floats":
         allowed = [each for each in allowed if each.keeps(pa.float64())]
 
-    def add(part: Any) -> tuple[Evidence, dict[Notation, Any]]:
+    def add(part: Any) -> tuple[Evidence, ByNotation]:
         """Return the evidence with the texts `part` added, and their values by notation."""
         found = notations.parsed(part, allowed, rules.kind) if part.null_count < len(part) else None
         if found is None:
@@ -431,7 +440,7 @@ def _old_year(moments: Any, cell: Callable[[int], Cell]) -> Cell | None:
     return None if year in found.text else found
 
 
-def typed(values: Any, reading: Reading, rules: Rules, found: Mapping[Notation, Any]) -> Any:
+def typed(values: Any, reading: Reading, rules: Rules, found: ByNotation) -> Any:
     """Parse a block's text `values` by `reading`. `found` is the second result of `examined`.
 
     Raises SqlError if they don't fit, which means that the file has changed since it was examined.

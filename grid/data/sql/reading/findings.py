@@ -15,11 +15,11 @@ from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Note
 from grid.data.sql.reading import columns, notations, times
-from grid.data.sql.reading.columns import Cell, Evidence, Reading, Rules
+from grid.data.sql.reading.columns import Cell, Evidence, Reading, Readings, Rules, TableEvidence
 from grid.data.sql.reading.csv_text import shown
 from grid.data.sql.reading.notations import COMMA, EITHER, ORDERS, PLAIN, POINT, Calendar, Digits
 from grid.data.sql.reading.options import Options, literal, sql_type
-from grid.data.sql.table import Remark
+from grid.data.sql.table import Partitions, Remark
 from grid.data.sql.text import quoted as quoted_name
 
 LAYOUTS_SHOWN = 5
@@ -35,12 +35,12 @@ _NOT_REPEATED = (
 def explained(
     name: str,
     kind: str,
-    evidence: Mapping[str, Evidence],
-    readings: Mapping[str, Reading],
+    evidence: TableEvidence,
+    readings: Readings,
     rules: Mapping[str, Rules],
     notes: Sequence[Note],
     options: Options,
-    files: Sequence[Mapping[str, Evidence]],
+    files: Sequence[TableEvidence],
 ) -> tuple[dict[str, str], tuple[Remark, ...]]:
     """Return why columns of the table `name` stayed text, and the remarks about the table.
 
@@ -97,9 +97,7 @@ def warnings(notes: Sequence[Note]) -> Iterator[Remark]:
         yield Remark(f"{first.file}{more} {first.text}", "used", kind.partition(" ")[2])
 
 
-def of_folders(
-    partitions: Mapping[str, list[Any]], spelled: Mapping[str, list[str]]
-) -> Iterator[Remark]:
+def of_folders(partitions: Partitions, spelled: Mapping[str, list[str]]) -> Iterator[Remark]:
     """Yield a warning for each column from folder names whose type misorders or merges its values.
 
     `partitions` has each column's values, and `spelled` has the same values as they are written.
@@ -134,7 +132,7 @@ def _quoted(cell: Cell) -> str:
 
 def _alone(
     column: str,
-    file: Mapping[str, Evidence],
+    file: TableEvidence,
     reading: Reading,
     rules: Mapping[str, Rules],
     function: str,
@@ -318,8 +316,8 @@ def _reason(column: str, known: Evidence, function: str) -> str:
 def _calls(
     function: str,
     name: str,
-    evidence: Mapping[str, Evidence],
-    readings: Mapping[str, Reading],
+    evidence: TableEvidence,
+    readings: Readings,
     notes: Sequence[Note],
     options: Options,
 ) -> Iterator[str]:

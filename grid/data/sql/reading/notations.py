@@ -11,7 +11,7 @@ import contextlib
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeAlias
 
 from grid.data.sql.arrow import pa, pc
 from grid.data.sql.reading import times
@@ -95,6 +95,9 @@ class Calendar:
 
 
 Notation = Plain | Digits | Calendar
+ByNotation: TypeAlias = dict[Notation, Any]
+"""For each notation that fits some texts, the values or the type that it gives them."""
+
 PLAIN = Plain()
 POINT = Digits(".", f", {GAPS}")
 COMMA = Digits(",", f". {GAPS}")
@@ -107,14 +110,14 @@ ORDERS = (Calendar("dmy"), Calendar("mdy"), Calendar("ymd"))
 DATES = (Calendar(""), *ORDERS)
 
 
-def parsed(texts: Any, notations: Iterable[Notation], kind: Any = None) -> dict[Notation, Any]:
+def parsed(texts: Any, notations: Iterable[Notation], kind: Any = None) -> ByNotation:
     """Return the values of `texts` in each of the `notations` that fits all of them.
 
     The values get the type `kind`, or by default the narrowest type that loses nothing. `texts`
     must have at least one value, and no spaces around its values.
     """
     first = texts.drop_null()[:TRIED_ROWS]
-    found: dict[Notation, Any] = {}
+    found: ByNotation = {}
     plain = _cast(texts, kind)
     for notation in notations:
         # If one notation has read the values without any doubt, the others would agree with it.

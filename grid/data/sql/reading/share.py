@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -16,7 +16,7 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.files import drift
 from grid.data.sql.readers import Chunk, Note
 from grid.data.sql.reading import blocks, columns, schemas
-from grid.data.sql.reading.columns import Evidence, Reading
+from grid.data.sql.reading.columns import Evidence, Readings, TableEvidence
 from grid.data.sql.reading.options import OF_871222D
 
 DICTIONARY_BYTES_MAX = 128 << 10
@@ -30,17 +30,15 @@ RUN_BYTES = 1 << 20
 class Share(NamedTuple):
     """The outcome of reading one share."""
 
-    evidence: dict[str, Evidence]
-    readings: dict[str, Reading]
+    evidence: TableEvidence
+    readings: Readings
     """The decisions by which the task began to write."""
     file: grid.File | None
     """The Parquet file, or None if later rows overturned those decisions."""
     notes: list[Note]
 
 
-def read_share(
-    chunks: list[Chunk], decided: Mapping[str, Reading] | None = None, given: Any = None
-) -> Share:
+def read_share(chunks: list[Chunk], decided: Readings | None = None, given: Any = None) -> Share:
     """Store the rows of `chunks` as one Parquet file, with the columns that were `decided`.
 
     `given` is the schema for the readers, which goes with `decided`. Without a decision, the first
@@ -103,11 +101,9 @@ def _runs(blocks: Iterator[_Block]) -> Iterator[list[_Block]]:
 class _Reader:
     """Gathers the evidence of a share's blocks, and parses them while one decision suits all."""
 
-    def __init__(
-        self, chunks: list[Chunk], decided: Mapping[str, Reading] | None, given: Any
-    ) -> None:
+    def __init__(self, chunks: list[Chunk], decided: Readings | None, given: Any) -> None:
         self.readings = decided
-        self.evidence: dict[str, Evidence] = {}
+        self.evidence: TableEvidence = {}
         self.notes: dict[tuple[str, str], Note] = {}
         self._own: dict[tuple[str, int], Evidence] = {}
         self._cells: dict[str, Any] = {}
@@ -139,7 +135,7 @@ class _Reader:
                 if self.is_whole:
                     yield table
 
-    def outcome(self) -> dict[str, Evidence]:
+    def outcome(self) -> TableEvidence:
         """Return the evidence of all blocks, with that of each chunk and a sample of the cells."""
         chunks, nothing = range(len(self._chunks)), Evidence()
         found = {}

@@ -40,21 +40,21 @@ from grid.data.sql.sources.postgres import Postgres
 from grid.data.sql.sources.remote import objects
 from grid.data.sql.sources.remote.tables import open_table
 from grid.data.sql.sources.sqlite import Sqlite
-from grid.data.sql.table import Reader, Table, files_of
+from grid.data.sql.table import Reader, Table, Tables, files_of
 from grid.data.sql.tables import resolve, shared
 
 T = TypeVar("T")
 
 
 @errors.without_traceback()
-def gather(query: str, given: Mapping[str, Any], read: bool = True) -> dict[str, Table]:
+def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
     """Return the tables and views that `query` uses, by name. `given` has the user's named tables.
 
     If `read` is false, database tables are left empty. Raises SqlError if a table can't be read.
     """
     from grid.data.sql.reading import text_uses
 
-    tables: dict[str, Table] = {}
+    tables: Tables = {}
     asked: dict[str, databases.Described] = {}
     names = views.named(query, given)
     used = _call(read_views, names) if names else {}

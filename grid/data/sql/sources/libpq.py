@@ -19,6 +19,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from grid.data.sql.sources.places import Place
+from grid.data.sql.sources.urls import UrlOptions
 
 FILES = ("passfile", "sslcert", "sslkey", "sslrootcert", "sslcrl", "sslcrldir")
 """The connection parameters whose values are paths."""
@@ -74,7 +75,7 @@ def password(place: Place) -> str | None:
     return _service(place).get("password") or os.environ.get("PGPASSWORD")
 
 
-def _defaults(place: Place | None = None) -> dict[str, str]:
+def _defaults(place: Place | None = None) -> UrlOptions:
     """Return the parameters from the environment and the service file, without passwords."""
     environment = _environment()
     found = {"sslmode": "require"} if environment.get("PGREQUIRESSL", "")[:1] == "1" else {}
@@ -87,7 +88,7 @@ def _defaults(place: Place | None = None) -> dict[str, str]:
     }
 
 
-def _service(place: Place | None) -> dict[str, str]:
+def _service(place: Place | None) -> UrlOptions:
     """Return the parameters of the service that `place` or `PGSERVICE` names.
 
     If no file here defines the service, only its name is returned, and libpq reports the error.
@@ -104,7 +105,7 @@ def _service(place: Place | None) -> dict[str, str]:
         except OSError:
             continue
         if f"[{name}]" in lines:
-            found: dict[str, str] = {}
+            found: UrlOptions = {}
             for line in lines[lines.index(f"[{name}]") + 1 :]:
                 if line.startswith("["):
                     break

@@ -22,6 +22,7 @@ from grid.data.sql.sources import access, libpq, postgres_types
 from grid.data.sql.sources.databases import Statement, TableDescription, warn
 from grid.data.sql.sources.places import Place
 from grid.data.sql.sources.postgres_types import Declared, Measured
+from grid.data.sql.sources.urls import UrlOptions
 from grid.data.sql.text import quoted
 
 DEFAULTS = {"connect_timeout": "15", "application_name": "grid", "keepalives_idle": "60"}
@@ -79,7 +80,7 @@ class Postgres:
             tags.append(access.machine_tag(options.get("machine")))
         return tuple(tags)
 
-    def password(self) -> dict[str, str]:
+    def password(self) -> UrlOptions:
         """Return the connection parameter with the password, or {} if the URL names no secret.
 
         Raises SqlError if this process can't read the secret.
@@ -177,7 +178,7 @@ class Postgres:
             )
 
 
-def _hidden_files(options: dict[str, str]) -> dict[str, str]:
+def _hidden_files(options: UrlOptions) -> UrlOptions:
     """Return the files that libpq is told to read but that are not in this process's sandbox."""
     paths = {key: options.get(key, os.getenv(libpq.VARIABLES[key], "")) for key in libpq.FILES}
     return {

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import urllib.parse
+from typing import TypeAlias
 
 from grid.api.extension import secrets
 from grid.data.sql.errors import SqlError
@@ -33,6 +34,9 @@ _CREDENTIAL = re.compile(
 )
 """Matches a user name, or a parameter such as those in the signed URLs of S3, Azure and GitHub."""
 
+UrlOptions: TypeAlias = dict[str, str]
+"""The options in the query of a table's URL."""
+
 
 def kind_of(text: str) -> str:
     """Return "s3" or "web" if `text` is such a URL, and otherwise ""."""
@@ -54,7 +58,7 @@ def refuse_credential(text: str) -> None:
         )
 
 
-def split(text: str) -> tuple[str, dict[str, str]]:
+def split(text: str) -> tuple[str, UrlOptions]:
     """Return a URL without our options, and those options. Raises SqlError if it is malformed."""
     refuse_credential(text)
     address, options = (_s3 if kind_of(text) == "s3" else _web)(text)
@@ -63,7 +67,7 @@ def split(text: str) -> tuple[str, dict[str, str]]:
     return address, options
 
 
-def _s3(text: str) -> tuple[str, dict[str, str]]:
+def _s3(text: str) -> tuple[str, UrlOptions]:
     """Split an S3 URL. Its options always name the endpoint and the region, so that a view means
     the same bucket in every user's environment.
     """
@@ -109,7 +113,7 @@ def for_submission() -> dict[str, str]:
     return environment
 
 
-def _web(text: str) -> tuple[str, dict[str, str]]:
+def _web(text: str) -> tuple[str, UrlOptions]:
     """Split a web URL. All parameters but ours are the server's, and stay as they were written."""
     address, _, query = text.partition("#")[0].partition("?")
     _check_host(address, "the URL")
@@ -119,7 +123,7 @@ def _web(text: str) -> tuple[str, dict[str, str]]:
     return url, options_of(ours)
 
 
-def options_of(parameters: list[str]) -> dict[str, str]:
+def options_of(parameters: list[str]) -> UrlOptions:
     """Decode parameters of the form `name=value`."""
     # `parse_qsl` would turn the "+" of a time zone into a space.
     pairs = (each.partition("=") for each in parameters if each)

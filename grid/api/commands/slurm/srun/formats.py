@@ -5,8 +5,7 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Mapping
-from typing import Final
+from typing import Final, TypeAlias
 
 NO_INDEX: Final = "4294967294"
 """Slurm writes this for `%a` in a job that is no array."""
@@ -18,8 +17,11 @@ TIME: Final = re.compile(
     r"(?:([0-9]{1,6})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})|infinite|unlimited|-1", re.IGNORECASE
 )
 
+Variables: TypeAlias = dict[str, str]
+"""Environment variables by name."""
 
-def file_name(pattern: str, variables: Mapping[str, str]) -> str:
+
+def file_name(pattern: str, variables: Variables) -> str:
     """Return the name that a pattern stands for in the script or task with these variables."""
     job, step = variables["SLURM_JOB_ID"], variables.get("SLURM_STEP_ID", "")
     numbers = {"j": job, "J": job, "n": "0", "s": step, "t": variables.get("SLURM_PROCID", "0")}
@@ -48,7 +50,7 @@ def seconds(time: re.Match[str]) -> int:
     return math.ceil(total / 60) * 60
 
 
-def exported(text: str) -> dict[str, str]:
+def exported(text: str) -> Variables:
     """Return the variables that `--export` names, with their values.
 
     As in Slurm, `ALL,NAME=VALUE` prefers the value that NAME has in the environment.
