@@ -22,6 +22,16 @@ Reduced: TypeAlias = tuple[Any, ...]
 """The result of `__reduce__`."""
 
 
+class CallOnLoad:
+    """An object that unpickles as the result of a call."""
+
+    def __init__(self, function: Function, *arguments: Any) -> None:
+        self.reduced = function, arguments
+
+    def __reduce__(self) -> Reduced:
+        return self.reduced
+
+
 def deadline_after(timeout: float | None) -> Deadline:
     """Return the deadline that lies `timeout` seconds from now."""
     return None if timeout is None else time.monotonic() + timeout

@@ -75,6 +75,7 @@ _HOMES = {
     "MODULES": "grid.api.settings.modules",
     # Warnings and errors use the same words as the rest of the grid, also for the sandbox's limits.
     "warn": "grid.api.errors",
+    "tell": "grid.api.errors",
     "plural": "grid.ipc.phrases",
     "series": "grid.ipc.phrases",
     "hides": "grid.api.folders.sandbox_messages",
@@ -107,6 +108,7 @@ if TYPE_CHECKING:
     from grid.api.as_is.router import say_local as say_local
     from grid.api.calls import tagged as tagged
     from grid.api.checkpoints import Loop as Loop
+    from grid.api.errors import tell as tell
     from grid.api.errors import warn as warn
     from grid.api.files import StoredFile as StoredFile
     from grid.api.files import script_folder as script_folder

@@ -30,6 +30,7 @@ therefore be fast and must have no side effects on the script.
 from __future__ import annotations
 
 import functools
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
@@ -62,6 +63,10 @@ _ALIASES: Final = {
 """Other names that the standard library has for a patched function. These names may be bound before
 the patch is installed, so they are patched too.
 """
+
+
+exists: Final = functools.partial(os.access, mode=os.F_OK)
+"""Return whether a path exists. Unlike `os.path.exists`, this calls no patched function."""
 
 
 class Call:

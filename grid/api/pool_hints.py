@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from types import FrameType
+import traceback
 from typing import Final
 
 from grid.api import patches
@@ -25,11 +25,9 @@ script_pid = 0
 
 def process_starts() -> None:
     """Give the hint if it is a pool that starts the process."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
+    for frame, _ in traceback.walk_stack(sys._getframe()):
         if (str(frame.f_globals.get("__name__")), frame.f_code.co_name) in _STARTERS:
             pool_is_local()
-        frame = frame.f_back
 
 
 def watch_joblib() -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import importlib
 import sys
+import traceback
 import types
 from collections.abc import Callable
 from typing import TypeVar
@@ -81,14 +82,12 @@ def _importing(session: Session | None) -> types.FrameType | None:
 
     Return None if there is no such module, or if workers can't import it.
     """
-    frame: types.FrameType | None = sys._getframe(1)
-    while frame is not None:
+    for frame, _ in traceback.walk_stack(sys._getframe(1)):
         name = frame.f_globals.get("__name__", "")
         module = sys.modules.get(name)
         if frame.f_code.co_name == "<module>" and name != "__main__" and module is not None:
             break
-        frame = frame.f_back
-    if frame is None or module is None:
+    else:
         return None
     if session is not None and session.worker:
         return frame

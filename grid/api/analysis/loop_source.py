@@ -42,7 +42,7 @@ class Program:
     def __init__(self, *trees: ast.Module) -> None:
         self.functions: dict[str, list[Any]] = defaultdict(list)
         self._mentions: dict[str, set[str]] = defaultdict(set)
-        for node in (node for tree in trees for node in ast.walk(tree)):
+        for node in _walk(*trees):
             match node:
                 case ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
                     self.functions[name].append(node)
@@ -217,10 +217,13 @@ def name_of(node: ast.AST) -> str:
     return next((name.partition(".")[0] for name in names if isinstance(name, str)), "")
 
 
+def _walk(*nodes: ast.AST) -> list[ast.AST]:
+    return [part for node in nodes for part in ast.walk(node)]
+
+
 def words(*nodes: ast.AST) -> set[str]:
     """Return the names of all variables and attributes in `nodes`."""
-    parts = (part for node in nodes for part in ast.walk(node))
-    return {name_of(part) for part in parts if isinstance(part, ast.Name | ast.Attribute)}
+    return {name_of(part) for part in _walk(*nodes) if isinstance(part, ast.Name | ast.Attribute)}
 
 
 def named(*nodes: ast.AST) -> set[str]:
@@ -229,8 +232,7 @@ def named(*nodes: ast.AST) -> set[str]:
 
 
 def _callees(*nodes: ast.AST) -> set[str]:
-    parts = (part for node in nodes for part in ast.walk(node))
-    return {name_of(part.func) for part in parts if isinstance(part, ast.Call)} - {""}
+    return {name_of(part.func) for part in _walk(*nodes) if isinstance(part, ast.Call)} - {""}
 
 
 def loading(source: LoopSource) -> list[Any]:
@@ -246,7 +248,7 @@ def loading(source: LoopSource) -> list[Any]:
 
 def saving(source: LoopSource) -> list[ast.AST]:
     """Return the loop's calls of `checkpoint`, and the expressions that build their arguments."""
-    nodes = [node for statement in source.loop.body for node in ast.walk(statement)]
+    nodes = _walk(*source.loop.body)
     found: list[ast.AST] = [
         node for node in nodes if isinstance(node, ast.Call) and source.program.saves(node.func)
     ]

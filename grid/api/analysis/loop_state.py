@@ -63,11 +63,10 @@ from grid.api.analysis.loop_objects import (
 from grid.api.analysis.loop_source import LoopSource, Path, Use, named, uses, words
 from grid.api.analysis.snapshots import attributes_of
 from grid.api.analysis.uses import is_own
-from grid.api.pickling.definitions import SCALARS
+from grid.api.pickling.definitions import CODE_TYPES, SCALARS
 from grid.api.pickling.module_origin import is_user_code
 
 _UNBOUND: Final = object()
-_DEFINITIONS: Final = (type, types.ModuleType, types.FunctionType)
 
 
 class Forgotten(NamedTuple):
@@ -417,9 +416,7 @@ def _only_holds_values(part: Any) -> bool:
 def _is_mutable(part: Any) -> bool:
     """Return False for a value that is hashed by its contents, and for a definition or a logger."""
     kind: Any = type(part)
-    is_shared = (
-        issubclass(kind, _DEFINITIONS) or kind in (object, types.NoneType) or is_service(kind)
-    )
+    is_shared = issubclass(kind, CODE_TYPES) or kind in (object, types.NoneType) or is_service(kind)
     return (kind.__hash__ in (None, object.__hash__) or is_array(kind)) and not is_shared
 
 

@@ -35,7 +35,6 @@ import functools
 import gc
 import itertools
 import os
-import sys
 import types
 from collections.abc import Callable, Iterable, Iterator, Sized
 from functools import partial
@@ -72,6 +71,7 @@ from grid.api.analysis.ways import (
     Path,
 )
 from grid.api.call_types import Args
+from grid.api.errors import tell
 from grid.api.pickling import own_variables
 from grid.api.pickling.definitions import SCALARS
 
@@ -157,10 +157,9 @@ def _watched(
     if generators and name not in _notified:
         _notified.add(name)
         drawn = ", ".join(sorted(set(map(plain, generators))))
-        print(
-            f"grid: {name} draws from {drawn}, which is reseeded for each task, "
-            "so the random numbers differ from those of a plain loop",
-            file=sys.stderr,
+        tell(
+            f"{name} draws from {drawn}, which is reseeded for each task, "
+            "so the random numbers differ from those of a plain loop"
         )
     if os.environ.get(SETTING) == "0":
         return {NAME: ((), generators)} if generators else {}

@@ -35,6 +35,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from grid.api.analysis.kinds import is_cache_name, is_random_generator
 from grid.api.folders import observer
 from grid.api.pickling import reducers
+from grid.api.pickling.definitions import CODE_TYPES
 from grid.api.pickling.fingerprint import Policy, by_address, dump
 from grid.api.settings import threads
 
@@ -55,8 +56,7 @@ _CHANGED: Final = 3
 """The exit status with which that process reports a visible change."""
 _REDUCERS: Final = ChainMap(reducers.TABLE, dispatch_table)
 _ABSENT: Final = object()
-_CODE: Final = (type, types.ModuleType, types.FunctionType)
-_METHODS: Final = (types.MethodType, types.BuiltinFunctionType, *_CODE)
+_METHODS: Final = (types.MethodType, types.BuiltinFunctionType, *CODE_TYPES)
 
 _Versions: TypeAlias = tuple[Any, Any, Any]
 """The same part of the old object, of the new object and of the old object's twin."""
@@ -138,7 +138,7 @@ class Original:
 
     def _reduce(self, obj: Any) -> Any:
         """Write the addresses of functions and classes, and keep them for `_load`."""
-        if not issubclass(type(obj), _CODE) and type(obj) is not object:
+        if not issubclass(type(obj), CODE_TYPES) and type(obj) is not object:
             return NotImplemented
         self._code[id(obj)] = obj
         return by_address(obj)

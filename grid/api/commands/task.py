@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 from grid.api.commands import plan, process
 from grid.api.errors import GridError
 from grid.api.folders import large_files, observer, opens
+from grid.api.patches import exists
 from grid.api.session.current import current
 from grid.ipc import wire
 from grid.platform.files import copy_range
@@ -106,7 +107,7 @@ def fetch(name: str) -> str:
     """Return the path of a read-only copy of the job's input file `name`. Raises GridError."""
     session = current()
     path = os.path.join(session.setup.inputs, name)
-    if os.access(path, os.F_OK):
+    if exists(path):
         return path
     request = partial(wire.OpenInput, name=name)
     for pause_s in FETCH_PAUSES_S:
@@ -134,7 +135,7 @@ def _open_input(name: str) -> FileIO:
 
 def _create(folder: str, created: list[str]) -> None:
     """Create a folder and its parents, and add those that were missing to `created`."""
-    if folder and not os.access(folder, os.F_OK):
+    if folder and not exists(folder):
         _create(os.path.dirname(folder), created)
         os.mkdir(folder)
         created.append(folder)

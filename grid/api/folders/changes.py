@@ -310,6 +310,11 @@ def read(path: str, start: int = 0) -> Any:
         return pickle.PickleBuffer(memoryview(mapped)[start:])
 
 
+def read_blob(blob: large_files.Blob) -> Any:
+    """Fetch a blob, and return its content as `read` does."""
+    return read(requests.current().fetch(*blob))
+
+
 def open_inodes(root: str, *modes: int) -> dict[int, str]:
     """Find the files below `root` that this process has open. Return a map from inode to name.
 
@@ -399,7 +404,7 @@ def make(root: str, change: Change | FileChange) -> None:
         large_files.table.create(path, content, size, stat.S_IMODE(change.mode))
         _keep_order(path, change.time_ns)
     elif isinstance(change.data, tuple):
-        make(root, change._replace(kind=WHOLE, data=read(requests.current().fetch(*change.data))))
+        make(root, change._replace(kind=WHOLE, data=read_blob(change.data)))
     else:
         if os.path.islink(path) or (os.path.exists(path) and not os.access(path, os.W_OK)):
             remove(path)

@@ -32,6 +32,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from grid.api.channel import requests
 from grid.api.folders import digests
+from grid.api.patches import exists
 from grid.platform import open_filter
 from grid.platform.files import copy_range, open_files
 from grid.platform.overlays import Overlays
@@ -110,7 +111,7 @@ def readable(path: str) -> str:
     key = hashlib.sha256(os.fsencode(path)).hexdigest()
     own = f"{spool}/input-{key}/{os.path.basename(path)}"
     with locked(os.path.dirname(own)):
-        if not os.access(own, os.F_OK):
+        if not exists(own):
             os.makedirs(os.path.dirname(own), exist_ok=True)
             _copy(path, partial := f"{os.path.dirname(own)}.partial")
             os.rename(partial, own)
@@ -157,7 +158,7 @@ def upper_names(folder: str) -> set[str]:
     """Return the names in a folder of this worker's overlay that may differ from the snapshot."""
     assert overlays is not None
     upper = overlays.upper(os.path.realpath(folder))
-    return {*os.listdir(upper)} if os.access(upper, os.F_OK) else set()
+    return {*os.listdir(upper)} if exists(upper) else set()
 
 
 def copy_submitted(source: str, root: str, name: str, shares: bool) -> None:
@@ -209,7 +210,7 @@ def share_blob(source: str, root: str, name: str, mode: int, time_ns: int) -> No
     time_ns = time_ns or os.stat(source).st_mtime_ns
     key = hashlib.sha256(repr((source, name, mode, time_ns)).encode()).hexdigest()
     with locked(root) as folder:
-        if not os.access(shared := f"{folder}/{key}", os.F_OK):
+        if not exists(shared := f"{folder}/{key}"):
             _copy(source, partial := f"{folder}/partial")
             os.chmod(partial, stat.S_IMODE(mode))
             os.utime(partial, ns=(time_ns, time_ns))
@@ -282,7 +283,7 @@ def make_private(path: str, root: str, keeps_content: bool) -> None:
 
     The new file is empty unless `keeps_content` is set. Raises OSError if it can't be written.
     """
-    if not _shared or not os.access(path, os.F_OK):
+    if not _shared or not exists(path):
         return
     path, status = os.path.realpath(path), os.stat(path)
     if not path.startswith(f"{root}/") or not is_shared(status.st_ino):

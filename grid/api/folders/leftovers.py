@@ -46,6 +46,7 @@ from grid.api.errors import GridError, tell
 from grid.api.folders import changes
 from grid.api.folders.changes import open_inodes
 from grid.api.folders.private import Leftover, Version
+from grid.api.patches import exists
 from grid.ipc.phrases import first_few
 from grid.ipc.ranges import Range, RangeSet
 from grid.ipc.temporary import TemporaryFolder
@@ -341,7 +342,7 @@ class Leftovers:
             self._cleanup.close()
 
     def _deliver(self, own: dict[str, str], workdir: str) -> None:
-        found = {name: [path] for name, path in own.items() if os.access(path, os.F_OK)}
+        found = {name: [path] for name, path in own.items() if exists(path)}
         several, cut, lost = set[str](), set[str](), set[str]()
         for copy in sorted(
             self._remaining(),

@@ -22,6 +22,7 @@ from typing import Final, TypeAlias
 from grid.api.folders import changes, large_files, observer, opens, watcher
 from grid.api.folders.changes import Change, Changed, State, States
 from grid.api.folders.merging.arrivals import Arrivals
+from grid.api.patches import exists
 from grid.platform import open_log
 from grid.platform.notifications import CLOSE_WRITE, CREATE, DELETE, IS_FOLDER, MODIFY, MOVED
 
@@ -82,7 +83,7 @@ class LocalCopy:
         """Return the states in a new overlay. One worker scans the snapshot for all others."""
         saved = f"{os.path.dirname(self.root)}/.states-{changes.compares_ctime}"
         with large_files.locked(self.root):
-            if not os.access(saved, os.F_OK):
+            if not exists(saved):
                 with open(f"{saved}.partial", "wb") as partial:
                     pickle.dump(changes.scan(self.base_snapshot), partial)
                 os.rename(partial.name, saved)
@@ -277,7 +278,7 @@ class LocalCopy:
             return False
         if large_files.is_shared(status.st_ino):
             placed = large_files.placed_at(status.st_ino)
-            if placed != self.path(name) and os.access(placed, os.F_OK):
+            if placed != self.path(name) and exists(placed):
                 large_files.warn_of_links(self.path(name), placed)
             return False
         return stat.S_ISREG(status.st_mode) and status.st_nlink > 1

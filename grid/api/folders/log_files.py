@@ -16,6 +16,7 @@ from typing import Any
 
 from grid.api.folders.changes import APPENDED
 from grid.api.folders.effects import Read, Reading, TaskEffects
+from grid.api.patches import exists
 
 _latest: tuple[str, ...] = ()
 """The result of the latest `find` that has found any file."""
@@ -68,7 +69,7 @@ def redirect(effects: TaskEffects, root: str) -> None:
     for kind, text in effects.reads:
         number, _, name = text.partition(":")
         is_known = kind == Reading.LOGGED and int(number) < len(_latest)
-        if is_known and not os.access(os.path.join(root, name), os.F_OK):
+        if is_known and not exists(os.path.join(root, name)):
             for at, change in enumerate(effects.files):
                 if (change.name, change.kind) == (name, APPENDED):
                     effects.files[at] = change._replace(name=_latest[int(number)])

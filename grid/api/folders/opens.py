@@ -24,6 +24,7 @@ from typing import Final, TypeAlias
 
 from grid.api.folders import large_files, observer
 from grid.api.folders.observer import Action, Event
+from grid.api.patches import exists
 from grid.ipc import wire
 from grid.platform import open_filter, open_log
 from grid.platform.open_log import ABSENT, Entry
@@ -115,7 +116,7 @@ def watch(setup: wire.Setup) -> int:
         _root, _log = setup.code, open_log.path_for(setup.code)
     is_overlay = os.path.ismount(_root)
     may_be_unpaused = bool(_root) and setup.role == "worker" and not is_overlay
-    is_unpaused = may_be_unpaused and os.access(open_log.interrupted_path(_root), os.F_OK)
+    is_unpaused = may_be_unpaused and exists(open_log.interrupted_path(_root))
     # A job that works in place has no files in its copy, so its programs are never paused.
     if setup.base_snapshot and not setup.in_place and not is_unpaused:
         watched = open_filter.Watched(
@@ -209,7 +210,7 @@ def _before_write(path: str, flags: int) -> None:
         # Resolve links, because changes are detected under the file's real name.
         path = os.path.realpath(path)
     size = ABSENT
-    if path.startswith(_root) and os.access(path, os.F_OK):
+    if path.startswith(_root) and exists(path):
         status = os.stat(path)
         size = status.st_size
         if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
@@ -243,7 +244,7 @@ def note_missing(path: str) -> None:
 
 def has_news() -> bool:
     """Return True if a lookup may have been recorded since the last `forget`."""
-    return bool(seen) or (sees_programs and os.access(_log, os.F_OK))
+    return bool(seen) or (sees_programs and exists(_log))
 
 
 def complete() -> None:
@@ -308,7 +309,7 @@ def origins() -> dict[str, str]:
 
 def forget() -> None:
     """Clear all records at the end of a task."""
-    if _root and _script_log is None and os.access(_log, os.F_OK):
+    if _root and _script_log is None and exists(_log):
         os.unlink(_log)
     for records in (opened, missing, read_first, seen):
         records.clear()

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from grid.api.errors import GridError
 from grid.api.folders.effects import Notice, TaskEffects
+from grid.api.patches import exists
 from grid.ipc import wire
 
 # These modules are imported on demand, because `python job.py` has no sandbox and most jobs leave
@@ -202,7 +203,7 @@ class Outside:
         ):
             return False
         below = (each[len(name) :] for each in self._leftovers.names(name))
-        return not all(os.access(path + rest, os.F_OK) for rest in below)
+        return not all(exists(path + rest) for rest in below)
 
     def left(self) -> list[str]:
         """Return the names of the files that would be delivered if the script ended now."""

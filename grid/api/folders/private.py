@@ -50,6 +50,7 @@ from typing import Final, NamedTuple
 
 from grid.api.folders import changes
 from grid.api.folders.watcher import Watch
+from grid.api.patches import exists
 from grid.ipc import wire
 from grid.platform.files import SHARED_MEMORY
 
@@ -170,7 +171,7 @@ class Private:
         The files in ~/.cache count only if the job's own code has named that folder.
         """
         others = [os.environ.get("TMPDIR", ""), SHARED_MEMORY]
-        if os.access(self._marker(".cache"), os.F_OK):
+        if exists(self._marker(".cache")):
             others.append(os.path.expanduser("~/.cache"))
         paths = [*self.roots]
         for folder in others:
@@ -185,11 +186,7 @@ class Private:
         name = os.path.basename(path)
         if path in self.sandbox.mounted or re.fullmatch(_CACHES, name):
             return False
-        return (
-            not name.startswith(".")
-            or not os.path.isdir(path)
-            or os.access(self._marker(name), os.F_OK)
-        )
+        return not name.startswith(".") or not os.path.isdir(path) or exists(self._marker(name))
 
     def claim(self, path: str) -> Iterator[str]:
         """Mark the hidden names in `path` as the job's own, so that their files are returned.
@@ -313,7 +310,7 @@ class Journal:
             ]
             return found + self._removals(touched)
         finally:
-            self._opened.update(path for path in self._held if os.access(path, os.F_OK))
+            self._opened.update(path for path in self._held if exists(path))
             for noted in (self._held, self._used, self._removed):
                 noted.clear()
             fcntl.lockf(self._fd, fcntl.LOCK_UN)
@@ -322,9 +319,7 @@ class Journal:
         # `tmp_hooks.py` patches only Python's functions, and can't see a removal by a subprocess.
         # Every held path that had a file system event is therefore checked too.
         paths = self._removed | {held.rstrip("/") for held in self._held} & touched.keys()
-        return [
-            Leftover(self._private.name(path)) for path in paths if not os.access(path, os.F_OK)
-        ]
+        return [Leftover(self._private.name(path)) for path in paths if not exists(path)]
 
     def _is_mine(self, path: str) -> bool:
         """Return True if this worker may be writing `path`, even if another task holds it."""

@@ -29,6 +29,7 @@ from grid.api import patches
 from grid.api.errors import GridError
 from grid.api.folders import observer, outside_writes
 from grid.api.folders.observer import Action, Event
+from grid.api.patches import exists
 from grid.ipc import wire
 
 _OFFLINE: Final = (
@@ -65,7 +66,7 @@ probably holds data rather than paths.
 def hides(path: str, sandbox: wire.SandboxInfo) -> bool:
     """Return True if the machine may have something at `path` that the job can't see."""
     path = os.path.abspath(path)
-    while path != "/" and not os.access(path, os.F_OK):
+    while path != "/" and not exists(path):
         if outside_writes.current.has_removed(path):
             return False
         path = os.path.dirname(path)
@@ -254,9 +255,7 @@ class Lookups:
         # written there itself.
         if path in self._sandbox.private:
             outside_writes.current.warn(hidden_path_message(path, self._setup))
-        elif os.access(path, os.F_OK) or any(
-            word in function for function in through for word in _SEARCHING
-        ):
+        elif exists(path) or any(word in function for function in through for word in _SEARCHING):
             raise GridError(hidden_path_message(path, self._setup)) from None
         elif through and through[-1] in _ASKING:
             outside_writes.current.warn(hidden_path_message(path, self._setup))

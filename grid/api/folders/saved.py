@@ -240,7 +240,7 @@ def _write(path: str, change: Change) -> None:
         changes.make(folder, change._replace(name=name, kind=DEFERRED, data=whole))
         return
     for number, chunk in enumerate(change.data or [b""]):
-        data = chunk if isinstance(chunk, bytes) else changes.read(requests.current().fetch(*chunk))
+        data = chunk if isinstance(chunk, bytes) else changes.read_blob(chunk)
         changes.make(
             folder,
             Change(

@@ -21,6 +21,7 @@ import os
 from collections.abc import Iterable
 from typing import Final
 
+from grid.api.patches import exists
 from grid.platform.files import shared_lock
 
 LOG, INDEX = "-wal", "-shm"
@@ -37,11 +38,7 @@ def holds_no_data(path: str, size: int) -> bool:
     # Decide by name and size only. Opening and closing the file would release this process's POSIX
     # locks on it.
     if path.endswith(INDEX):
-        return (
-            size > 0
-            and size % _INDEX_BLOCK_BYTES == 0
-            and os.access(path.removesuffix(INDEX), os.F_OK)
-        )
+        return size > 0 and size % _INDEX_BLOCK_BYTES == 0 and exists(path.removesuffix(INDEX))
     return size == 0 and path.endswith(LOG) and bool(_index_of(path))
 
 

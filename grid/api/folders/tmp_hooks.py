@@ -22,6 +22,7 @@ from typing import Any
 from grid.api import patches
 from grid.api.folders import observer, outside_writes, sandbox_messages
 from grid.api.folders.observer import Action, Event
+from grid.api.patches import exists
 from grid.ipc import wire
 
 
@@ -52,7 +53,7 @@ def _before_removal(event: Event) -> None:
             outside_writes.current.removed(path)
 
     # With `ignore_errors=True`, `rmtree` succeeds on a missing path. That is not a removal.
-    if is_elsewhere or os.access(path, os.F_OK):
+    if is_elsewhere or exists(path):
         event.call.after.append(after)
 
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from grid.api.folders import observer, watcher
 from grid.api.folders.observer import Action, Event
+from grid.api.patches import exists
 from grid.ipc import file_use, patterns
 from grid.ipc.wire import Buffer, OwnFile
 
@@ -120,7 +121,7 @@ class Touches:
         if watcher.FOLDERS in events:
             self.give_up()
         for name in (*events, *watch.closed, *watch.entered):
-            if name in layered and not os.access(f"{self._copy.path(name)}/", os.F_OK):
+            if name in layered and not exists(f"{self._copy.path(name)}/"):
                 self.add(name)
         watch.entered.clear()
         for name in watch.listings.found:
@@ -196,7 +197,7 @@ class Touches:
             self.add(f"{name}/" if rest else name)
 
     def _is_imported_from(self, path: str) -> bool:
-        return path in sys.path or os.access(f"{path}/__init__.py", os.F_OK)
+        return path in sys.path or exists(f"{path}/__init__.py")
 
 
 current = Touches()

@@ -19,10 +19,10 @@ import operator
 import pickle
 import sys
 import types
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from grid.api.call_types import Reduced
+from grid.api.call_types import CallOnLoad, Reduced
 from grid.api.errors import warn
 from grid.api.pickling import fingerprint
 from grid.api.pickling.layouts import Layout, View, pack
@@ -50,20 +50,10 @@ _warn_of_backward: Any = lambda _: warn(_DETACHED, about=_DETACHED)  # noqa: E73
 _warn_of_backward.__torch_unserializable__ = True
 
 
-class _Call:
-    """An object that unpickles as the result of a call."""
-
-    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
-        self.reduced = function, arguments
-
-    def __reduce__(self) -> Reduced:
-        return self.reduced
-
-
 class _Place(NamedTuple):
     """An array's place in a pickled buffer. The layout's address counts from the buffer's start."""
 
-    buffer: _Call
+    buffer: CallOnLoad
     layout: Layout
 
 
@@ -222,7 +212,7 @@ def _pack(arrays: list[Any]) -> list[_Place]:
     if (packed := pack([*map(_view_of, arrays)], owner=arrays)) is None:
         return []
     memory, layouts = packed
-    buffer = _Call(bytearray, pickle.PickleBuffer(memory))
+    buffer = CallOnLoad(bytearray, pickle.PickleBuffer(memory))
     return [_Place(buffer, layout) for layout in layouts]
 
 
@@ -251,13 +241,13 @@ def reduce_tensor(value: Any, shared: _Place | None = None) -> Reduced | None:
     count = (end - start) // layout.item_bytes
     strides = tuple(step // layout.item_bytes for step in layout.strides)
     load = functools.partial(torch.frombuffer, dtype=data.dtype, count=count, offset=start)
-    made = _Call(torch.as_strided, _Call(load, buffer), layout.shape, strides)
+    made = CallOnLoad(torch.as_strided, CallOnLoad(load, buffer), layout.shape, strides)
     # A clone has storage of its own, which can be resized. It would fill an expanded tensor out.
-    made = _Call(torch.detach if shared or end - start < data.nbytes else torch.clone, made)
+    made = CallOnLoad(torch.detach if shared or end - start < data.nbytes else torch.clone, made)
     if not value.is_cpu:
-        made = _Call(operator.methodcaller("to", value.device), made)
+        made = CallOnLoad(operator.methodcaller("to", value.device), made)
     if value.requires_grad:
-        made = _Call(operator.methodcaller("requires_grad_"), made)
+        made = CallOnLoad(operator.methodcaller("requires_grad_"), made)
     if value.grad_fn is None:
         return made.reduced
     return *made.reduced, _warn_of_backward, None, None, type(value).register_hook

@@ -45,6 +45,8 @@ limit.
 """
 SCALARS: frozenset[type] = frozenset({int, float, complex, str, bytes, bool, type(None)})
 """The types whose values are immutable and whose pickles refer to no class."""
+CODE_TYPES = (type, types.ModuleType, types.FunctionType)
+"""The types of the objects that hold code rather than data."""
 _ATTRIBUTES = ("__name__", "__package__", "__file__", "__doc__")
 
 

@@ -15,7 +15,7 @@ import functools
 import operator
 from typing import Any, Final
 
-from grid.api.call_types import Args, Function, Kwargs, Reduced
+from grid.api.call_types import Args, CallOnLoad, Kwargs, Reduced
 
 _ctypes: Any = ctypes
 """The same module, with the private names that its type stubs omit."""
@@ -40,17 +40,7 @@ FIELD: Final[type] = type(type("", (ctypes.Structure,), {"_fields_": [("x", ctyp
 _MADE_BY_LOADING: Final = ("_name", "_handle", "_FuncPtr")
 
 
-class _Call:
-    """An object that unpickles as the result of a call. One pickle makes the call only once."""
-
-    def __init__(self, function: Function, *arguments: Any) -> None:
-        self._reduced = function, arguments
-
-    def __reduce__(self) -> Reduced:
-        return self._reduced
-
-
-def _after(made: _Call, *steps: _Call) -> Reduced:
+def _after(made: CallOnLoad, *steps: CallOnLoad) -> Reduced:
     """Return a reduction that calls `made` and then the `steps`, and gives `made`'s result."""
     return operator.getitem, ((made, *steps), 0)
 
@@ -66,20 +56,22 @@ def reduce_object(value: Any) -> Any:
     """
     if isinstance(value, ctypes.CDLL):
         # A subclass may have a constructor with other parameters, so that is not called.
-        made = _Call(object.__new__, type(value))
+        made = CallOnLoad(object.__new__, type(value))
         load = functools.partial(ctypes.CDLL.__init__, **_options(value._FuncPtr))
         state = {name: part for name, part in vars(value).items() if name not in _MADE_BY_LOADING}
-        return *_after(made, _Call(load, made, value._name)), state
+        return *_after(made, CallOnLoad(load, made, value._name)), state
     # A function keeps its library alive through `_objects`.
     kept = value._objects.values() if isinstance(value._objects, dict) else ()
     library = next((part for part in kept if isinstance(part, ctypes.CDLL)), None)
     if library is None or "__name__" not in vars(value):
         return NotImplemented
-    made = _Call(ctypes.CDLL.__getitem__, library, value.__name__)
+    made = CallOnLoad(ctypes.CDLL.__getitem__, library, value.__name__)
     parts = {name: getattr(value, name) for name in ("restype", "argtypes", "errcheck")}
     # A `restype` of None means void. The other parts are None only if they were never set.
     parts = {name: part for name, part in parts.items() if part is not None or name == "restype"}
-    return _after(made, *(_Call(setattr, made, *item) for item in (parts | vars(value)).items()))
+    return _after(
+        made, *(CallOnLoad(setattr, made, *item) for item in (parts | vars(value)).items())
+    )
 
 
 def reduce_type(kind: Any) -> Reduced | None:

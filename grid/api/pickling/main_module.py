@@ -36,7 +36,7 @@ from typing import Any, TypeAlias
 from cloudpickle import cloudpickle
 
 from grid.api.call_types import Args, Function, Reduced
-from grid.api.pickling.reducers import ImportName, constant_name, is_bare
+from grid.api.pickling.reducers import CACHE, ImportName, constant_name, is_bare
 
 Namespace: TypeAlias = dict[str, Any]
 """Variables or attributes, by name."""
@@ -48,7 +48,7 @@ _dict_of: Callable[[types.ModuleType], Namespace] = vars(types.ModuleType)["__di
 _DEFAULT_REDUCE: Any = object.__reduce__
 _NAMED_TYPES = (
     types.FunctionType,
-    type(functools.lru_cache(len)),
+    CACHE,
     typing.NewType,
     typing.TypeVar,
     typing.ParamSpec,

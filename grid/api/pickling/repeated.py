@@ -18,7 +18,7 @@ from cloudpickle import cloudpickle
 
 from grid.api.call_types import Function
 from grid.api.pickling import function_state, main_module, own_variables
-from grid.api.pickling.definitions import SCALARS, same_objects
+from grid.api.pickling.definitions import CODE_TYPES, SCALARS, same_objects
 from grid.api.pickling.pickler import cloud_dumps
 
 PICKLES_MAX: Final = 32
@@ -27,7 +27,6 @@ PICKLE_BYTES_MAX: Final = 64 << 10
 PARTS_MAX: Final = 1_000
 """A function with more parts is pickled again, because comparing them would save little."""
 _PLAIN: Final = SCALARS | {types.CodeType}
-_NAMED: Final = (types.FunctionType, types.ModuleType, type)
 
 _known: dict[types.CodeType, tuple[list[Any], tuple[int, int], bytes]] = {}
 """The ingredients, the context and the pickle of the latest function with each code object."""
@@ -85,7 +84,7 @@ def _ingredients(function: types.FunctionType) -> list[Any] | None:
 def _is_pickled_by_name(part: Any) -> bool:
     if type(part) is types.BuiltinFunctionType:
         return type(part.__self__) is types.ModuleType
-    return issubclass(type(part), _NAMED) and cloudpickle._should_pickle_by_reference(part)
+    return issubclass(type(part), CODE_TYPES) and cloudpickle._should_pickle_by_reference(part)
 
 
 def _parts_of(function: types.FunctionType) -> list[Any]:

@@ -19,7 +19,6 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from grid.api.channel import requests
 from grid.api.folders import changes, folder
 from grid.api.folders.changes import Key
 from grid.api.folders.effects import TaskEffects
@@ -94,7 +93,7 @@ def _write(text: Any) -> None:
     if out is None:
         return
     if isinstance(text, tuple):
-        text = changes.read(requests.current().fetch(*text))
+        text = changes.read_blob(text)
     data = text.encode("utf-8", "surrogateescape") if isinstance(text, str) else text
     if getattr(type(out), "write", None) is io.TextIOWrapper.write:
         out.flush()

@@ -24,7 +24,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from grid.api.call_types import Reduced
-from grid.api.errors import warn
+from grid.api.errors import tell, warn
 from grid.api.pickling import paths
 from grid.api.pickling.pickler import cloud_dumps
 
@@ -162,7 +162,7 @@ class _Missing(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         warning, self._loss = self._loss, ""
         if warning:
-            print(f"grid: {warning}", file=sys.stderr)
+            tell(warning)
 
 
 def _share(handler: logging.FileHandler) -> None:

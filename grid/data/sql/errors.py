@@ -31,6 +31,11 @@ def without_traceback() -> Iterator[None]:
         raise SqlError(str(error)) from None
 
 
+def shortened(text: str, chars_max: int) -> str:
+    """Cut off a text after `chars_max` characters, and mark the cut with an ellipsis."""
+    return text[:chars_max] + "…" if len(text) > chars_max else text
+
+
 def at(message: str, text: str, start: int, end: int) -> SqlError:
     """Return an error that quotes a line of the query `text` and underlines `text[start:end]`."""
     before, after = text[:start].rpartition("\n")[2], text[start:].partition("\n")[0]

@@ -26,7 +26,7 @@ from dataclasses import replace
 from typing import Any
 
 import grid
-from grid.api.extension import current, is_embedded
+from grid.api.extension import current, is_embedded, tell
 from grid.data.sql import (
     DATAFUSION,
     PARTITIONS_VARIABLE,
@@ -87,10 +87,9 @@ def sql(text: str, /, **tables: Any) -> Result:
     with advising(text, found):
         result = _run_within_memory(*_with_shared_queries(text, found))
     if not is_parsed(text) and first_word(text) != "show":
-        print(
-            "grid: warning: the query has unusual syntax, so DataFusion ran it as it is, without "
-            "our checks for integer overflow and with case-sensitive names",
-            file=sys.stderr,
+        tell(
+            "warning: the query has unusual syntax, so DataFusion ran it as it is, without "
+            "our checks for integer overflow and with case-sensitive names"
         )
     return result
 
@@ -113,7 +112,7 @@ def _with_shared_queries(text: str, found: Tables) -> tuple[str, Tables]:
     except _NotShared as error:
         # If the query has a mistake, this points at it in the text that the user wrote.
         refit.retried(lambda: _plan(text, found), found)
-        print(f"grid: warning: {error}", file=sys.stderr)
+        tell(f"warning: {error}")
         return text, found
 
 
@@ -276,10 +275,7 @@ def _run(text: str, tables: Tables, frugal: bool) -> Result:
                 return Result(plan.schema, _run_stages(text, plan.stages, files, frugal))
             except Unsplittable as error:
                 reason = str(error).splitlines()[0]
-                print(
-                    f"grid: a stage failed, so one task runs the query: {reason}",
-                    file=sys.stderr,
-                )
+                tell(f"a stage failed, so one task runs the query: {reason}")
         return _run_whole(text, tables, frugal)
 
 

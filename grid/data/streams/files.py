@@ -23,7 +23,6 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import sys
 import time
 from collections.abc import Hashable
 from typing import Final, NamedTuple
@@ -31,7 +30,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from grid import GridError
-from grid.api.extension import attached, hidden_path_message, hides
+from grid.api.extension import attached, hidden_path_message, hides, tell
 from grid.data.streams import generations, log_files
 from grid.data.streams.batch import BATCH_BYTES, WAIT_S, Batch, lines_of
 from grid.data.streams.generations import Generation, Holders, Sighting
@@ -163,7 +162,7 @@ class _Poll:
         self._report_doubts(holders, files)
         self._after.marks[STATE_KEY] = Mark("", 0, msgspec.msgpack.encode(state), (0, 0))
         for message in self._messages:
-            print(f"grid: {message}", file=sys.stderr)
+            tell(message)
         return batch
 
     def _check_machine(self) -> None:

@@ -35,6 +35,7 @@ from grid.api.extension import (
     is_session,
     job_copy_root,
     plural,
+    tell,
     warn,
 )
 from grid.data.streams import files, kafka, tcp
@@ -255,10 +256,7 @@ def _report_late(progress: _Progress, ended: bool) -> None:
         progress.late_told = late
         so_far = "" if ended else " so far"
         events = plural(late, "event")
-        print(
-            f"grid: {events} came too late for a window{so_far}: increase the lateness argument",
-            file=sys.stderr,
-        )
+        tell(f"{events} came too late for a window{so_far}: increase the lateness argument")
 
 
 def _duration(length: float | timedelta) -> float:

@@ -11,12 +11,12 @@ have been lost.
 from __future__ import annotations
 
 import socket
-import sys
 import time
 from collections.abc import Callable
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from grid.api.extension import tell
 from grid.data.streams.batch import BATCH_BYTES, WAIT_S, Batch, lines_of
 
 CONNECT_S: Final = 10.0
@@ -77,10 +77,7 @@ class Socket:
 
     def _connect(self, again: bool) -> socket.socket:
         if again:
-            print(
-                f"grid: connecting to {self._url} again: lines that it sent meanwhile are lost",
-                file=sys.stderr,
-            )
+            tell(f"connecting to {self._url} again: lines that it sent meanwhile are lost")
         for _ in range(RECONNECTS_MAX if again else 1):
             time.sleep(WAIT_S if again else 0)
             try:

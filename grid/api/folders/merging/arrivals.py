@@ -22,12 +22,12 @@ from collections import deque
 from collections.abc import Callable, Container, Sequence
 from typing import Final, NamedTuple
 
-from grid.api.channel import requests
 from grid.api.errors import GridError, tell
 from grid.api.folders import changes, opens
 from grid.api.folders.changes import APPENDED, EDIT, WHOLE, Basis, Changed, FileChange, Key
 from grid.api.folders.merging import kinds
 from grid.api.folders.merging.siblings import Siblings
+from grid.api.patches import exists
 from grid.platform import open_log
 
 VERSIONS: Final = "grid-versions"
@@ -95,7 +95,7 @@ class Arrivals:
                 # No thread may wait for the peer while it holds the lock, because the thread that
                 # reads the peer's replies may need the lock too.
                 if left:
-                    data = changes.read(requests.current().fetch(*left[0].data))
+                    data = changes.read_blob(left[0].data)
                     left[0] = left[0]._replace(data=data)
         except OSError as error:
             raise GridError(f"a task's file can't be written: {error}") from error
@@ -108,13 +108,13 @@ class Arrivals:
             )
         name = change.name.removeprefix(self.below)
         path = changes.path_of(self.root, name)
-        exists = os.access(path, os.F_OK)
+        is_present = exists(path)
         if change.is_stored:
-            must_merge = exists and (change.kind != WHOLE or change.basis is Basis.LOOKED)
+            must_merge = is_present and (change.kind != WHOLE or change.basis is Basis.LOOKED)
             if must_merge or not changes.can_defer(path):
                 return False
         if change.kind != changes.FOLDER:
-            self.siblings.changed(name, key, is_new=not exists)
+            self.siblings.changed(name, key, is_new=not is_present)
         elif keep_links and os.path.islink(path) and os.path.isdir(path):
             return True
         self._make(change._replace(name=name), key, path)

@@ -11,7 +11,6 @@ A worker therefore attaches these reads to its results (see `grid.api.folders.ef
 from __future__ import annotations
 
 import glob
-import os
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -20,6 +19,7 @@ from grid.api.folders.changes import Key
 from grid.api.folders.effects import Read, Reading
 from grid.api.folders.merging import siblings
 from grid.api.folders.merging.arrivals import Arrivals
+from grid.api.patches import exists
 from grid.ipc import patterns
 from grid.platform import open_log
 
@@ -39,7 +39,7 @@ def in_vain() -> Iterator[Read]:
     """
     for kind, path in list(opens.seen):
         if kind == open_log.SOUGHT:
-            if (open_log.REMOVED, path) not in opens.seen and not os.access(path, os.F_OK):
+            if (open_log.REMOVED, path) not in opens.seen and not exists(path):
                 yield Read(Reading.MISSED, path)
         elif kind == open_log.UNREAD:
             yield Read(Reading.MISSED, path)

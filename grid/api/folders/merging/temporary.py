@@ -29,6 +29,7 @@ from typing import Final
 from grid.api.folders import observer, outside_writes
 from grid.api.folders.changes import open_inodes
 from grid.api.folders.effects import TaskEffects, Temporary
+from grid.api.patches import exists
 from grid.ipc import wire
 
 NAMES_MAX: Final = 10_000
@@ -83,7 +84,7 @@ def receive(effects: TaskEffects) -> None:
     for report, before, data in effects.temporaries:
         name, _, identity = report.partition(" ")
         path, own_identity = _own.get(name, ("", identity))
-        if identity == own_identity or not os.access(path, os.F_OK):
+        if identity == own_identity or not exists(path):
             continue
         if not before or (before != _OVERWRITTEN and before != _hash(_read(path))):
             outside_writes.current.fail(
@@ -129,8 +130,8 @@ class Entries:
         # `tempfile` creates the task's own files with O_EXCL, and a forked child sends no result.
         if path in opened or event.flags & os.O_EXCL or os.getpid() != self._pid:
             return
-        is_new = event.flags & os.O_CREAT and not os.access(path, os.F_OK)
-        if is_new or os.access(self._marker(name), os.F_OK):
+        is_new = event.flags & os.O_CREAT and not exists(path)
+        if is_new or exists(self._marker(name)):
             with contextlib.suppress(OSError):
                 opened[path] = _OVERWRITTEN if event.flags & os.O_TRUNC else _hash(_read(path))
                 self._mark(name, _FOREVER_NS)
@@ -139,7 +140,7 @@ class Entries:
         """Report the missing parts of a path that can't be written. The error may go unread."""
         path = event.path
         if event.is_missing and event.flags & os.O_ACCMODE:
-            while path and not os.access(path, os.F_OK):
+            while path and not exists(path):
                 path, _, name = path.rpartition("/")
                 outside_writes.current.unsent().temporaries.append(Temporary(_hash(name)))
 
@@ -174,7 +175,7 @@ class Entries:
             with contextlib.suppress(OSError):
                 entry = lstat(f"{self._folder}/{name}")
                 marker = self._marker(name)
-                if os.access(marker, os.F_OK) and lstat(marker).st_mtime_ns >= entry.st_ctime_ns:
+                if exists(marker) and lstat(marker).st_mtime_ns >= entry.st_ctime_ns:
                     # A program may yet change the copy, so the next call must look again.
                     self._known.remove(name)
                     self._version = None

@@ -12,7 +12,7 @@ import ast
 import re
 
 from grid.data.sql import errors
-from grid.data.sql.errors import SqlError
+from grid.data.sql.errors import SqlError, shortened
 
 MESSAGE_CHARS_MAX = 400
 _PREFIXES = re.compile(
@@ -200,7 +200,7 @@ def _tidied(message: str) -> str:
         for pattern, name in _TYPES.items():
             parts[at] = re.sub(rf"\b{pattern}(?!\w)", name, parts[at])
     message = "".join(parts).rstrip(" :,")
-    return message[:MESSAGE_CHARS_MAX] + "…" if len(message) > MESSAGE_CHARS_MAX else message
+    return shortened(message, MESSAGE_CHARS_MAX)
 
 
 def _syntax_error(said: str, line: str | None, column: str | None, text: str) -> SqlError:

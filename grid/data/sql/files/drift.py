@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
+from grid.api.extension import tell
 from grid.data.sql.readers import Note
 from grid.data.sql.table import Table
 
@@ -52,4 +52,4 @@ def warn_of_parquet(table: Table, schemas: Mapping[Any, list[int]], read: Collec
     for note in notes("parquet", files) if table.paths and not table.mixes else ():
         column = note.kind.partition(" ")[2]
         if (not read or column.lower() in read) and column not in table.partitions:
-            print(f"grid: warning: {note.file} {note.text}", file=sys.stderr)
+            tell(f"warning: {note.file} {note.text}")

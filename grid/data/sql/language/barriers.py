@@ -11,7 +11,14 @@ from __future__ import annotations
 
 from sqlglot import exp
 
-from grid.data.sql.language.dialect import build, call, identifier, operand
+from grid.data.sql.language.dialect import (
+    build,
+    call,
+    derived_table,
+    identifier,
+    operand,
+    unwrapped,
+)
 from grid.data.sql.language.engine import SCALARS, UTC_NAMES, hidden, is_a, type_of, zone_of
 from grid.data.sql.language.functions.dates.timestamps import (
     is_far_date,
@@ -183,8 +190,7 @@ def with_hidden_orders(tree: exp.Expr, is_view: bool) -> exp.Expr:
         )
         if query.args.get("offset") or (is_joined and is_sorted):
             _hide_order(query)
-    result: exp.Expr = holder.this.pop()
-    return result
+    return unwrapped(holder)
 
 
 def _hide_order(query: exp.Expr) -> None:
@@ -209,5 +215,5 @@ def _hide_order(query: exp.Expr) -> None:
         query.replace(
             exp.Subquery(this=outer) if isinstance(query.parent, exp.SetOperation) else outer
         )
-    rows = exp.Subquery(this=query, alias=exp.TableAlias(this=identifier("_rows"), columns=names))
+    rows = derived_table(query, "_rows", columns=names)
     outer.set("from_", exp.From(this=rows))

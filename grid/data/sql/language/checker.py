@@ -7,11 +7,11 @@ the data has an affected value. `text_comparisons.py` finds the comparisons that
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Callable, Mapping
 
 from sqlglot import exp
 
+from grid.api.extension import tell
 from grid.data.sql.language.samples import Samples
 from grid.data.sql.language.scopes import Fields
 from grid.data.sql.language.text_comparisons import doubtful_comparisons
@@ -48,13 +48,11 @@ class Checker:
         self._collect_doubts(tree)
         if self._doubts and not view:
             findings = "".join(f"\n  {each}" for each in self._doubts)
-            print(
-                f"grid: warning: SQL engines disagree about this query:{findings}", file=sys.stderr
-            )
+            tell(f"warning: SQL engines disagree about this query:{findings}")
         for column, warning in doubtful_comparisons(tree, self._samples):
             if column not in self._warned:
                 self._warned.add(column)
-                print(f"grid: warning: {warning}", file=sys.stderr)
+                tell(f"warning: {warning}")
 
     def _collect_doubts(self, tree: exp.Expr) -> None:
         if self._is_final:

@@ -199,6 +199,28 @@ def identifier(name: str) -> exp.Identifier:
     return exp.Identifier(this=name, quoted=True)
 
 
+def select_from(source: exp.Expr, *items: exp.Expr) -> exp.Select:
+    """Return a SELECT of `items`, or of all columns, from the table or query `source`."""
+    source = exp.Subquery(this=source) if isinstance(source, exp.Select) else source
+    return exp.Select(expressions=list(items) or [exp.Star()], from_=exp.From(this=source))
+
+
+def derived_table(query: exp.Expr, name: str, **alias: Any) -> exp.Subquery:
+    """Return `(query) AS name`. The keyword `columns` gives the columns new names."""
+    return exp.Subquery(this=query, alias=exp.TableAlias(this=identifier(name), **alias))
+
+
+def aliased(value: exp.Expr, name: str) -> exp.Alias:
+    """Return `value AS name`, without copying the value."""
+    return exp.Alias(this=value, alias=identifier(name))
+
+
+def unwrapped(holder: exp.Paren) -> exp.Expr:
+    """Detach and return a tree that was put into `holder` so that its root could be replaced."""
+    root: exp.Expr = holder.this.pop()
+    return root
+
+
 def operand(node: exp.Expr) -> exp.Expr:
     """Return `node` in a form that can be put beside any operator, by adding brackets if needed."""
     needs_brackets = isinstance(
@@ -221,8 +243,7 @@ def build(template: str, *arguments: exp.Expr | str | int) -> exp.Expr:
         is_delimited = isinstance(place.parent, exp.Anonymous | exp.Cast | exp.Paren)
         place.replace(node if is_delimited else operand(node))
         used.add(index)
-    result: exp.Expr = tree.this.pop()
-    return result
+    return unwrapped(tree)
 
 
 @functools.lru_cache(maxsize=512)

@@ -25,6 +25,7 @@ from grid.data.sql.language.tree import (
     GROUPINGS,
     MODIFIERS,
     after_where,
+    compared_by,
     in_aggregate,
     is_aggregate,
     is_call,
@@ -82,7 +83,7 @@ def _comparison(node: exp.Expr, context: Context) -> None:
 @rule(exp.Case)
 def _case(node: exp.Expr, context: Context) -> None:
     if node.this:
-        normalize([node.this, *(branch.this for branch in node.args["ifs"])], context)
+        normalize(compared_by(node), context)
 
 
 @rule(exp.Anonymous, *MODIFIERS)

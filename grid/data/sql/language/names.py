@@ -19,11 +19,12 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from sqlglot import exp
+from sqlglot.helper import ensure_list
 
 from grid.data.sql import errors
 from grid.data.sql.errors import SqlError
 from grid.data.sql.language import parsing
-from grid.data.sql.language.dialect import identifier, operand, write
+from grid.data.sql.language.dialect import aliased, identifier, operand, write
 from grid.data.sql.language.engine import fields_of
 from grid.data.sql.language.from_clauses import FromClauses
 from grid.data.sql.language.scopes import Cte, Ctes, Field, Fields, Scope, matching, named, unused
@@ -155,8 +156,7 @@ class Resolver:
         if is_complete:
             _expand_group_by_all(node)
         for key in ("where", "group", "having", "windows", "qualify"):
-            clauses = node.args.get(key) or []
-            for clause in clauses if isinstance(clauses, list) else [clauses]:
+            for clause in ensure_list(node.args.get(key) or []):
                 self.expression(clause, scope, ctes, fields)
         self._order(node, fields if is_complete else None, scope, ctes)
         if not is_complete or not self._name_items(node, fields, ctes):
@@ -177,7 +177,7 @@ class Resolver:
         holder.parent = select
         self.expression(holder, scope, ctes, earlier)
         name = name or holder.this.unnest().meta.get("name", "")
-        yield exp.Alias(this=holder.this, alias=identifier(name)) if name else holder.this
+        yield aliased(holder.this, name) if name else holder.this
 
     def _star(self, item: exp.Expr, scope: Scope, ctes: Ctes) -> Iterator[exp.Expr]:
         star = item if isinstance(item, exp.Star) else item.this
@@ -204,7 +204,7 @@ class Resolver:
         for each in fields:
             if each not in left_out:
                 value = values.get(each) or each.reference()
-                yield exp.Alias(this=value, alias=identifier(names.get(each, each.name)))
+                yield aliased(value, names.get(each, each.name))
 
     def _order(self, node: exp.Expr, fields: Fields, scope: Scope, ctes: Ctes) -> None:
         """Resolve the clauses that see the result's columns first, such as ORDER BY."""
@@ -249,7 +249,7 @@ class Resolver:
             if name in seen:
                 name = unused(name, [*names, *seen], separator)
             each.name = name
-            each.item = exp.Alias(this=each.item.unalias(), alias=identifier(each.name))
+            each.item = aliased(each.item.unalias(), each.name)
             seen.add(each.name)
         node.set("expressions", [each.item for each in fields])
         return True

@@ -22,7 +22,7 @@ from collections.abc import Iterator
 
 from sqlglot import exp
 
-from grid.data.sql.language.dialect import build, identifier
+from grid.data.sql.language.dialect import aliased, build, derived_table, identifier
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import Field
 from grid.data.sql.language.tree import (
@@ -174,8 +174,8 @@ def _copy(field: Field) -> None:
         return
     copy = Field(f"{field.name} (copy)", field.inputs, type=field.type, table=field.table)
     value = _opaque(field.reference())
-    inner = exp.Select(expressions=[exp.Star(), exp.Alias(this=value, alias=identifier(copy.name))])
-    outer = exp.Subquery(this=inner, alias=exp.TableAlias(this=identifier(field.table)))
+    inner = exp.Select(expressions=[exp.Star(), aliased(value, copy.name)])
+    outer = derived_table(inner, field.table)
     table.replace(outer)
     outer.set("joins", table.args.pop("joins", None))
     inner.set("from_", exp.From(this=table))

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from sqlglot import exp
 from sqlglot.errors import ParseError, SqlglotError
+from sqlglot.helper import ensure_list
 from sqlglot.tokenizer_core import Token, TokenType
 
 from grid.data.sql import errors
@@ -228,8 +229,7 @@ def source_of(table: exp.Table, text: str) -> Source | None:
     usage = f"{node.name} takes a path in quotes or a list of paths, and then NAME = VALUE options"
     try:
         first, *rest = node.expressions
-        paths = _constant(first)
-        paths = paths if isinstance(paths, list) else [paths]
+        paths = ensure_list(_constant(first))
         options = dict(map(_option, rest))
     except ValueError:
         paths = []

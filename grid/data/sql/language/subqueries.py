@@ -13,7 +13,7 @@ from sqlglot import exp
 
 from grid.data.sql.language import floats
 from grid.data.sql.language.correlation import decorrelate
-from grid.data.sql.language.dialect import build, identifier, operand
+from grid.data.sql.language.dialect import build, derived_table, operand
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.scopes import Field
 from grid.data.sql.language.tree import (
@@ -188,7 +188,7 @@ def _total(
     else:
         first = (select.meta.get("fields") or [Field("")])[0]
         value = Field(first.name, [first], table="_values").reference()
-        rows = exp.Subquery(this=select, alias=exp.TableAlias(this=identifier("_values")))
+        rows = derived_table(select, "_values")
         select = exp.Select(from_=exp.From(this=rows))
     assert isinstance(select, exp.Select)
     total = build(template, value.copy())

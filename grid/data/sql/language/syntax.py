@@ -13,7 +13,15 @@ from collections.abc import Callable, Sequence
 from sqlglot import exp
 
 from grid.data.sql import errors
-from grid.data.sql.language.dialect import build, call, identifier, write
+from grid.data.sql.language.dialect import (
+    aliased,
+    build,
+    call,
+    identifier,
+    select_from,
+    unwrapped,
+    write,
+)
 from grid.data.sql.language.functions.calls import AGGREGATES
 from grid.data.sql.language.tree import is_aggregate, own_nodes, whole_call, with_filter
 
@@ -57,8 +65,7 @@ def rewritten(tree: exp.Expr, text: str) -> exp.Expr:
                 rewrite(node)
     except _RefusedError as error:
         raise errors.at_word(error.args[0], text, error.args[1]) from None
-    root: exp.Expr = holder.this.pop()
-    return root
+    return unwrapped(holder)
 
 
 def _type(node: exp.Expr) -> None:
@@ -142,12 +149,6 @@ def _join(node: exp.Expr) -> None:
         raise _RefusedError("POSITIONAL JOIN is not supported. Join on a key", method)
 
 
-def _select(source: exp.Expr, *items: exp.Expr) -> exp.Select:
-    """Return a SELECT of `items`, or of all columns, from the table or query `source`."""
-    source = exp.Subquery(this=source) if isinstance(source, exp.Select) else source
-    return exp.Select(expressions=list(items) or [exp.Star()], from_=exp.From(this=source))
-
-
 def _relation(node: exp.Expr) -> None:
     """Replace an item of FROM that is followed by PIVOT, UNPIVOT or TABLESAMPLE with a subquery."""
     pivots, sample = node.args.get("pivots") or [], node.args.get("sample")
@@ -171,10 +172,10 @@ def _sampled(source: exp.Expr, sample: exp.Expr) -> exp.Select:
     if sample.args.get("seed"):
         raise _RefusedError("a sample can't have a seed. Filter on a key, as in id % 10 = 0", "")
     if percent := sample.args.get("percent"):
-        return _select(source).where(build("random() * 100 < $1", percent), copy=False)
+        return select_from(source).where(build("random() * 100 < $1", percent), copy=False)
     if not (size := sample.args.get("size")):
         raise _RefusedError("this sample is not supported. Write USING SAMPLE 10%", "")
-    return _select(source).order_by(call("random"), copy=False).limit(size, copy=False)
+    return select_from(source).order_by(call("random"), copy=False).limit(size, copy=False)
 
 
 def _using_sample(node: exp.Expr) -> None:
@@ -231,13 +232,13 @@ def _pivot(
             items.append(item)
     if group:
         rows = [each.copy() for each in group.expressions]
-        return _select(source, *rows, *items).group_by(*group.expressions, copy=False)
+        return select_from(source, *rows, *items).group_by(*group.expressions, copy=False)
     read = [
         column
         for each in [*(key.this for key in keys), *totals]
         for column in each.find_all(exp.Column)
     ]
-    select = _select(source, _all_except(read), *items)
+    select = select_from(source, _all_except(read), *items)
     select.set("group", exp.Group(all=True))
     return select
 
@@ -276,15 +277,15 @@ def _unpivot(
         for each in columns
     ]
     value = identifier(values[0].name)
-    select = _select(
+    select = select_from(
         source,
         _all_except(plain),
-        exp.Alias(this=call("unnest", exp.Array(expressions=labels)), alias=identifier(name.name)),
+        aliased(call("unnest", exp.Array(expressions=labels)), name.name),
         exp.Alias(this=call("unnest", exp.Array(expressions=plain)), alias=value),
     )
     if keeps_nulls:
         return select
-    return _select(select).where(build("$1 IS NOT NULL", exp.column(value)), copy=False)
+    return select_from(select).where(build("$1 IS NOT NULL", exp.column(value)), copy=False)
 
 
 def _unnest(node: exp.Expr) -> None:

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 from typing import TypeGuard
 
 from sqlglot import exp
+from sqlglot.helper import ensure_list
 
-from grid.data.sql.language.dialect import operand
+from grid.data.sql.language.dialect import operand, unwrapped
 from grid.data.sql.language.engine import builtin_aggregates
 
 VOLATILE = frozenset({"random", "rand", "uuid"})
@@ -74,6 +75,11 @@ def branches(case: exp.Expr) -> list[exp.Expr]:
     """Return the values that a CASE may yield."""
     values = [each.args["true"] for each in case.args["ifs"]]
     return [*values, *filter(None, [case.args.get("default")])]
+
+
+def compared_by(case: exp.Expr) -> list[exp.Expr]:
+    """Return the `x`, `a` and `b` of `CASE x WHEN a THEN … WHEN b THEN … END`."""
+    return [case.this, *(each.this for each in case.args["ifs"])]
 
 
 def is_aggregate(node: exp.Expr) -> TypeGuard[exp.Anonymous]:
@@ -169,8 +175,7 @@ def selects(query: exp.Expr) -> Iterator[exp.Select]:
 def after_where(select: exp.Expr) -> Iterator[exp.Expr]:
     """Yield the parts of a SELECT that are computed from the rows that have passed WHERE."""
     for key in ("expressions", "distinct", "group", "having", "windows", "qualify", "order"):
-        value = select.args.get(key) or []
-        yield from value if isinstance(value, list) else [value]
+        yield from ensure_list(select.args.get(key) or [])
 
 
 def is_plain(query: exp.Expr, *clauses: str) -> bool:
@@ -201,5 +206,4 @@ def with_items(key: exp.Expr, select: exp.Expr) -> exp.Expr:
         if isinstance(each, exp.Column) and not each.table and each.name in items:
             value = items[each.name].copy()
             each.replace(value if each.parent is holder else operand(value))
-    result: exp.Expr = holder.this.pop()
-    return result
+    return unwrapped(holder)

@@ -16,7 +16,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from grid.data.sql.errors import SqlError
+from grid.data.sql.errors import SqlError, shortened
 
 SHOWN_CHARS = 60
 """The number of characters of a malformed document that an error quotes."""
@@ -60,7 +60,7 @@ def _parsed(text: str) -> Any:
     try:
         return json.loads(text)
     except (ValueError, RecursionError):
-        shown = text[:SHOWN_CHARS] + "…" if len(text) > SHOWN_CHARS else text
+        shown = shortened(text, SHOWN_CHARS)
         raise SqlError(
             f"the text {shown!r} is not JSON. Write try_cast(x AS JSON) to make such values null"
         ) from None

@@ -9,7 +9,15 @@ from __future__ import annotations
 from sqlglot import exp
 
 from grid.data.sql import errors
-from grid.data.sql.language.dialect import build, call, identifier, write
+from grid.data.sql.language.dialect import (
+    aliased,
+    build,
+    call,
+    derived_table,
+    identifier,
+    select_from,
+    write,
+)
 from grid.data.sql.language.engine import SCALARS, cast, cast_in_place, hidden, is_a, type_of
 from grid.data.sql.language.functions.calls import Call, function
 from grid.data.sql.language.operators import DIGITS_MAX
@@ -240,11 +248,8 @@ def _sort_by_hidden_namesake(node: exp.Expr, context: Context) -> Replacement:
     for column in columns:
         if not column.table and column.name in others:
             column.set("this", identifier(others[column.name]))
-    items = (
-        exp.Alias(this=exp.column(identifier(other)), alias=identifier(name))
-        for name, other in others.items()
-    )
-    outer = exp.Select(expressions=list(items), from_=exp.From(this=exp.Subquery(this=node)))
+    items = (aliased(exp.column(identifier(other)), name) for name, other in others.items())
+    outer = select_from(node, *items)
     outer.meta.update(node.meta)
     return outer
 
@@ -330,11 +335,9 @@ def _columns_of_union(node: exp.Expr, context: Context) -> None:
     )
     if not is_projection and not is_correlated(right):
         names = [identifier(each.name) for each in fields]
-        rows = exp.Subquery(
-            this=right, alias=exp.TableAlias(this=identifier("_right"), columns=names)
-        )
+        rows = derived_table(right, "_right", columns=names)
         items = [exp.column(name).as_(name) for name in names]
-        node.set("expression", exp.Select(expressions=items, from_=exp.From(this=rows)))
+        node.set("expression", select_from(rows, *items))
 
 
 def _widen(first: exp.Expr, whole: exp.Expr) -> None:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import re
-import sys
 from collections.abc import Iterator, Mapping
 from typing import Any, TypeAlias
 
+from grid.api.extension import tell
 from grid.data.sql import text
 from grid.data.sql.errors import SqlError
 from grid.data.sql.table import Tables, queries_of
@@ -51,10 +51,10 @@ def advising(query: str, tables: Tables) -> Iterator[None]:
         names = concerned.get(remark.when, ())
         if remark.when == "described":
             if is_described:
-                print(f"grid: {remark.text}", file=sys.stderr)
+                tell(remark.text)
         elif not remark.column or is_described or remark.column.lower() in names or "*" in names:
             shown.add(remark.text)
-            print(f"grid: warning: {remark.text}", file=sys.stderr)
+            tell(f"warning: {remark.text}")
     try:
         yield
     except SqlError as error:

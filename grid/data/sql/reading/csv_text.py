@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from grid.data.sql import readers
 from grid.data.sql.arrow import pa, pc
+from grid.data.sql.errors import shortened
 from grid.data.sql.readers import CutInQuotes
 
 ROW_BYTES_MAX = 16 << 20
@@ -66,7 +67,7 @@ class Syntax(NamedTuple):
 def shown(text: bytes | str) -> str:
     """Return the start of `text` in a form that is safe to print."""
     text = text[: SHOWN_CHARS * 4].decode(errors="replace") if isinstance(text, bytes) else text
-    short = text[:SHOWN_CHARS] + "…" if len(text) > SHOWN_CHARS else text
+    short = shortened(text, SHOWN_CHARS)
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in short)
 
 

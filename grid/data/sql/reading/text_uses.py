@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from sqlglot import exp
 
 from grid.data.sql.language import parsing
-from grid.data.sql.language.tree import ORDERINGS
+from grid.data.sql.language.tree import ORDERINGS, branches, compared_by
 
 _TAKES_TEXT = re.compile(
     r"regexp_\w+|(str|string)_(split|to)\w*|(try_)?strptime|split(_part)?|substr(ing)?(_index)?"
@@ -97,7 +97,7 @@ def _same_type(node: exp.Expr) -> Iterator[Sequence[exp.Expr]]:
     elif isinstance(node, exp.Case | exp.Anonymous):
         yield [node]
         if isinstance(node, exp.Case) and node.this:
-            yield [node.this, *(branch.this for branch in node.args["ifs"])]
+            yield compared_by(node)
     elif isinstance(node, exp.SetOperation):
         yield from zip(node.this.selects, node.expression.selects, strict=False)
     elif isinstance(node, exp.TableAlias) and node.parent:
@@ -123,8 +123,7 @@ def _values(*nodes: exp.Expr) -> list[exp.Expr]:
         elif isinstance(node, exp.Query) and not isinstance(node, exp.Subquery):
             waiting += node.selects
         elif isinstance(node, exp.Case):
-            results = (*(each.args["true"] for each in node.args["ifs"]), node.args.get("default"))
-            waiting += filter(None, results)
+            waiting += branches(node)
         elif isinstance(node, _WRAPPERS) or (
             isinstance(node, exp.Cast) and node.to.is_type(*exp.DataType.TEXT_TYPES)
         ):

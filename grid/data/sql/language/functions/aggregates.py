@@ -12,7 +12,7 @@ from fractions import Fraction
 from sqlglot import exp
 
 from grid.data.sql.language import floats
-from grid.data.sql.language.dialect import build
+from grid.data.sql.language.dialect import build, unwrapped
 from grid.data.sql.language.engine import cast, cast_in_place, is_a, type_of
 from grid.data.sql.language.functions.calls import Call, aggregate
 from grid.data.sql.language.numbers import has_literal_fraction
@@ -99,8 +99,7 @@ def _like(
     old.replace(new := exp.Anonymous(this=name, expressions=items))
     if where:
         with_filter(new, where)
-    result: exp.Expr = holder.this.pop()
-    return result
+    return unwrapped(holder)
 
 
 def _present(*values: exp.Expr) -> exp.Expr:

@@ -30,7 +30,14 @@ from grid.data.sql.language.engine import (
 from grid.data.sql.language.functions.calls import Call, function
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.scopes import Field, item_behind
-from grid.data.sql.language.tree import ALL_COMPARISONS, branches, is_call, is_constant, selects
+from grid.data.sql.language.tree import (
+    ALL_COMPARISONS,
+    branches,
+    compared_by,
+    is_call,
+    is_constant,
+    selects,
+)
 
 NANOSECOND_YEARS = range(1678, 2262)
 """The years that a timestamp in nanoseconds can hold completely."""
@@ -218,7 +225,7 @@ def _if(call: Call) -> None:
 @rule(exp.Case)
 def _case(node: exp.Expr, context: Context) -> None:
     if node.this:
-        _align_zoned([node.this, *(each.this for each in node.args["ifs"])])
+        _align_zoned(compared_by(node))
     align(branches(node))
 
 
