@@ -23,7 +23,7 @@ Reduced: TypeAlias = tuple[Any, ...]
 
 
 class CallOnLoad:
-    """An object that unpickles as the result of a call."""
+    """An object that unpickles as the result of a call. One pickle makes the call only once."""
 
     def __init__(self, function: Function, *arguments: Any) -> None:
         self.reduced = function, arguments

@@ -64,7 +64,6 @@ _ALIASES: Final = {
 the patch is installed, so they are patched too.
 """
 
-
 exists: Final = functools.partial(os.access, mode=os.F_OK)
 """Return whether a path exists. Unlike `os.path.exists`, this calls no patched function."""
 

@@ -84,9 +84,7 @@ class Call(NamedTuple):
 
 def first_line(settings: Settings, pace: Pace) -> str:
     """Return the first line of a plan."""
-    fields: list[object] = list(settings)
-    if any(pace):
-        fields += pace
+    fields = settings + pace if any(pace) else settings
     return json.dumps(fields) + "\n"
 
 

@@ -385,14 +385,15 @@ def make(root: str, change: Change | FileChange) -> None:
         return
     if not os.path.isdir(parent := os.path.dirname(path)):
         os.makedirs(parent, exist_ok=True)
+    permissions = stat.S_IMODE(change.mode)
     if change.kind == FOLDER:
         if os.path.islink(path) or not os.path.isdir(path):
             remove(path)
             os.mkdir(path)
         # Avoid a needless chmod, because the resulting inotify event would cause the folder to be
         # scanned again.
-        if stat.S_IMODE(os.stat(path).st_mode) != stat.S_IMODE(change.mode):
-            os.chmod(path, stat.S_IMODE(change.mode))
+        if stat.S_IMODE(os.stat(path).st_mode) != permissions:
+            os.chmod(path, permissions)
     elif change.kind == LINK:
         remove(path)
         os.symlink(change.data, path)
@@ -401,7 +402,7 @@ def make(root: str, change: Change | FileChange) -> None:
         remove(path)
         blob, size = change.data
         content = stubs.Content(bytes.fromhex(blob), size)
-        large_files.table.create(path, content, size, stat.S_IMODE(change.mode))
+        large_files.table.create(path, content, size, permissions)
         _keep_order(path, change.time_ns)
     elif isinstance(change.data, tuple):
         make(root, change._replace(kind=WHOLE, data=read_blob(change.data)))
@@ -413,8 +414,8 @@ def make(root: str, change: Change | FileChange) -> None:
             file.write(change.data)
             if change.kind == EDIT:
                 file.truncate()
-            if stat.S_IMODE(os.fstat(file.fileno()).st_mode) != stat.S_IMODE(change.mode):
-                os.fchmod(file.fileno(), stat.S_IMODE(change.mode))
+            if stat.S_IMODE(os.fstat(file.fileno()).st_mode) != permissions:
+                os.fchmod(file.fileno(), permissions)
         _keep_order(path, change.time_ns)
         sqlite_wal.arrived(path)
 

@@ -596,13 +596,12 @@ class Folder:
         room = EAGER_BYTES_MAX - sum(self._layered[name][-1].data[1] for name in held)
         marked = []
         for change in layer:
-            if change.kind != DEFERRED:
-                marked.append(change)
-            elif change.data[1] > room or change.name in outdated:
-                marked.append(change._replace(kind=_SHARED))
-            else:
-                room -= change.data[1]
-                marked.append(change)
+            if change.kind == DEFERRED:
+                if change.data[1] > room or change.name in outdated:
+                    change = change._replace(kind=_SHARED)
+                else:
+                    room -= change.data[1]
+            marked.append(change)
         return marked
 
 

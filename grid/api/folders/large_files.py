@@ -109,11 +109,12 @@ def readable(path: str) -> str:
         return path
     spool = os.path.dirname(requests.current().spool_path())
     key = hashlib.sha256(os.fsencode(path)).hexdigest()
-    own = f"{spool}/input-{key}/{os.path.basename(path)}"
-    with locked(os.path.dirname(own)):
+    folder = f"{spool}/input-{key}"
+    own = f"{folder}/{os.path.basename(path)}"
+    with locked(folder):
         if not exists(own):
-            os.makedirs(os.path.dirname(own), exist_ok=True)
-            _copy(path, partial := f"{os.path.dirname(own)}.partial")
+            os.makedirs(folder, exist_ok=True)
+            _copy(path, partial := f"{folder}.partial")
             os.rename(partial, own)
     return own
 

@@ -93,11 +93,12 @@ def hidden_path_message(
             f"the sandbox on {setup.name} lacks the data that tasks on other machines wrote to "
             f"{path}: use a relative path"
         )
-    is_file = "." in os.path.basename(path)[1:] and os.path.dirname(path) != "/"
+    parent = os.path.dirname(path)
+    is_file = "." in os.path.basename(path)[1:] and parent != "/"
     # If the file lies directly in the home directory or /tmp, suggest sharing just the file,
     # because the whole folder would expose too much.
-    is_alone = setup.sandbox is not None and os.path.dirname(path) in setup.sandbox.private
-    share = os.path.dirname(path) if is_file and not is_alone else path
+    is_alone = setup.sandbox is not None and parent in setup.sandbox.private
+    share = parent if is_file and not is_alone else path
     what = share if by_folder else path
     return (
         f"the sandbox on {setup.name} hides {what}: "

@@ -170,8 +170,7 @@ def _parts(value: Any, place: str) -> Iterator[_Step]:
             yield f"{name} from the enclosing function", cloudpickle._get_cell_contents(cell)
         for part in value.__defaults__ or ():
             yield "the default of an argument", part
-        for name, part in {**(value.__kwdefaults__ or {}), **vars(value)}.items():
-            yield name, part
+        yield from {**(value.__kwdefaults__ or {}), **vars(value)}.items()
     elif isinstance(value, types.MethodType):
         yield "self", value.__self__
         yield value.__qualname__, value.__func__

@@ -236,19 +236,20 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
         return os.path.abspath(_fetch(extents[0]))
     if not whole:
         return _copy(extents, str(scratch(name)))
+    is_one_blob = len(blobs) == 1
     # In a sandbox, the blobs' folder is mounted read-only. We therefore ask the peer to create the
     # link that gives the blob its file name.
-    if len(blobs) == 1 and current().setup.loans_folder:
+    if is_one_blob and current().setup.loans_folder:
         path = os.path.join(_fetch(extents[0]) + wire.NAMES_SUFFIX, name)
         with contextlib.suppress(GridError):
             if not os.path.exists(path):
                 current().requests.ask(lambda number: wire.Fetch(number, blobs[0], 0, name=name))
             return path
-    key = blobs[0] if len(blobs) == 1 else hashlib.sha256("".join(blobs).encode()).hexdigest()
+    key = blobs[0] if is_one_blob else hashlib.sha256("".join(blobs).encode()).hexdigest()
     path = os.path.join(current().setup.spool, key + wire.NAMES_SUFFIX, name)
     os.makedirs(os.path.dirname(path), exist_ok=True)
     temporary = current().requests.spool_path()
-    if len(blobs) == 1:
+    if is_one_blob:
         # Fetch the blob even if `path` already exists. The request lets the peer detect whether a
         # task has modified the blob's file.
         source = _fetch(extents[0])

@@ -267,8 +267,9 @@ def _catches(instructions: list[dis.Instruction]) -> bool:
         if instruction.opname == "PUSH_EXC_INFO" and instructions[at + 1].opname == "POP_TOP":
             return True  # This is a bare `except`.
         if instruction.opname.startswith("CHECK_E"):
-            count = instructions[at - 1].arg if instructions[at - 1].opname == "BUILD_TUPLE" else 0
-            classes = instructions[at - 1 - count : at - 1] if count else [instructions[at - 1]]
+            previous = instructions[at - 1]
+            count = previous.arg if previous.opname == "BUILD_TUPLE" else 0
+            classes = instructions[at - 1 - count : at - 1] if count else [previous]
             jump = next(each for each in instructions[at:] if "JUMP" in each.opname)
             if instructions[places[jump.argval]].opname == "POP_TOP" or not all(
                 each.opname in ("LOAD_GLOBAL", "LOAD_NAME") and each.argval in _SPECIFIC_ERRORS

@@ -76,10 +76,11 @@ def _end_cell(cell: Any) -> None:
 
     Those calls are not cancelled, since the user may only have stopped waiting for their futures.
     """
-    refusals.report(getattr(cell, "error_in_exec", None))
+    error = getattr(cell, "error_in_exec", None)
+    refusals.report(error)
     if _session is not None and _session.callers and outside_writes.current.left():
         outside_writes.current.leftovers().preview(os.getcwd())
-    if _session is not None and isinstance(getattr(cell, "error_in_exec", None), KeyboardInterrupt):
+    if _session is not None and isinstance(error, KeyboardInterrupt):
         busy = {getattr(each, "name", "") for each in _session.stages.all() if not each.idle}
         if names := sorted(busy - {""}):
             tell(

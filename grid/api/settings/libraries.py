@@ -47,9 +47,8 @@ def _library(
     def apply(options: Options) -> None:
         library = importlib.import_module(name) if options else sys.modules[name]
         _, defaults = read(library)
-        with warnings.catch_warnings():
-            # Setting a deprecated option would otherwise print a warning.
-            warnings.simplefilter("ignore")
+        # Setting a deprecated option would otherwise print a warning.
+        with warnings.catch_warnings(action="ignore"):
             update(library, {option: defaults[option] for option in changed()} | options)
 
     return Setting(
@@ -58,7 +57,6 @@ def _library(
         setters,
         lambda value, _: list(value.items()),
         lambda pairs, _: dict(pairs),
-        inherited=False,
         contextual=contextual,
     )
 

@@ -120,5 +120,6 @@ class Result:
 def to_parquet(result: Result, number: int) -> grid.File:
     """Store `result` on the grid as the Parquet file with this number. This runs as a task."""
     with local.scratch() as folder:
-        result.write(folder / f"part-{number:05}.parquet")
-        return grid.store(folder / f"part-{number:05}.parquet", move=True)
+        path = folder / f"part-{number:05}.parquet"
+        result.write(path)
+        return grid.store(path, move=True)

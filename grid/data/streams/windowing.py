@@ -105,7 +105,8 @@ def aggregate(rules: Rules, records: list[bytes]) -> Partial:
                     "a stream's parse function must return (time, key, value) or None, "
                     f"not {event!r:.80}"
                 )
-            at_s, key, value = seconds(event[0]), event[1], event[2]
+            at, key, value = event
+            at_s = seconds(at)
             slides = at_s / rules.slide_s
             last = math.floor(slides)
             first = min(last, math.floor(slides - overlap) + 1)

@@ -184,9 +184,11 @@ def _is_engines_fault(error: BaseException, said: str, text: str) -> bool:
     """Return whether DataFusion has lost track of a plan of its own making."""
     if is_in_data(error) or any(re.search(pattern, said) for pattern, _ in _REWORDINGS):
         return False
+    if _OWN_PLAN.search(str(error)):
+        return True
     if found := re.match(r"No field named (\S*?\"?([^\s.\"]+)\"?)\.(?: |$)", said):
-        return found[2].lower() not in text.lower() or bool(_OWN_PLAN.search(str(error)))
-    return said.startswith("No field named") or bool(_OWN_PLAN.search(str(error)))
+        return found[2].lower() not in text.lower()
+    return said.startswith("No field named")
 
 
 def _tidied(message: str) -> str:

@@ -163,10 +163,7 @@ def _conformed(array: Any, stored: Any, target: Any) -> Any:
         members = nested.members(target)
         parts = []
         for member in members:
-            if member.name in own:
-                part, part_type = own[member.name]
-            else:
-                part, part_type = pa.nulls(len(array)), pa.null()
+            part, part_type = own.get(member.name) or (pa.nulls(len(array)), pa.null())
             parts.append(_conformed(part, part_type, member.type))
         array = nested.with_parts(array, parts, [each.name for each in members])
     elif types.is_interval(stored) and array.type != pa.string():

@@ -188,21 +188,18 @@ def _set_operation(node: exp.Expr, context: Context) -> None:
 def _groups(node: exp.Expr, context: Context) -> None:
     """Normalize the keys of GROUP BY and DISTINCT, and the expressions that repeat them."""
     keys = {key.unnest() for key in _group_keys(node) if _is_float(key)}
-    parts = list(after_where(node))
+    parts = list(after_where(node)) if keys else []
     # A subquery can use a key only if that is a plain column.
-    if keys:
-        for part in parts:
-            for query in part.find_all(exp.Query):
-                keys -= set(query.find_all(exp.Column))
-    repeats = []
-    if keys:
-        repeats = [
-            each
-            for part in parts
-            for each in own_nodes(part)
-            if each in keys and whole_call(each) is each
-            if not in_aggregate(each) or (each.parent and each.parent.name.lower() == "grouping")
-        ]
+    for part in parts:
+        for query in part.find_all(exp.Query):
+            keys -= set(query.find_all(exp.Column))
+    repeats = [
+        each
+        for part in parts
+        for each in own_nodes(part)
+        if each in keys and whole_call(each) is each
+        if not in_aggregate(each) or (each.parent and each.parent.name.lower() == "grouping")
+    ]
     normalize(reversed(repeats), context)
     if _is_distinct(node):
         normalize(_results(node), context)

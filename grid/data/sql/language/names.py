@@ -173,7 +173,7 @@ class Resolver:
             return
         select = item.parent
         name = self._spelled(item.args["alias"]) if isinstance(item, exp.Alias) else ""
-        holder = exp.Alias(this=item.this if isinstance(item, exp.Alias) else item)
+        holder = exp.Alias(this=item.unalias())
         holder.parent = select
         self.expression(holder, scope, ctes, earlier)
         name = name or holder.this.unnest().meta.get("name", "")

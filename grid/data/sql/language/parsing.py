@@ -130,11 +130,12 @@ def parse(text: str) -> Statement | None:
     limit.
     """
     words = tokens(text)
+    keyword = words[0].text.lower() if words else ""
     start = 0
-    if words and words[0].text.lower() == "explain":
+    if keyword == "explain":
         starts = (at for at, word in enumerate(words) if word.text.lower() in _QUERY_STARTS)
         start = next(starts, 0)
-    elif words and words[0].text.lower() in ("describe", "desc"):
+    elif keyword in ("describe", "desc"):
         start = 1
     if not words[start:] or not _is_complete(text, words):
         return None

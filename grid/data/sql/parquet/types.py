@@ -127,12 +127,12 @@ def wider(one: Any, other: Any) -> Any:
         units = [each.unit for each in times]
         return pa.timestamp(max(units, key=TICKS.__getitem__), zone) if units else pa.date32()
     exact = list(filter(None, map(_digits, pair)))
+    has_decimal = any(map(pa.types.is_decimal, pair))
     if exact and any(map(pa.types.is_floating, pair)):
-        is_long = any(map(pa.types.is_decimal, pair)) and sum(exact[0]) > FLOAT_DIGITS
+        is_long = has_decimal and sum(exact[0]) > FLOAT_DIGITS
         return None if is_long else pa.float64()
     if len(exact) == 2 and (
-        any(map(pa.types.is_decimal, pair))
-        or (pa.uint64() in pair and any(map(pa.types.is_signed_integer, pair)))
+        has_decimal or (pa.uint64() in pair and any(map(pa.types.is_signed_integer, pair)))
     ):
         whole, scale = map(max, zip(*exact, strict=True))
         if whole + scale > DECIMAL_DIGITS_MAX:
@@ -178,26 +178,24 @@ def pairs(kind: Any, target: Any) -> list[tuple[Any, Any]] | None:
     """
     if pa.types.is_null(kind):
         return []
-    if nested.shape(kind) != nested.shape(target):
+    shape = nested.shape(kind)
+    if shape != nested.shape(target):
         return None
-    if not nested.shape(kind):
+    if not shape:
         if pa.types.is_interval(target):
             # A rewritten file has its intervals as plain text, which DataFusion parses.
             return [] if kind == pa.string() else None
         is_uuid = kind == pa.uuid() or (kind, target) == (pa.binary(16), pa.string())
         return None if is_uuid or wider(queried(kind), target) is None else [(kind, target)]
     # DataFusion adds missing fields to structs, but not to those inside a map.
-    if (
-        nested.shape(kind) == "map"
-        and len({len([*nested.leaves(one)]) for one in (kind, target)}) > 1
-    ):
+    if shape == "map" and len({len([*nested.leaves(one)]) for one in (kind, target)}) > 1:
         return None
     found: list[tuple[Any, Any]] = []
     kinds = {each.name: each.type for each in nested.members(target)}
     for name, each in zip(names_in(kind, target), nested.members(kind), strict=True):
         if name is not None:
             below = pairs(each.type, kinds[name])
-            if below is None or (name != each.name and nested.shape(kind) == "struct"):
+            if below is None or (name != each.name and shape == "struct"):
                 return None
             found += below
     # DataFusion refuses to convert between structs that have no field in common.

@@ -145,10 +145,12 @@ def _valueless(content: bytes, sheet: str, rows: range, places: range) -> dict[s
     said: dict[str, str] = {}
     for found in _NO_VALUE.finditer(xml) if b' t="e"' in xml or b"</f>" in xml else ():
         row, place, _, _ = _bounds(cell := found[1].decode())
-        if row in rows and place in places and found[2]:
+        if row not in rows or place not in places:
+            continue
+        if found[2]:
             text = f"has errors, which were read as null, such as {shown(found[2])} in cell {cell}"
             said.setdefault("error", text)
-        elif row in rows and place in places:
+        else:
             said.setdefault(
                 "formula",
                 f"has formulas that were never computed, such as in cell {cell}. They were read as "

@@ -108,11 +108,12 @@ class _Reader:
         self._own: dict[tuple[str, int], Evidence] = {}
         self._cells: dict[str, Any] = {}
         self.is_whole = True
-        self.file = chunks[0].file.name
+        first = chunks[0]
+        self.file = first.file.name
         self._chunks, self._given, self._is_final = chunks, given, decided is not None
-        options = OF_871222D if chunks[0].options is None else chunks[0].options
+        options = OF_871222D if first.options is None else first.options
         # Release 871222d keeps the keys `id` and `ID` of JSON apart.
-        self._matches_names = chunks[0].options is not None or chunks[0].kind != "json"
+        self._matches_names = first.options is not None or first.kind != "json"
         self._rules = functools.cache(functools.partial(columns.rules_of, options=options))
 
     def tables(self) -> Iterator[Any]:

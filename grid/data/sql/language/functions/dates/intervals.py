@@ -122,24 +122,25 @@ def _interval(node: exp.Expr, context: Context) -> Replacement:
 @rule(exp.Mul, exp.Div)
 def _scaled(node: exp.Expr, context: Context) -> Replacement:
     span, factor = node.this, node.expression
-    if isinstance(node, exp.Mul) and is_a(factor, "interval", "duration"):
+    is_product = isinstance(node, exp.Mul)
+    if is_product and is_a(factor, "interval", "duration"):
         span, factor = factor, span
     if not is_a(span, "interval", "duration") or not is_a(factor, "number", "null"):
         return None
-    times = f"{'*' if isinstance(node, exp.Mul) else '/'} CAST($2 AS DOUBLE)"
+    times = f"{'*' if is_product else '/'} CAST($2 AS DOUBLE)"
     if is_a(span, "duration"):
         count = f"CAST(round(arrow_cast($1, 'Int64') {times}) AS BIGINT)"
         return build(f"arrow_cast({count}, $3)", span, factor, f"Duration({type_of(span).unit})")
     constant = written(span)
     # This form is faster than the general one, and evaluates a random factor only once.
-    if constant and isinstance(node, exp.Mul) and (is_a(factor, "integer") or is_volatile(factor)):
+    if constant and is_product and (is_a(factor, "integer") or is_volatile(factor)):
         return interval(factor, constant[1], constant[0])
     # The fraction of a month is carried into days, and that of a day into microseconds.
     months = f"(date_part('year', $1) * 12 + date_part('month', $1)) {times}"
     days = f"date_part('day', $1) {times} + round({months} % 1 * 30, 9)"
     clock = "date_part('hour', $1) * 3600e6 + date_part('minute', $1) * 60e6"
     rest = f"round(({clock} + date_part('microsecond', $1)) {times} + ({days}) % 1 * 86400e6)"
-    is_whole = isinstance(node, exp.Mul) and is_a(factor, "integer") and is_whole_days(span)
+    is_whole = is_product and is_a(factor, "integer") and is_whole_days(span)
     scaled = build(
         f"CAST(CAST({months} AS BIGINT) || ' months ' || CAST({days} AS BIGINT) || ' days ' "
         f"|| CAST({rest} AS BIGINT) || ' microseconds' AS INTERVAL)",

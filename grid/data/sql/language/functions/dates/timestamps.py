@@ -253,12 +253,13 @@ def _values(node: exp.Expr, context: Context) -> None:
 @rule(exp.Cast, exp.TryCast)
 def _cast(node: exp.Expr, context: Context) -> Replacement:
     value, kind = node.this, node.args["to"]
-    if isinstance(node, exp.TryCast) and kind.is_type("date") and is_a(value, "text"):
+    is_tried = isinstance(node, exp.TryCast)
+    if is_tried and kind.is_type("date") and is_a(value, "text"):
         # Other engines read these dates, which DataFusion would silently turn into nulls.
         day = build("regexp_replace(btrim($1), $2, '')", value, _TIME_OF_DAY)
         node.set("this", build("replace($1, '/', '-')", day))
     if kind.is_type("date") and is_a(value, "integer"):
-        return date(value, "TRY_CAST" if isinstance(node, exp.TryCast) else "CAST")
+        return date(value, "TRY_CAST" if is_tried else "CAST")
     if kind.is_type(*exp.DataType.NUMERIC_TYPES) and value.unnest().meta.get("was_nanoseconds"):
         if is_a(value, "duration"):
             node.set("this", build("arrow_cast($1, 'Duration(ns)')", value))
@@ -266,7 +267,7 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
             node.set("this", timestamp(value, "ns", zone_of(value)))
     if not _TYPE.fullmatch(kind.meta.get("text", "")):
         return None
-    if isinstance(node, exp.TryCast) and is_a(value, "text"):
+    if is_tried and is_a(value, "text"):
         value = _in_iso_form(value)
     is_instant = kind.is_type("timestamptz")
     if _is_local(value) and not is_instant:
