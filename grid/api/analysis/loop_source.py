@@ -15,7 +15,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from grid.api.analysis.liveness import end_of, start_of
+from grid.api.analysis.liveness import Position, end_of, start_of
+from grid.api.pickling.main_module import Namespace
 from grid.api.pickling.module_origin import is_user_code
 
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
@@ -41,7 +42,7 @@ class Program:
     def __init__(self, *trees: ast.Module) -> None:
         self.functions: dict[str, list[Any]] = defaultdict(list)
         self._mentions: dict[str, set[str]] = defaultdict(set)
-        for node in (node for tree in trees for node in ast.walk(tree)):
+        for node in _walk(*trees):
             match node:
                 case ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
                     self.functions[name].append(node)
@@ -87,7 +88,7 @@ def _parse(source: str) -> ast.Module:
     return ast.Module([], [])
 
 
-def find_loop(file: str, place: tuple[int, int], is_stream: bool) -> LoopSource | None:
+def find_loop(file: str, place: Position, is_stream: bool) -> LoopSource | None:
     """Return the first loop with checkpoints that runs after `place`, a line and a column.
 
     For a stream, return the loop whose head is at that place.
@@ -101,7 +102,7 @@ def find_loop(file: str, place: tuple[int, int], is_stream: bool) -> LoopSource 
 
 
 @functools.lru_cache(32)
-def _find_loop(place: tuple[int, int], is_stream: bool, *trees: ast.Module) -> LoopSource | None:
+def _find_loop(place: Position, is_stream: bool, *trees: ast.Module) -> LoopSource | None:
     program = Program(*trees)
     around = [
         node
@@ -128,7 +129,7 @@ def _find_loop(place: tuple[int, int], is_stream: bool, *trees: ast.Module) -> L
     return None
 
 
-def _statements_from(node: ast.AST, place: tuple[int, int], program: Program) -> Iterator[ast.stmt]:
+def _statements_from(node: ast.AST, place: Position, program: Program) -> Iterator[ast.stmt]:
     """Yield the statements in `node` from `place` on.
 
     A compound statement is replaced with its parts if `place` is in its body, or if it encloses a
@@ -216,10 +217,13 @@ def name_of(node: ast.AST) -> str:
     return next((name.partition(".")[0] for name in names if isinstance(name, str)), "")
 
 
+def _walk(*nodes: ast.AST) -> list[ast.AST]:
+    return [part for node in nodes for part in ast.walk(node)]
+
+
 def words(*nodes: ast.AST) -> set[str]:
     """Return the names of all variables and attributes in `nodes`."""
-    parts = (part for node in nodes for part in ast.walk(node))
-    return {name_of(part) for part in parts if isinstance(part, ast.Name | ast.Attribute)}
+    return {name_of(part) for part in _walk(*nodes) if isinstance(part, ast.Name | ast.Attribute)}
 
 
 def named(*nodes: ast.AST) -> set[str]:
@@ -228,8 +232,7 @@ def named(*nodes: ast.AST) -> set[str]:
 
 
 def _callees(*nodes: ast.AST) -> set[str]:
-    parts = (part for node in nodes for part in ast.walk(node))
-    return {name_of(part.func) for part in parts if isinstance(part, ast.Call)} - {""}
+    return {name_of(part.func) for part in _walk(*nodes) if isinstance(part, ast.Call)} - {""}
 
 
 def loading(source: LoopSource) -> list[Any]:
@@ -245,7 +248,7 @@ def loading(source: LoopSource) -> list[Any]:
 
 def saving(source: LoopSource) -> list[ast.AST]:
     """Return the loop's calls of `checkpoint`, and the expressions that build their arguments."""
-    nodes = [node for statement in source.loop.body for node in ast.walk(statement)]
+    nodes = _walk(*source.loop.body)
     found: list[ast.AST] = [
         node for node in nodes if isinstance(node, ast.Call) and source.program.saves(node.func)
     ]
@@ -262,7 +265,7 @@ def saving(source: LoopSource) -> list[ast.AST]:
     return found
 
 
-def starts_over(loop: ast.For | ast.While, restored: set[str], values: dict[str, Any]) -> bool:
+def starts_over(loop: ast.For | ast.While, restored: set[str], values: Namespace) -> bool:
     """Return True for a `for` loop that would begin at its first item again after a restart.
 
     We assume that a restored variable decides which iterations run if any condition, comparison or
@@ -274,7 +277,7 @@ def starts_over(loop: ast.For | ast.While, restored: set[str], values: dict[str,
     return isinstance(loop, ast.For) and _is_fixed(loop.iter, values) and not deciding & restored
 
 
-def _is_fixed(items: ast.expr, values: dict[str, Any]) -> bool:
+def _is_fixed(items: ast.expr, values: Namespace) -> bool:
     """Return True if the iterable of a `for` loop yields the same items in every run. A range does,
     but a queue does not.
     """

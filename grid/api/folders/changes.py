@@ -310,6 +310,11 @@ def read(path: str, start: int = 0) -> Any:
         return pickle.PickleBuffer(memoryview(mapped)[start:])
 
 
+def read_blob(blob: large_files.Blob) -> Any:
+    """Fetch a blob, and return its content as `read` does."""
+    return read(requests.current().fetch(*blob))
+
+
 def open_inodes(root: str, *modes: int) -> dict[int, str]:
     """Find the files below `root` that this process has open. Return a map from inode to name.
 
@@ -380,14 +385,15 @@ def make(root: str, change: Change | FileChange) -> None:
         return
     if not os.path.isdir(parent := os.path.dirname(path)):
         os.makedirs(parent, exist_ok=True)
+    permissions = stat.S_IMODE(change.mode)
     if change.kind == FOLDER:
         if os.path.islink(path) or not os.path.isdir(path):
             remove(path)
             os.mkdir(path)
         # Avoid a needless chmod, because the resulting inotify event would cause the folder to be
         # scanned again.
-        if stat.S_IMODE(os.stat(path).st_mode) != stat.S_IMODE(change.mode):
-            os.chmod(path, stat.S_IMODE(change.mode))
+        if stat.S_IMODE(os.stat(path).st_mode) != permissions:
+            os.chmod(path, permissions)
     elif change.kind == LINK:
         remove(path)
         os.symlink(change.data, path)
@@ -396,10 +402,10 @@ def make(root: str, change: Change | FileChange) -> None:
         remove(path)
         blob, size = change.data
         content = stubs.Content(bytes.fromhex(blob), size)
-        large_files.table.create(path, content, size, stat.S_IMODE(change.mode))
+        large_files.table.create(path, content, size, permissions)
         _keep_order(path, change.time_ns)
     elif isinstance(change.data, tuple):
-        make(root, change._replace(kind=WHOLE, data=read(requests.current().fetch(*change.data))))
+        make(root, change._replace(kind=WHOLE, data=read_blob(change.data)))
     else:
         if os.path.islink(path) or (os.path.exists(path) and not os.access(path, os.W_OK)):
             remove(path)
@@ -408,8 +414,8 @@ def make(root: str, change: Change | FileChange) -> None:
             file.write(change.data)
             if change.kind == EDIT:
                 file.truncate()
-            if stat.S_IMODE(os.fstat(file.fileno()).st_mode) != stat.S_IMODE(change.mode):
-                os.fchmod(file.fileno(), stat.S_IMODE(change.mode))
+            if stat.S_IMODE(os.fstat(file.fileno()).st_mode) != permissions:
+                os.fchmod(file.fileno(), permissions)
         _keep_order(path, change.time_ns)
         sqlite_wal.arrived(path)
 

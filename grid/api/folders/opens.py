@@ -20,10 +20,11 @@ import os
 import stat
 from collections.abc import Callable
 from io import FileIO
-from typing import Final
+from typing import Final, TypeAlias
 
 from grid.api.folders import large_files, observer
 from grid.api.folders.observer import Action, Event
+from grid.api.patches import exists
 from grid.ipc import wire
 from grid.platform import open_filter, open_log
 from grid.platform.open_log import ABSENT, Entry
@@ -70,7 +71,10 @@ on_reread: Callable[[str], None] = lambda path: None  # noqa: E731
 _root = ""
 _log = ""
 _script_log: _ScriptLog | None = None
-_appends: dict[str, list[Entry]] = {}
+_Appends: TypeAlias = dict[str, list[Entry]]
+"""The log's entries about appends, by the file's name."""
+
+_appends: _Appends = {}
 """The appends to each name in the latest task that had any. `pass_on_appends` needs them."""
 
 
@@ -112,7 +116,7 @@ def watch(setup: wire.Setup) -> int:
         _root, _log = setup.code, open_log.path_for(setup.code)
     is_overlay = os.path.ismount(_root)
     may_be_unpaused = bool(_root) and setup.role == "worker" and not is_overlay
-    is_unpaused = may_be_unpaused and os.access(open_log.interrupted_path(_root), os.F_OK)
+    is_unpaused = may_be_unpaused and exists(open_log.interrupted_path(_root))
     # A job that works in place has no files in its copy, so its programs are never paused.
     if setup.base_snapshot and not setup.in_place and not is_unpaused:
         watched = open_filter.Watched(
@@ -206,7 +210,7 @@ def _before_write(path: str, flags: int) -> None:
         # Resolve links, because changes are detected under the file's real name.
         path = os.path.realpath(path)
     size = ABSENT
-    if path.startswith(_root) and os.access(path, os.F_OK):
+    if path.startswith(_root) and exists(path):
         status = os.stat(path)
         size = status.st_size
         if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
@@ -288,8 +292,8 @@ def recall_appends(path: str) -> None:
 
 
 @functools.cache
-def _passed_on() -> dict[str, list[Entry]]:
-    found: dict[str, list[Entry]] = {}
+def _passed_on() -> _Appends:
+    found: _Appends = {}
     for entry in open_log.read(open_log.interrupted_path(_root), remove=False):
         # Each worker's entries for a name begin with its first append.
         if entry.number <= 0 or entry.name not in found:

@@ -29,6 +29,7 @@ from grid.api import patches
 from grid.api.errors import GridError
 from grid.api.folders import observer, outside_writes
 from grid.api.folders.observer import Action, Event
+from grid.api.patches import exists
 from grid.ipc import wire
 
 _OFFLINE: Final = (
@@ -65,7 +66,7 @@ probably holds data rather than paths.
 def hides(path: str, sandbox: wire.SandboxInfo) -> bool:
     """Return True if the machine may have something at `path` that the job can't see."""
     path = os.path.abspath(path)
-    while path != "/" and not os.access(path, os.F_OK):
+    while path != "/" and not exists(path):
         if outside_writes.current.has_removed(path):
             return False
         path = os.path.dirname(path)
@@ -92,11 +93,12 @@ def hidden_path_message(
             f"the sandbox on {setup.name} lacks the data that tasks on other machines wrote to "
             f"{path}: use a relative path"
         )
-    is_file = "." in os.path.basename(path)[1:] and os.path.dirname(path) != "/"
+    parent = os.path.dirname(path)
+    is_file = "." in os.path.basename(path)[1:] and parent != "/"
     # If the file lies directly in the home directory or /tmp, suggest sharing just the file,
     # because the whole folder would expose too much.
-    is_alone = setup.sandbox is not None and os.path.dirname(path) in setup.sandbox.private
-    share = os.path.dirname(path) if is_file and not is_alone else path
+    is_alone = setup.sandbox is not None and parent in setup.sandbox.private
+    share = parent if is_file and not is_alone else path
     what = share if by_folder else path
     return (
         f"the sandbox on {setup.name} hides {what}: "
@@ -254,9 +256,7 @@ class Lookups:
         # written there itself.
         if path in self._sandbox.private:
             outside_writes.current.warn(hidden_path_message(path, self._setup))
-        elif os.access(path, os.F_OK) or any(
-            word in function for function in through for word in _SEARCHING
-        ):
+        elif exists(path) or any(word in function for function in through for word in _SEARCHING):
             raise GridError(hidden_path_message(path, self._setup)) from None
         elif through and through[-1] in _ASKING:
             outside_writes.current.warn(hidden_path_message(path, self._setup))

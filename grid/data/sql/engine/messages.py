@@ -12,7 +12,7 @@ import ast
 import re
 
 from grid.data.sql import errors
-from grid.data.sql.errors import SqlError
+from grid.data.sql.errors import SqlError, shortened
 
 MESSAGE_CHARS_MAX = 400
 _PREFIXES = re.compile(
@@ -184,9 +184,11 @@ def _is_engines_fault(error: BaseException, said: str, text: str) -> bool:
     """Return whether DataFusion has lost track of a plan of its own making."""
     if is_in_data(error) or any(re.search(pattern, said) for pattern, _ in _REWORDINGS):
         return False
+    if _OWN_PLAN.search(str(error)):
+        return True
     if found := re.match(r"No field named (\S*?\"?([^\s.\"]+)\"?)\.(?: |$)", said):
-        return found[2].lower() not in text.lower() or bool(_OWN_PLAN.search(str(error)))
-    return said.startswith("No field named") or bool(_OWN_PLAN.search(str(error)))
+        return found[2].lower() not in text.lower()
+    return said.startswith("No field named")
 
 
 def _tidied(message: str) -> str:
@@ -200,7 +202,7 @@ def _tidied(message: str) -> str:
         for pattern, name in _TYPES.items():
             parts[at] = re.sub(rf"\b{pattern}(?!\w)", name, parts[at])
     message = "".join(parts).rstrip(" :,")
-    return message[:MESSAGE_CHARS_MAX] + "…" if len(message) > MESSAGE_CHARS_MAX else message
+    return shortened(message, MESSAGE_CHARS_MAX)
 
 
 def _syntax_error(said: str, line: str | None, column: str | None, text: str) -> SqlError:

@@ -24,7 +24,7 @@ from grid.data.sql.engine import local
 from grid.data.sql.engine.footers import row_groups
 from grid.data.sql.errors import SqlError, without_traceback
 from grid.data.sql.parquet import nested, types
-from grid.data.sql.table import Partitions, Table
+from grid.data.sql.table import Partitions, Table, Tables
 
 T = TypeVar("T")
 
@@ -54,7 +54,7 @@ class Needed(GridError):
     """
 
 
-def retried(attempt: Callable[[], T], tables: dict[str, Table]) -> T:
+def retried(attempt: Callable[[], T], tables: Tables) -> T:
     """Return `attempt()`. If it raises `Needed`, rewrite files, update `tables` and try again."""
     try:
         return attempt()
@@ -163,10 +163,7 @@ def _conformed(array: Any, stored: Any, target: Any) -> Any:
         members = nested.members(target)
         parts = []
         for member in members:
-            if member.name in own:
-                part, part_type = own[member.name]
-            else:
-                part, part_type = pa.nulls(len(array)), pa.null()
+            part, part_type = own.get(member.name) or (pa.nulls(len(array)), pa.null())
             parts.append(_conformed(part, part_type, member.type))
         array = nested.with_parts(array, parts, [each.name for each in members])
     elif types.is_interval(stored) and array.type != pa.string():

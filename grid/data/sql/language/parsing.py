@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from sqlglot import exp
 from sqlglot.errors import ParseError, SqlglotError
+from sqlglot.helper import ensure_list
 from sqlglot.tokenizer_core import Token, TokenType
 
 from grid.data.sql import errors
@@ -129,11 +130,12 @@ def parse(text: str) -> Statement | None:
     limit.
     """
     words = tokens(text)
+    keyword = words[0].text.lower() if words else ""
     start = 0
-    if words and words[0].text.lower() == "explain":
+    if keyword == "explain":
         starts = (at for at, word in enumerate(words) if word.text.lower() in _QUERY_STARTS)
         start = next(starts, 0)
-    elif words and words[0].text.lower() in ("describe", "desc"):
+    elif keyword in ("describe", "desc"):
         start = 1
     if not words[start:] or not _is_complete(text, words):
         return None
@@ -228,8 +230,7 @@ def source_of(table: exp.Table, text: str) -> Source | None:
     usage = f"{node.name} takes a path in quotes or a list of paths, and then NAME = VALUE options"
     try:
         first, *rest = node.expressions
-        paths = _constant(first)
-        paths = paths if isinstance(paths, list) else [paths]
+        paths = ensure_list(_constant(first))
         options = dict(map(_option, rest))
     except ValueError:
         paths = []

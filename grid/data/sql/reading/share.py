@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -16,7 +16,7 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.files import drift
 from grid.data.sql.readers import Chunk, Note
 from grid.data.sql.reading import blocks, columns, schemas
-from grid.data.sql.reading.columns import Evidence, Reading
+from grid.data.sql.reading.columns import Evidence, Readings, TableEvidence
 from grid.data.sql.reading.options import OF_871222D
 
 DICTIONARY_BYTES_MAX = 128 << 10
@@ -30,17 +30,15 @@ RUN_BYTES = 1 << 20
 class Share(NamedTuple):
     """The outcome of reading one share."""
 
-    evidence: dict[str, Evidence]
-    readings: dict[str, Reading]
+    evidence: TableEvidence
+    readings: Readings
     """The decisions by which the task began to write."""
     file: grid.File | None
     """The Parquet file, or None if later rows overturned those decisions."""
     notes: list[Note]
 
 
-def read_share(
-    chunks: list[Chunk], decided: Mapping[str, Reading] | None = None, given: Any = None
-) -> Share:
+def read_share(chunks: list[Chunk], decided: Readings | None = None, given: Any = None) -> Share:
     """Store the rows of `chunks` as one Parquet file, with the columns that were `decided`.
 
     `given` is the schema for the readers, which goes with `decided`. Without a decision, the first
@@ -103,20 +101,19 @@ def _runs(blocks: Iterator[_Block]) -> Iterator[list[_Block]]:
 class _Reader:
     """Gathers the evidence of a share's blocks, and parses them while one decision suits all."""
 
-    def __init__(
-        self, chunks: list[Chunk], decided: Mapping[str, Reading] | None, given: Any
-    ) -> None:
+    def __init__(self, chunks: list[Chunk], decided: Readings | None, given: Any) -> None:
         self.readings = decided
-        self.evidence: dict[str, Evidence] = {}
+        self.evidence: TableEvidence = {}
         self.notes: dict[tuple[str, str], Note] = {}
         self._own: dict[tuple[str, int], Evidence] = {}
         self._cells: dict[str, Any] = {}
         self.is_whole = True
-        self.file = chunks[0].file.name
+        first = chunks[0]
+        self.file = first.file.name
         self._chunks, self._given, self._is_final = chunks, given, decided is not None
-        options = OF_871222D if chunks[0].options is None else chunks[0].options
+        options = OF_871222D if first.options is None else first.options
         # Release 871222d keeps the keys `id` and `ID` of JSON apart.
-        self._matches_names = chunks[0].options is not None or chunks[0].kind != "json"
+        self._matches_names = first.options is not None or first.kind != "json"
         self._rules = functools.cache(functools.partial(columns.rules_of, options=options))
 
     def tables(self) -> Iterator[Any]:
@@ -139,7 +136,7 @@ class _Reader:
                 if self.is_whole:
                     yield table
 
-    def outcome(self) -> dict[str, Evidence]:
+    def outcome(self) -> TableEvidence:
         """Return the evidence of all blocks, with that of each chunk and a sample of the cells."""
         chunks, nothing = range(len(self._chunks)), Evidence()
         found = {}
