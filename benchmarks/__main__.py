@@ -28,6 +28,7 @@ PROGRAMS = {
     "pool": "benchmarks.pool",
     "tracing": "benchmarks.tracing",
     "page": "benchmarks.page",
+    "top-keys": "benchmarks.top_keys",
     "open-page": "benchmarks.open_page",
     "data": "benchmarks.data.program",
 }

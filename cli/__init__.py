@@ -9,6 +9,7 @@ daemon that `grid join` runs on each machine, and they print the answer.
 - `display/` formats and prints all output.
 - `peer_process/` starts peers and prepares their data folders.
 - `trace/` reads the traces of jobs, and `ui/` is the page of `grid ui` with its server.
+- `top/` is the interactive view of `grid top`.
 - `parameters.py` reads plain command lines, and `application.py` gives all others to typer.
 - `options.py` declares shared options.
 - `records.py` declares the keys of `--json` that are not part of the peer's answers. Those answers

@@ -110,7 +110,7 @@ _hints = functools.cache(typing.get_type_hints)
 
 def _declared(owner: Any) -> list[Parameter]:
     """Return the parameters of a function, or the fields of a subclass of `Flags`."""
-    defaults = getattr(owner, "__struct_defaults__", None) or owner.__defaults__
+    defaults = getattr(owner, "__struct_defaults__", None) or owner.__defaults__ or ()
     hints = [each for each in _hints(owner).items() if each[0] != "return"]
     return [Parameter(*hint, declared) for hint, declared in zip(hints, defaults, strict=True)]
 

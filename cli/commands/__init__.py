@@ -53,7 +53,7 @@ FIRST_WEEK = {
     "logs": "Print the output of a job, or of one of its tasks.",
     "result": "Print a job's output, and download its files.",
     "cancel": "Cancel jobs.",
-    "ui": "Watch the machines and jobs in a browser.",
+    "top": "Watch and manage the machines and jobs. For a browser: grid ui",
     "doctor": "Check this machine, and say how to mend what is wrong.",
 }
 """The commands that `grid --help` lists first, each with a summary that fits on one line. They must
@@ -66,6 +66,7 @@ COMMANDS = {
     "invite": Command("cli.commands.members", "invite", GRID),
     "admit": Command("cli.commands.admit", "admit", GRID),
     "status": Command("cli.commands.status", "status", GRID),
+    "top": Command("cli.commands.watching.top", "top", GRID),
     "ui": Command("cli.commands.watching.ui", "ui", GRID),
     "usage": Command("cli.commands.sharing.usage", "usage", GRID),
     "leave": Command("cli.commands.members", "leave", GRID),

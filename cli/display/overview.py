@@ -10,17 +10,18 @@ line also gives the command that lists them all.
 
 from __future__ import annotations
 
+import re
 import shlex
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from cli.display import links, offers
 from cli.display.text import (
     CELL_CHARS_MAX,
-    COLUMN_LEAST,
     Cell,
     Line,
     Lines,
@@ -54,20 +55,53 @@ SMALL = 15
 BAR_CHARS = 8
 JOBS_LEAST = 4
 """The number of jobs for which room is reserved, however many machines there are."""
+FAILURE_NEWS_S = 3 * 86400
+"""A failed job is listed before the running ones for this long, which covers a weekend."""
+FAILED_FIRST_MOST = 2
+"""The overview can't scroll, so only this many failed jobs come before the running ones."""
 NEWS_MOST = 4
 UPDATES_MOST = 3
 """The overview explains why a machine needs an update, but for at most this many machines."""
 LIVE_STATES = ("running", "pending")
 PENDING_WORDS = {
     "queued": "queued",
-    "awaiting-machine": "waiting",
     "awaiting-dependencies": "waiting",
 }
 """The word for each phase in which a job has not begun to start."""
-ENDED_STYLES = {"finished": "green", "failed": "red", "cancelled": "yellow", "removed": "dim"}
+STATE_STYLES = {
+    "done": "green",
+    "failed": "red",
+    "stuck": "red",
+    "silent": "yellow",
+    "cancelled": "yellow",
+    "removed": "dim",
+}
+URGENCIES = {
+    "stuck": 1,
+    "silent": 1,
+    "running": 2,
+    "starting": 2,
+    "queued": 3,
+    "waiting": 4,
+    "failed": 5,
+}
+_ARGUMENT = re.compile(r"-[^ =]+ [^ -]\S*|\S+")
+"""Matches an option with its value, or else one word."""
 OWNER_CHARS_MAX = 24
 OFFER_CHARS_MAX = 14
 """The width of a machine's tags or GPUs. It is doubled on a wide terminal."""
+
+Cells = dict[str, str | Cell]
+"""A row of a table, by the titles of its columns."""
+
+
+def without(cells: Cells, titles: Container[str]) -> Cells:
+    return {title: cell for title, cell in cells.items() if title not in titles}
+
+
+def table_of(rows: Sequence[Cells], width: int = 0) -> Lines:
+    """Return a `table` of rows with equal titles, or no lines if there are no rows."""
+    return table([*rows[0]], [[*row.values()] for row in rows], width) if rows else []
 
 
 def overview(
@@ -84,7 +118,7 @@ def overview(
     `rate` is the number of tasks per second, if the caller has measured it. `news` selects whether
     recent events are shown.
     """
-    peers, jobs = status.peers, in_order(status.jobs)
+    peers, jobs = status.peers, by_urgency(status.jobs, FAILED_FIRST_MOST)
     tail = []
     if height >= SMALL or status.alone:
         tail += links.warning_lines(status, width, height // 4)
@@ -100,22 +134,24 @@ def overview(
     # The table of jobs needs two more lines, for its titles and a blank line.
     jobs_room = min(len(jobs), JOBS_LEAST) + 2 if jobs else 0
     machines = _machines(peers, jobs, status.me, width, max(room - jobs_room, 2))
-    lines = [_head(peers, jobs, rate), []]
+    lines = [headline(peers, jobs, rate), []]
     if jobs:
         jobs_height = max(room - len(machines) - 1, 2)
         lines += [*job_lines(jobs, width, jobs_height, known=status.jobs_known), []]
     return [fit_line(line, width) for line in [*lines, *machines, *tail][:height]]
 
 
-def _head(peers: Sequence[Machine], jobs: Sequence[JobRow], rate: float | None) -> Line:
+def headline(peers: Sequence[Machine], jobs: Sequence[JobRow], rate: float | None = None) -> Line:
     alive = [peer for peer in peers if peer.state != "gone"]
     unreachable = sum(peer.link == "unreachable" for peer in alive)
     alive = [peer for peer in alive if peer.link != "unreachable"]
     busy, total = (sum(_cores(peer)[index] for peer in alive) for index in (0, 1))
-    running = sum(job.state in LIVE_STATES for job in jobs)
+    states = Counter(map(state_word, jobs))
+    running = states["running"] + states["starting"]
     words = [f"{busy} of {plural(total, 'core')} busy"]
     if running:
         words.append(f"{plural(running, 'job')} running")
+    words += [f"{states[each]:,} {each}" for each in ("queued", "waiting", "stuck") if states[each]]
     if rate:
         words.append(f"{format_rate(rate)} tasks/s")
     line: Line = [(plural(len(alive), "machine"), "bold")]
@@ -159,7 +195,7 @@ def news_line(at_s: float, text: str) -> Line:
 def plain_jobs(jobs: Sequence[JobRow]) -> Lines:
     """Return a table with one untruncated line per job, suitable for `grep` and `awk`."""
     return table(
-        ["job", "id", "state", "done", "failed", "submitted", "by", "where"],
+        ["job", "id", "state", "done", "failed", "submitted", "by", "where", "arguments"],
         [
             [
                 job.name,
@@ -169,7 +205,8 @@ def plain_jobs(jobs: Sequence[JobRow]) -> Lines:
                 str(job.failed),
                 format_age(job.submitted_s),
                 owner_of(job),
-                _where(job, short(job.id)),
+                where(job, short(job.id)),
+                job.arguments or "",
             ]
             for job in jobs
         ],
@@ -193,7 +230,7 @@ def plain_machines(status: Status) -> Lines:
             peer.version,
             peer.link or "",
             *cells,
-            _whole_note(peer, jobs),
+            whole_note(peer, jobs),
         ]
         for peer, owner, *cells in zip(peers, owner_names(peers), *offered.values(), strict=True)
     ]
@@ -211,6 +248,22 @@ def in_order(jobs: Sequence[JobRow]) -> list[JobRow]:
     )
 
 
+def by_urgency(jobs: Sequence[JobRow], failed_most: int | None = None) -> list[JobRow]:
+    """Return the recently failed jobs, and then the stuck, running, queued and other ones.
+
+    Failed jobs beyond the newest `failed_most` come after the queued ones.
+    """
+    since_s, newest_first = time.time() - FAILURE_NEWS_S, in_order(jobs)
+    failed = [job for job in newest_first if job.state == "failed"]
+    first = {job.id for job in failed[:failed_most] if (job.ended_s or job.submitted_s) > since_s}
+
+    def rank(job: JobRow) -> tuple[int, int]:
+        group = 0 if job.id in first else URGENCIES.get(state_word(job), len(URGENCIES))
+        return group, job.place or 0
+
+    return sorted(newest_first, key=rank)
+
+
 def job_lines(
     jobs: Sequence[JobRow], width: int, height: int, *, ids: bool = False, known: int = 0
 ) -> Lines:
@@ -220,41 +273,80 @@ def job_lines(
     of jobs, in case `jobs` holds only some of them.
     """
     known = max(known, len(jobs))
-    shown = jobs if known < height else jobs[: height - 2]
+    shown = telling_arguments(jobs if known < height else jobs[: height - 2])
     named = Counter(job.name for job in jobs)
-    wide = width >= WIDE
-    rows: list[dict[str, str | Cell]] = []
+    labels = {_fitted_label(job, width) for job in shown}
+    hidden = {"submitted", "by"} if width < WIDE else set()
+    if hidden:
+        # Ids take the place of the bars if nothing else tells the jobs apart.
+        hidden.add("" if ids or len(labels) < len(shown) else "id")
+    rows = []
     for job in shown:
-        done, total = job.done, job.total
         id_, name = short(job.id), clean(job.name)
         call = name if named[name] == 1 and " " not in name else id_
         call = id_ if call == "last" or call.startswith("-") else shlex.quote(call)
-        style = ENDED_STYLES.get(job.state, "cyan")
-        whole = job.state == "finished" and done >= total
-        row: dict[str, str | Cell] = {
-            "job": name if named[name] == 1 or ids or wide else f"{fit(name, COLUMN_LEAST)} {id_}"
-        }
-        if ids or wide:
-            row["id"] = id_, "dim"
-        if wide or not ids:
-            row[""] = (bar(1, 1, BAR_CHARS) if whole else bar(done, total, BAR_CHARS)), style
-        if not total:
-            row["done"] = ""
-        elif whole:
-            row["done"] = f"{done:,}"
-        else:
-            row["done"] = f"{done:,}/{total:,}"
-        row["left"] = _left(job)
-        if wide:
-            row |= {
-                "submitted": format_age(job.submitted_s),
-                "by": fit(owner_of(job), OWNER_CHARS_MAX),
-            }
-        rows.append({**row, "where": _where(job, call)})
-    lines = table(list(rows[0]), [list(row.values()) for row in rows], width) if rows else []
+        rows.append(without(job_cells(job, call, width), hidden))
+    lines = table_of(rows, width)
     if len(shown) < known:
         lines.append([(f"and {plural(known - len(shown), 'more job')}: grid jobs | less", "dim")])
     return lines
+
+
+def job_cells(job: JobRow, call: str, width: int) -> Cells:
+    """Return all cells of a job's row. Suggested commands refer to the job as `call`."""
+    state = state_word(job)
+    style = STATE_STYLES.get(state, "cyan")
+    done, progress = f"{job.done:,}/{job.total:,}", bar(job.done, job.total, BAR_CHARS)
+    if state == "done" and job.done >= job.total:
+        done, progress = f"{job.done:,}", bar(1, 1, BAR_CHARS)
+    elif state == "running" and job.left_s:
+        state = f"{format_duration(job.left_s)} left"
+    elif state == "queued" and job.place:
+        state = f"queued #{job.place}"
+    return {
+        "job": _fitted_label(job, width),
+        "id": (short(job.id), "dim"),
+        "": (progress, style),
+        "done": done if job.total else "",
+        "state": (state, style),
+        "submitted": format_age(job.submitted_s),
+        "by": fit(owner_of(job), width // 8),
+        "where": where(job, call),
+    }
+
+
+def job_label(job: JobRow) -> str:
+    """Return a job's name with its arguments."""
+    return clean(f"{job.name} {job.arguments}" if job.arguments else job.name)
+
+
+def _fitted_label(job: JobRow, width: int) -> str:
+    return fit(job_label(job), width // 3)
+
+
+def telling_arguments(jobs: Sequence[JobRow]) -> list[JobRow]:
+    """Return the jobs without the arguments that all of their namesakes have too.
+
+    A narrow column then shows what tells a sweep's jobs apart. An option stays with its value.
+    """
+    sweeps: dict[str, set[str]] = {}
+    for job in jobs:
+        if job.arguments:
+            sweeps.setdefault(job.name, set()).add(job.arguments)
+    shortened = {}
+    for name, sweep in sweeps.items():
+        parts = {arguments: _ARGUMENT.findall(arguments) for arguments in sweep}
+        columns = enumerate(zip(*parts.values(), strict=False))
+        if common := {index for index, column in columns if len(set(column)) == 1}:
+            for arguments, words in parts.items():
+                if own := [word for index, word in enumerate(words) if index not in common]:
+                    shortened[name, arguments] = "…" + " ".join(own)
+    return [
+        replace(job, arguments=text)
+        if (text := shortened.get((job.name, job.arguments or "")))
+        else job
+        for job in jobs
+    ]
 
 
 def job_state(job: JobRow) -> str:
@@ -280,23 +372,21 @@ def owner_names(peers: Sequence[Machine]) -> list[str]:
     return [f"{name}/{short(id_)}" if counts[name] > 1 else name for name, id_ in owners]
 
 
-def _left(job: JobRow) -> Cell:
-    """Return the cell with a running job's estimated remaining time, or else with its state."""
-    state = job_state(job)
-    if state == "running":
-        elapsed_s = time.time() - job.submitted_s
-        known = 0 < job.done < job.total and not job.open
-        return format_duration(elapsed_s / job.done * (job.total - job.done)) if known else "", ""
-    if state == "pending":
-        return "waiting" if job.waits_for else PENDING_WORDS.get(
-            job.phase or "", "starting"
-        ), "cyan"
-    text = "done" if state == "finished" else state.partition(",")[0]
-    return text, ENDED_STYLES.get(state, "yellow")
+def state_word(job: JobRow) -> str:
+    """Return the word for a job's state in a terminal's tables."""
+    if not job.reachable:
+        return "silent"
+    if job.state not in LIVE_STATES:
+        return "done" if job.state == "finished" else job.state
+    if job.is_stuck or job.phase == "awaiting-machine":
+        return "stuck"
+    if job.state == "running":
+        return job.state
+    return "waiting" if job.waits_for else PENDING_WORDS.get(job.phase or "", "starting")
 
 
-def _where(job: JobRow, call: str) -> str:
-    if job.phase in ("awaiting-machine", "interrupted"):
+def where(job: JobRow, call: str) -> str:
+    if job.phase in ("awaiting-machine", "interrupted") and not job.wait_reason:
         return f"no machine can run it: grid status {call}"
     checked = job.verify.checked if job.verify else UNSET
     remarks = [] if checked is UNSET else [f"{checked:,} checked"]
@@ -319,6 +409,8 @@ def _place(job: JobRow, call: str) -> str:
     machines = ", ".join(job.machines or ())
     if state in LIVE_STATES and job.waits_for:
         return f"waits for {', '.join(map(clean, job.waits_for))}"
+    if state in LIVE_STATES and job.wait_reason:
+        return job.wait_reason
     if job.phase == "queued":
         return "in the queue"
     if state in LIVE_STATES:
@@ -344,12 +436,12 @@ def _machines(
 ) -> Lines:
     """Return one line per machine if they fit into `height` lines.
 
-    Otherwise this machine (`own`) and the machines that have a remark (see `_note`) come first, and
+    Otherwise this machine (`own`) and the machines that have a remark come first, and
     the rest are arranged in columns.
     """
     names = short_names([peer.name or short(peer.id) for peer in peers])
     rows = [
-        (f"{name} (this)" if peer.id == own else name, peer, _note(peer, jobs))
+        (f"{name} (this)" if peer.id == own else name, peer, remark(peer, jobs))
         for name, peer in zip(names, peers, strict=True)
     ]
     if len(rows) < height:
@@ -358,7 +450,7 @@ def _machines(
     lines = _machine_table(notable, width, height // 2)
     others = [row for row in rows if row not in notable]
     names_width = max(cell_len(name) for name, _, _ in others)
-    cores_width = max(len(_cores_of(peer)) for _, peer, _ in others)
+    cores_width = max(len(cores_of(peer)) for _, peer, _ in others)
     # If the machines don't fit with bars, try again without them.
     for bar_width in (4, 0):
         bar_and_space = bar_width + 1 if bar_width else 0
@@ -379,7 +471,7 @@ def _machines(
                 style = ""
             else:
                 style = "green" if busy else "dim"
-            line.append((f"{_cores_of(peer):<{cores_width}}   ", style))
+            line.append((f"{cores_of(peer):<{cores_width}}   ", style))
         lines.append(fit_line(line, width))
     if (left := len(others) - down * across) > 0:
         lines.append([(f"and {plural(left, 'more machine')}: grid status | less", "dim")])
@@ -409,7 +501,7 @@ def _machine_table(rows: Sequence[tuple[str, Machine, Cell]], width: int, height
     ):
         busy, total = _cores(peer)
         load: str | Cell = (bar(busy, total, BAR_CHARS), "green") if total else ""
-        row: Row = [name, load, _cores_of(peer), *cells]
+        row: Row = [name, load, cores_of(peer), *cells]
         if wide:
             row += [peer.address, fit(owner, OWNER_CHARS_MAX), peer.role]
         row += _link_and_note(peer, note, has_links)
@@ -438,26 +530,26 @@ def _link_and_note(peer: Machine, note: Cell, has_column: bool) -> list[Cell]:
     return [link if peer.link == "relayed" and not note[0] else note]
 
 
-def _note(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
+def remark(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
     """Return the remark that a terminal shows beside a machine.
 
     The remark doesn't say why a machine needs an update. `_updates` shows that below the table.
     """
     text, style = _condition(peer, jobs)
-    text = _joined(text, _departure(peer))
+    text = joined(text, _departure(peer))
     if not peer.update:
         return text, style
-    return _joined("update it", text), "red" if style == "red" else "yellow"
+    return joined("update it", text), "red" if style == "red" else "yellow"
 
 
-def _whole_note(peer: Machine, jobs: Sequence[JobRow]) -> str:
+def whole_note(peer: Machine, jobs: Sequence[JobRow]) -> str:
     update = f"update it: {peer.update}" if peer.update else ""
     relayed = links.relayed(peer, CELL_CHARS_MAX) if peer.link == "relayed" else ""
     condition = peer.unreachable_because or _condition(peer, jobs)[0]
-    return _joined(relayed, condition, _departure(peer), update)
+    return joined(relayed, condition, _departure(peer), update)
 
 
-def _joined(*remarks: str) -> str:
+def joined(*remarks: str) -> str:
     return "; ".join(filter(None, remarks))
 
 
@@ -516,7 +608,7 @@ def _cores(peer: Machine) -> tuple[int, int]:
     return peer.slots.busy, peer.slots.total or peer.slots.busy
 
 
-def _cores_of(peer: Machine) -> str:
+def cores_of(peer: Machine) -> str:
     busy, total = _cores(peer)
     return f"{busy}/{total}" if total else ""
 

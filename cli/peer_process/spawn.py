@@ -31,6 +31,15 @@ LOG_BYTES_MAX = 8 << 20
 """A log above this size is rotated when a detached peer starts. One old log is kept."""
 
 PeerProcess = subprocess.Popen[bytes]
+_ROOT = str(Path(__file__).resolve().parents[2])
+_MAIN = f"import sys; sys.path.append({_ROOT!r}); from cli.main import main; sys.exit(main())"
+GRID_PROGRAM = sys.executable, "-P", "-X", "peergrid", "-c", _MAIN
+"""The command line that starts `grid` in a child process.
+
+The child must import this `cli` package, and not a user's module of the same name. We therefore
+pass -P, which keeps the working folder off sys.path, and -X peergrid, which puts PYTHONPATH last
+(see `_peergrid_hooks`). The child then appends this package's parent folder.
+"""
 
 
 def detach(home: Home, arguments: Sequence[str], invite: str | None) -> Ready:
@@ -62,13 +71,8 @@ def start_peer(arguments: Sequence[str], log: IO[bytes], invite: str | None) -> 
     The process's stdin and stdout are pipes, and its stderr goes to `log`. An `invite` is a secret,
     so it is written to stdin, and the arguments must then end with "-".
     """
-    # The child must import this `cli` package, and not a user's module of the same name. We
-    # therefore pass -P, which keeps the working folder off sys.path, and -X peergrid, which puts
-    # PYTHONPATH last (see `_peergrid_hooks`). The child then appends this package's parent folder.
-    root = str(Path(__file__).resolve().parents[2])
-    program = f"import sys; sys.path.append({root!r}); from cli.main import main; sys.exit(main())"
     process = subprocess.Popen(
-        [sys.executable, "-P", "-X", "peergrid", "-c", program, "join", "--json", *arguments],
+        [*GRID_PROGRAM, "join", "--json", *arguments],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=log,

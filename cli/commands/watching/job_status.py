@@ -34,10 +34,7 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
     findings, remarks, tasks = findings_of(client, job)
     answer = client.call("show", job=job, reach=True)
     shown, explanation = typed(Description, answer), typed(Explanation, explained)
-    if shown.state in LIVE_STATES:
-        lines = [*_live_lines(shown, explanation), *_warnings(tasks, shown)]
-    else:
-        lines = ending_lines(client, job, shown)
+    lines = state_lines(client, shown, explanation, tasks)
     if advice := upgrade_line(explanation.updates or ()):
         lines.append([(advice, "yellow")])
     # The warnings already name a slow task that is still running.
@@ -57,6 +54,15 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
     ]
     notified = Notified(found and found.state, found.failure if found else "")
     return [OfJob(job), answer, explained, findings, tasks, notified], [*lines, [], *steps]
+
+
+def state_lines(
+    client: Client, shown: Description, explanation: Explanation, tasks: NotableTasks
+) -> Lines:
+    """Say how far a job is and why it waits, or else how it has ended."""
+    if shown.state in LIVE_STATES:
+        return [*_live_lines(shown, explanation), *_warnings(tasks, shown)]
+    return ending_lines(client, shown.id, shown)
 
 
 def _table_rows(found: NotableTasks) -> tuple[list[TaskRun], list[TaskRun]]:

@@ -9,7 +9,8 @@ from typing import Final
 from msgspec import UNSET
 
 from cli.display.console import console, stdout_width
-from cli.display.text import Lines, Row, cell_len, fit, fit_line, one_line, short, table
+from cli.display.overview import Cells, table_of
+from cli.display.text import Lines, cell_len, fit, fit_line, one_line, short
 from cli.errors import UsageError
 from cli.options import JSON, LAST_JOB, open_job
 from cli.parameters import option
@@ -45,7 +46,7 @@ def tasks(
     with open_job(job) as (_, client, full):
         trace = TraceReader(full).read(client)
         if not running:
-            _ask_for_errors(client, trace)
+            ask_for_errors(client, trace)
     if failed:
         state = FAILED
     elif running:
@@ -78,7 +79,7 @@ def task_name(row: TaskRun) -> str:
     return f"{row.stage}:{row.index}"
 
 
-def _ask_for_errors(client: Client, trace: JobTrace) -> None:
+def ask_for_errors(client: Client, trace: JobTrace) -> None:
     """Add the tracebacks of the job's failed tasks to its `errors`, if the trace lacks them.
 
     A trace says that a task raised an exception, but only the leader knows whether that was the
@@ -100,28 +101,31 @@ def _ask_for_errors(client: Client, trace: JobTrace) -> None:
                     errors[f"{stage}:{index}"] = body.decode(errors="replace")
 
 
-def _summary(error: str) -> str:
+def task_summary(error: str) -> str:
     """Return what follows a traceback's frames, on one line. A message may have several lines."""
     last_frame = task_notes.split(error)[0].rpartition("\n  File ")
     text = re.split(r"\n(?! )", last_frame[2], maxsplit=1)[-1] if last_frame[1] else last_frame[2]
     return fit(one_line(text), TEXT_CHARS_MAX)
 
 
+def task_cells(row: TaskRun, width: int) -> Cells:
+    return {
+        "task": task_name(row),
+        "state": (row.state, _STYLES.get(row.state, "")),
+        "machine": fit(row.machine, MACHINE_WIDTH_MAX) if width else row.machine,
+        "time": format_duration(row.seconds) if row.peer else "",
+        "memory": format_size(row.peak_bytes) if row.peak_bytes else "",
+        "call": one_line(row.function + row.arguments),
+    }
+
+
 def task_lines(rows: list[TaskRun], width: int) -> Lines:
     """Return the table, with each task's error below its row. A `width` of 0 means no limit."""
-    cells: list[Row] = []
-    for row in rows:
-        state = row.state, _STYLES.get(row.state, "")
-        machine = fit(row.machine, MACHINE_WIDTH_MAX) if width else row.machine
-        took = format_duration(row.seconds) if row.peer else ""
-        memory = format_size(row.peak_bytes) if row.peak_bytes else ""
-        call = one_line(row.function + row.arguments)
-        cells.append([task_name(row), state, machine, took, memory, call])
-    titles, *body = table(["task", "state", "machine", "time", "memory", "call"], cells)
+    titles, *body = table_of([task_cells(row, width) for row in rows])
     lines = [titles]
     for row, line in zip(rows, body, strict=True):
         lines.append(line)
-        if error := _summary(row.error):
+        if error := task_summary(row.error):
             indent = " " * cell_len(line[0][0])
             lines.append([(indent + error, "dim")])
     return [fit_line(line, width) for line in lines] if width else lines

@@ -1,0 +1,135 @@
+"""The screens of `grid top` for one machine, one job and one task."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from textual.app import ComposeResult
+from textual.binding import Binding
+
+from cli.commands.watching.job_status import state_lines
+from cli.commands.watching.tasks import ask_for_errors, task_name
+from cli.display.machine import machine_lines
+from cli.display.overview import job_label, owner_of
+from cli.display.text import Line, Lines, short
+from cli.records import NotableTasks, TaskRun
+from cli.top.history import History
+from cli.top.page import JOB_KEYS, NEXT_KEY, Page
+from cli.top.rows import TASKS
+from cli.top.widgets import Graph, Pane, Table
+from cli.trace.advice import notable_tasks
+from cli.ui.readers import TAIL_BYTES, JobReader, Snapshot
+from grid.ipc.answers.jobs import Description, Explanation, JobRow
+from grid.ipc.answers.machines import Machine
+from grid.ipc.control_client import Client, ControlError
+
+OUTPUT_LINES_MAX: Final = 300
+"""The number of lines that are shown of the end of a stream. `grid logs` has all."""
+STREAMS: Final = "stdout", "stderr"
+
+
+def _output_lines(text: str) -> Lines:
+    """Return the last lines of a stream, with only the latest state of each progress bar."""
+    lines = text.rstrip().split("\n")[-OUTPUT_LINES_MAX:]
+    return [[(line.rstrip("\r").rpartition("\r")[2].expandtabs(), "")] for line in lines]
+
+
+class _Detail(Page):
+    BINDINGS = [Binding("escape", "dismiss", "back", key_display="esc"), Binding("left", "dismiss")]
+
+
+class MachinePage(_Detail):
+    """The lines of `grid status MACHINE` and a graph, from the snapshots of the first screen."""
+
+    def __init__(self, machine: Machine, latest: Callable[[], Snapshot], history: History) -> None:
+        super().__init__()
+        self._machine, self._latest, self._history = machine, latest, history
+
+    def parts(self) -> ComposeResult:
+        yield Pane(id="machine")
+        yield Graph(self._history, self._machine.id)
+
+    def show(self, found: None) -> Line:
+        status, loads, _ = self._latest()
+        for machine in status.peers:
+            if machine.id == self._machine.id:
+                lines = machine_lines(machine, status.jobs, loads.get(machine.id))
+                self.query_one(Pane).show(lines)
+        self.query_one(Graph).refresh()
+        return [(self._machine.name, "bold")]
+
+
+class JobPage(_Detail):
+    """A job's state, its failed and running tasks, and the end of its output."""
+
+    AUTO_FOCUS = "Table"
+    BINDINGS = [NEXT_KEY, *JOB_KEYS]
+
+    def __init__(self, job: JobRow) -> None:
+        super().__init__()
+        self._job, self._reader, self._tasks = job, JobReader(job.id), Table("tasks")
+
+    def parts(self) -> ComposeResult:
+        yield Pane(id="state")
+        yield self._tasks
+        for stream in STREAMS:
+            yield Pane(id=stream)
+
+    def read(self, client: Client) -> tuple[Lines, list[TaskRun], dict[str, object]]:
+        job, tasks, output = self._job.id, NotableTasks([], [], []), {}
+        shown = client.ask(Description, "show", job=job)
+        if shown.state != "pending":
+            # A peer of an earlier release may have no trace.
+            with suppress(ControlError):
+                trace = self._reader.trace(client)
+                ask_for_errors(client, trace)
+                tasks = notable_tasks(trace)
+            output = self._reader.output(client)
+        state = state_lines(client, shown, client.ask(Explanation, "explain", job=job), tasks)
+        return state, sorted(tasks.tasks, key=lambda task: (task.state, task.key)), output
+
+    def show(self, found: tuple[Lines, list[TaskRun], dict[str, object]]) -> Line:
+        state, tasks, output = found
+        self.query_one("#state", Pane).show(state)
+        self._tasks.show(tasks, TASKS)
+        self._tasks.styles.height = len(tasks) + 2
+        for stream in STREAMS:
+            pane, text = self.query_one(f"#{stream}", Pane), str(output.get(stream, ""))
+            pane.display = bool(text)
+            pane.show(_output_lines(text), follow=True)
+        job = self._job
+        return [(job_label(job), "bold"), (f"   {short(job.id)}   by {owner_of(job)}", "")]
+
+    def chosen_jobs(self) -> list[JobRow]:
+        return [self._job]
+
+    def on_table_opened(self) -> None:
+        if task := self._tasks.current:
+            self.app.push_screen(TaskPage(self._job, task))
+
+
+class TaskPage(_Detail):
+    """A task's output and traceback, as `grid logs --task` prints them."""
+
+    def __init__(self, job: JobRow, task: TaskRun) -> None:
+        super().__init__()
+        self._job, self._run = job, task
+
+    def parts(self) -> ComposeResult:
+        yield Pane(id="output")
+
+    def read(self, client: Client) -> str:
+        task, data = self._run, b""
+        for _, _, body in client.stream(
+            "logs", job=self._job.id, stage=task.stage, index=task.index
+        ):
+            data = (data + body)[-TAIL_BYTES:]
+        return data.decode(errors="replace") or task.error or "No output has arrived."
+
+    def show(self, found: str) -> Line:
+        self.query_one(Pane).show(_output_lines(found), follow=True)
+        task = self._run
+        call = f" on {task.machine}: {task.function}{task.arguments}"
+        return [(f"task {task_name(task)}", "bold"), (call, "")]

@@ -1,0 +1,138 @@
+"""The first screen of `grid top`, with the grid's jobs and machines."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from textual.app import ComposeResult
+from textual.binding import Binding
+from textual.containers import Horizontal
+from textual.widgets import Static
+
+from cli.commands.status import Rate
+from cli.display import links, overview
+from cli.display.text import Line, short
+from cli.top.details import JobPage, MachinePage
+from cli.top.history import ALL, History
+from cli.top.page import JOB_KEYS, NEXT_KEY, Page
+from cli.top.rows import JOBS, JOBS_MAX, MachineRows
+from cli.top.widgets import Graph, Pane, Table, as_text
+from cli.ui.readers import GridReader, Snapshot
+from grid.ipc.answers.jobs import JobRow
+from grid.ipc.answers.status import Status
+from grid.ipc.control_client import Client
+
+FRAME_LINES: Final = 3
+"""The headline, the line about the row under the cursor, and the footer."""
+TITLE_LINES: Final = 2
+GRAPH_LINES_LEAST: Final = 6
+TALL: Final = 40
+"""A screen with this many lines shows the graph and the events, however long the tables are."""
+
+
+class Overview(Page):
+    """The tables of jobs and machines, and below them the load and the events if there is room."""
+
+    BINDINGS = [
+        NEXT_KEY,
+        ("space", "mark", "mark"),
+        *JOB_KEYS,
+        ("p", "pause", "pause"),
+        ("p", "resume", "resume"),
+        Binding("escape", "clear"),
+    ]
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._reader = GridReader(JOBS_MAX)
+        self._snapshot = Snapshot(Status("", ""), {}, paused=False)
+        self._history, self._rate = History(), Rate()
+        self._jobs, self._machines = Table("jobs"), Table("machines")
+        self._current = Static(id="current")
+
+    def parts(self) -> ComposeResult:
+        yield self._jobs
+        yield self._machines
+        yield Horizontal(Graph(self._history, ALL), Pane(id="events", can_focus=False))
+        yield self._current
+
+    def expire(self) -> None:
+        self._reader.expire()
+
+    def read(self, client: Client) -> tuple[Snapshot, list[JobRow], Line]:
+        snapshot = self._reader.snapshot(client)
+        status = snapshot.status
+        rate = self._rate.update(status, time.monotonic())
+        headline = overview.headline(status.peers, status.jobs, rate)
+        if status.alone:
+            headline = [(links.alone_warning(status.alone), "red")]
+        return snapshot, overview.by_urgency(status.jobs), headline
+
+    def show(self, found: tuple[Snapshot, list[JobRow], Line]) -> Line:
+        was_paused = self._snapshot.paused
+        self._snapshot, jobs, headline = found
+        status = self._snapshot.status
+        self._history.add(self._snapshot.loads)
+        self._jobs.show(jobs, JOBS)
+        machines = sorted(status.peers, key=lambda peer: peer.state == "alive" or bool(peer.left))
+        self._machines.show(machines, MachineRows(self._snapshot, self._history).columns())
+        news = [overview.news_line(item.at_s, item.text) for item in reversed(status.news)]
+        self.query_one(Pane).show(news)
+        self.query_one(Graph).refresh()
+        self.on_resize()
+        if was_paused != self._snapshot.paused:
+            self.refresh_bindings()
+        return headline
+
+    def on_resize(self) -> None:
+        """Give each table up to half of the lines, and more if the other one needs fewer."""
+        status, room = self._snapshot.status, self.size.height - FRAME_LINES
+        jobs, machines = len(status.jobs) + TITLE_LINES, len(status.peers) + TITLE_LINES
+        graph = max(room - jobs - machines, room // 5 if self.size.height >= TALL else 0)
+        below = self.query_one(Horizontal)
+        below.display, below.styles.height = graph >= GRAPH_LINES_LEAST, graph
+        room -= graph if below.display else 0
+        self._machines.styles.height = max(min(machines, max(room // 2, room - jobs)), 0)
+
+    def on_table_moved(self) -> None:
+        """Describe the row under the cursor in a line of its own, since its cells may be cut."""
+        text = ""
+        if self._machines.has_focus and (machine := self._machines.current):
+            text = self._machines.columns.words(machine)
+        elif job := self._jobs.current:
+            text = overview.joined(
+                job.wait_reason or "", f"{overview.job_label(job)} ({short(job.id)})"
+            )
+        self._current.update(as_text([[(text, "")]]), layout=False)
+
+    def on_table_opened(self) -> None:
+        if self._jobs.has_focus:
+            self.app.push_screen(JobPage(self._jobs.current))
+        elif machine := self._machines.current:
+            self.app.push_screen(MachinePage(machine, lambda: self._snapshot, self._history))
+
+    def chosen_jobs(self) -> list[JobRow]:
+        marked = [job for job in self._jobs.rows if job.id in self._jobs.marked]
+        return marked or [*filter(None, [self._jobs.current])]
+
+    def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
+        """Tell Textual which keys apply now. The footer shows only those."""
+        if action in ("pause", "resume"):
+            return self._snapshot.paused == (action == "resume")
+        return self.focused is self._jobs or action not in ("confirm", "mark")
+
+    def action_mark(self) -> None:
+        if job := self._jobs.current:
+            self._jobs.marked ^= {job.id}
+            self._jobs.action_move(1)
+
+    def action_clear(self) -> None:
+        self._jobs.marked.clear()
+        self._jobs.refresh()
+
+    def action_pause(self) -> None:
+        self.run_command("pause")
+
+    def action_resume(self) -> None:
+        self.run_command("resume")

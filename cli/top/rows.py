@@ -1,0 +1,157 @@
+"""Defines the columns of the tables in `grid top`, in the words of `grid status`.
+
+A grid may have 10,000 jobs, so cells are made only for the rows on the screen. Sorting and
+filtering use the rows' own values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+from cli.commands.watching.tasks import task_cells, task_summary
+from cli.display import offers, overview
+from cli.display.overview import WIDE, Cells
+from cli.display.text import fit, short
+from cli.records import TaskRun
+from cli.top.history import History
+from cli.ui.readers import Snapshot
+from grid.ipc.answers.jobs import JobRow
+from grid.ipc.answers.machines import Machine
+from grid.ipc.phrases import format_size
+
+JOBS_MAX: Final = 10_000
+"""The most jobs that the view lists."""
+HISTORY_SHARE: Final = 10
+"""A machine's graph takes one of this many columns of the screen."""
+
+
+class Columns(NamedTuple):
+    """The way in which a table shows, searches and sorts one kind of row."""
+
+    cells: Callable[[Any, int], Cells]
+    """Returns a row's cells for a screen of the given width."""
+    words: Callable[[Any], str]
+    """Returns the text in which the filter searches."""
+    sort_keys: dict[str, Callable[[Any], Any]]
+    """The columns that can be sorted, by their titles."""
+    identity: Callable[[Any], object] = attrgetter("id")
+    shorten: Callable[[list[Any]], list[Any]] = list
+    """Leaves out what the visible rows have in common."""
+
+
+def _job_cells(job: JobRow, width: int) -> Cells:
+    cells = overview.job_cells(job, short(job.id), width)
+    return overview.without(cells, ("id", "", "submitted") if width < WIDE else ())
+
+
+def _job_words(job: JobRow) -> str:
+    names = job.name, job.arguments, job.id[:8], job.owner_label, *(job.machines or ())
+    return " ".join(filter(None, (*names, overview.state_word(job), job.state)))
+
+
+JOBS: Final = Columns(
+    _job_cells,
+    _job_words,
+    {
+        "job": attrgetter("name"),
+        "state": overview.state_word,
+        "done": lambda job: -job.done / (job.total or 1),
+        "by": lambda job: job.owner_label or "",
+        "submitted": lambda job: -job.submitted_s,
+    },
+    shorten=overview.telling_arguments,
+)
+
+
+def _task_cells(task: TaskRun, width: int) -> Cells:
+    cells = task_cells(task, width)
+    cells["call"] = fit(str(cells["call"]), width // 5)
+    cells["error"] = task_summary(task.error)
+    return overview.without(cells, ["memory"] if width < WIDE else ())
+
+
+TASKS: Final = Columns(
+    _task_cells,
+    lambda task: f"{task.state} {task.machine} {task.function}{task.arguments} {task.error}",
+    {
+        "task": attrgetter("key"),
+        "machine": attrgetter("machine"),
+        "time": lambda task: -task.seconds,
+    },
+    attrgetter("key", "peer", "state"),
+)
+
+
+class MachineRows:
+    """The machines' cells for one snapshot."""
+
+    def __init__(self, snapshot: Snapshot, history: History) -> None:
+        self._snapshot, self._history = snapshot, history
+        status = snapshot.status
+        self._running = [job for job in status.jobs if job.state == "running"]
+        self._job_names = {job.id: job.name for job in self._running}
+        self._has_gpus = any(peer.gpus for peer in status.peers)
+
+    def columns(self) -> Columns:
+        keys = {title: partial(self._largest_first, title) for title in _FIGURES}
+        return Columns(self._cells, self.words, {"machine": attrgetter("name"), **keys})
+
+    def words(self, peer: Machine) -> str:
+        """Describe a machine in one line, with the whole reason why it is idle or gone."""
+        note = overview.whole_note(peer, self._running)
+        tags = " ".join(peer.tags or ())
+        return overview.joined(peer.name, note, self._work(peer), overview.owner_of(peer), tags)
+
+    def _work(self, peer: Machine) -> str:
+        load = self._snapshot.loads.get(peer.id)
+        parts = []
+        for verb, jobs in ("runs", load.runs if load else ()), ("leads", peer.leads):
+            if names := {self._job_names[job] for job in jobs if job in self._job_names}:
+                parts.append(f"{verb} {', '.join(sorted(names))}")
+        return overview.joined(*parts)
+
+    def _figures(self, peer: Machine) -> dict[str, float]:
+        """Return the figures that a machine has reported, by the titles of their columns."""
+        load = self._snapshot.loads.get(peer.id)
+        if load is None or peer.state == "gone":
+            return {}
+        found = {
+            "memory": load.memory_used / (load.memory_total or 1),
+            "traffic/s": load.sent_bytes_per_s + load.received_bytes_per_s,
+        }
+        if load.grid_cpu is not None:
+            found |= {"grid": load.grid_cpu, "owner": max(load.cpu - load.grid_cpu, 0)}
+        if load.disk_free is not None:
+            found["free disk"] = load.disk_free
+        return found
+
+    def _largest_first(self, title: str, peer: Machine) -> float:
+        return -self._figures(peer).get(title, -1)
+
+    def _cells(self, peer: Machine, width: int) -> Cells:
+        is_this = peer.id == self._snapshot.status.me
+        name = fit(peer.name or short(peer.id), width // 6) + (" (this)" if is_this else "")
+        cells: Cells = {"machine": name, "cores": overview.cores_of(peer)}
+        figures = self._figures(peer)
+        for title, show in _FIGURES.items():
+            cells[title] = show(figures[title]) if title in figures else ""
+        if self._has_gpus:
+            cells["gpus"] = offers.gpus(peer, models=False)
+        (graph,) = self._history.graph(peer.id, width // HISTORY_SHARE)
+        cells["load"] = "".join(text for text, _ in graph), "cyan"
+        note, style = overview.remark(peer, self._running)
+        cells["doing"] = overview.joined(note, self._work(peer)), style
+        return overview.without(cells, ("free disk", "traffic/s") if width < WIDE else ())
+
+
+_PERCENT: Final = "{:4.0%}".format
+_FIGURES: Final[dict[str, Callable[[float], str]]] = {
+    "grid": _PERCENT,
+    "owner": _PERCENT,
+    "memory": _PERCENT,
+    "free disk": format_size,
+    "traffic/s": format_size,
+}

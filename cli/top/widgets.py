@@ -1,0 +1,238 @@
+"""The widgets of `grid top`. They take styled lines, so no text is ever read as markup."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from rich.text import Text
+from textual import events
+from textual.app import ComposeResult
+from textual.binding import Binding
+from textual.containers import VerticalScroll
+from textual.content import Content
+from textual.message import Message
+from textual.widget import Widget
+from textual.widgets import Static
+
+from cli.display.overview import table_of
+from cli.display.text import Line, cell_len, clean, set_cell_size, unfolded
+from cli.top.history import LEGEND, History
+from cli.top.rows import Columns
+
+WHEEL_ROWS: Final = 3
+
+
+def as_text(lines: Iterable[Line]) -> Text:
+    """Convert styled lines, without any control characters that they hold."""
+    return Text("\n").join(
+        Text.assemble(*[(clean(text), style.replace("title", "bold")) for text, style in line])
+        for line in unfolded(lines)
+    )
+
+
+class Footer(Widget):
+    """The keys that apply now. Textual's footer takes 50 ms to rebuild at each change of focus."""
+
+    auto_links = False  # type: ignore[assignment]
+
+    def on_mount(self) -> None:
+        self.screen.bindings_updated_signal.subscribe(self, lambda _: self.refresh())
+
+    def render(self) -> Text:
+        line = Text()
+        for _, binding, *_ in self.screen.active_bindings.values():
+            if binding.show:
+                key = Text.assemble((binding.key_display or binding.key, "bold blue"))
+                key.append(f" {binding.description} ")
+                line += key.on(click=f"app.simulate_key({binding.key!r})")
+        return line
+
+
+class Pane(VerticalScroll):
+    """Lines that wrap and scroll, below a title."""
+
+    def compose(self) -> ComposeResult:
+        self.border_title = f" {self.id} "
+        yield Static()
+
+    def show(self, lines: Iterable[Line], follow: bool = False) -> None:
+        """Replace the lines. With `follow`, stay at their end unless the user has scrolled up."""
+        if follow and self.is_vertical_scroll_end:
+            self.scroll_end(animate=False)
+        self.query_one(Static).update(as_text(lines))
+
+
+class Graph(Widget):
+    """The processor load of one machine, or of all."""
+
+    BORDER_TITLE = LEGEND
+
+    def __init__(self, history: History, peer: str) -> None:
+        super().__init__()
+        self._history, self._peer = history, peer
+
+    def render(self) -> Text:
+        return as_text(self._history.graph(self._peer, *self.size))
+
+
+class Table(Widget, can_focus=True):
+    """A table with a cursor, which formats only its visible rows.
+
+    Textual's `DataTable` measures every cell, which is too slow for thousands of changing rows.
+    """
+
+    BINDINGS = [
+        ("enter", "open", "open"),
+        ("s", "next_sort", "sort"),
+        Binding("slash", "move(0)", "filter", key_display="/"),  # `on_key` does the work.
+        Binding("S", "reverse"),
+        Binding("up,k", "move(-1)"),
+        Binding("down,j", "move(1)"),
+        Binding("pageup", "page(-1)"),
+        Binding("pagedown", "page(1)"),
+        Binding("home,g", "page(-1_000_000)"),
+        Binding("end,G", "page(1_000_000)"),
+    ]
+
+    class Opened(Message):
+        """The user has opened the row under the cursor."""
+
+    class Moved(Message):
+        """Another row may be under the cursor."""
+
+    columns: Columns
+
+    def __init__(self, title: str) -> None:
+        super().__init__(id=title)
+        self._filter, self._is_typing = "", False
+        self.marked: set[object] = set()
+        self.rows: list[Any] = []
+        """The rows that match the filter, in the chosen order."""
+        self._all: Sequence[Any] | None = None
+        self._sort, self._is_reversed = "", False
+        self._cursor = self._top = 0
+        self._titles: Line = []
+
+    @property
+    def current(self) -> Any:
+        """The row under the cursor, or None."""
+        return self.rows[self._cursor] if self.rows else None
+
+    @property
+    def _room(self) -> int:
+        return max(self.size.height - 1, 1)
+
+    def show(self, rows: Sequence[Any], columns: Columns) -> None:
+        """Replace the rows. The cursor stays on its row, so that a key never hits another one."""
+        self._all, self.columns = rows, columns
+        self._select(self.current)
+
+    def _select(self, chosen: Any = None) -> None:
+        """Filter and sort the rows, and put the cursor on `chosen` or else on the first row."""
+        if self._all is None:
+            return
+        rows, identity = [*self._all], self.columns.identity
+        if text := self._filter.lower():
+            rows = [row for row in rows if text in self.columns.words(row).lower()]
+        if self._sort:
+            rows.sort(key=self.columns.sort_keys[self._sort])
+        self.rows = rows[::-1] if self._is_reversed else rows
+        if chosen is None:
+            self._cursor = 0
+        elif identity(chosen) in (identities := [*map(identity, self.rows)]):
+            self._cursor = identities.index(identity(chosen))
+        self.action_move(0)
+
+    def action_move(self, rows: int) -> None:
+        self._cursor = max(min(self._cursor + rows, len(self.rows) - 1), 0)
+        title = f"{self.id} {self._cursor + bool(self.rows):,}/{len(self.rows):,}"
+        if self._sort:
+            title += f", sorted by {self._sort!r}"
+        if self._is_typing:
+            title += f", filter: {self._filter}_ (enter keeps it, esc clears it)"
+        elif self._filter:
+            title += f", matching {self._filter!r}"
+        self.border_title = Content(f" {clean(title)} ")
+        self.post_message(self.Moved())
+        self.refresh()
+
+    def action_page(self, pages: int) -> None:
+        self.action_move(pages * self._room)
+
+    def action_next_sort(self) -> None:
+        if self.rows:
+            titles = ["", *self.columns.sort_keys, ""]
+            self._sort_by(titles[titles.index(self._sort) + 1])
+
+    def action_reverse(self) -> None:
+        self._sort_by(self._sort)
+
+    def _sort_by(self, title: str) -> None:
+        self._is_reversed = title == self._sort and not self._is_reversed
+        self._sort = title
+        self._select()
+
+    def action_open(self) -> None:
+        if self.rows:
+            self.post_message(self.Opened())
+
+    def on_key(self, event: events.Key) -> None:
+        """Edit the filter. An input field would lose the keys that arrive before its focus."""
+        chosen = self.current
+        if event.key == "escape" and (self._is_typing or self._filter):
+            self._filter, self._is_typing = "", False
+        elif event.key == ("enter" if self._is_typing else "slash"):
+            self._is_typing = not self._is_typing
+        elif self._is_typing and event.key == "backspace":
+            self._filter = self._filter[:-1]
+        elif self._is_typing and event.is_printable:
+            self._filter, chosen = f"{self._filter}{event.character}", None
+        else:
+            return
+        event.stop()
+        self._select(chosen)
+
+    def on_paste(self, event: events.Paste) -> None:
+        self._filter += event.text.strip()
+        self._select()
+
+    def on_focus(self) -> None:
+        self.action_move(0)
+
+    def on_mouse_scroll_down(self) -> None:
+        self.action_move(WHEEL_ROWS)
+
+    def on_mouse_scroll_up(self) -> None:
+        self.action_move(-WHEEL_ROWS)
+
+    def on_click(self, event: events.Click) -> None:
+        """Sort by a title or move to a row. A double click opens the row."""
+        row = event.y - 2  # The border and the titles come first.
+        if row == -1:
+            left = 1
+            for text, _ in self._titles:
+                if 0 <= event.x - left < cell_len(text) and text.strip() in self.columns.sort_keys:
+                    self._sort_by(text.strip())
+                left += cell_len(text)
+        elif 0 <= row < len(self.rows) - self._top:
+            self.action_move(self._top + row - self._cursor)
+            if event.chain == 2:
+                self.action_open()
+
+    def render(self) -> Text:
+        if not self.rows:
+            return Text("" if self._all is None else " none", "dim")
+        width, room = self.size.width, self._room
+        top = min(self._top, self._cursor, len(self.rows) - room)
+        self._top = max(top, self._cursor - room + 1, 0)
+        shown = self.rows[self._top : self._top + room]
+        cells = [self.columns.cells(row, width) for row in self.columns.shorten(shown)]
+        self._titles, *body = table_of(cells, width - 1)
+        lines = [[(" ", ""), *self._titles]]
+        for row, line in zip(shown, body, strict=True):
+            line.insert(0, ("*" if self.columns.identity(row) in self.marked else " ", "bold"))
+            if row is self.current and self.has_focus:
+                line = [(set_cell_size("".join(text for text, _ in line), width), "reverse")]
+            lines.append(line)
+        return as_text(lines)

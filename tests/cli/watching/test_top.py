@@ -1,0 +1,128 @@
+"""Drives `grid top` with keys and the mouse in a terminal, on a made-up grid and on real peers."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.cli.watching import simulated_top
+from tests.cli.watching.terminal_window import DOWN, END, ENTER, ESCAPE, TAB, Window
+from tests.e2e.gates import GATE, Gate
+from tests.e2e.grids import Grid
+from tests.program import PROGRAM
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def view():
+    with Window(simulated_top.command(8, 30)) as window:
+        window.see("ws7")
+        yield window
+        assert window.quit() == 0
+
+
+def test_urgent_jobs_and_all_machines_fit_a_small_screen(view):
+    view.see(
+        r"failed.*\n.*stuck +ada +no machine has a GPU\n.*1m 30s left.*\n.*#1.*\n.*#2.*\n.*seed 29"
+    )
+    view.see(r"ws0 \(this\) +4/8 +50% +25% +12% +▆+ +runs fit.py\n ws1 +4/8 {14,}50%")
+    view.see("enter open .* q quit")
+    view.resize(160, 50)
+    view.see(r"seed 9 (.*\n)+.*64.0 GiB +2.0 KiB(.*\n)+.*processor load")
+    view.resize(12, 3)
+    view.press(END)
+    view.resize(80, 24)
+    view.see("jobs 30/30")
+
+
+def test_keys_sort_filter_and_open(view):
+    view.press("/Queuedd\x7f", "jobs 1/2, filter: Queued_")
+    view.press(ENTER + DOWN, "jobs 2/2")
+    view.press(ESCAPE, "jobs 5/30")
+    view.press("/[/nothing]", r"jobs 0/0, filter: \[/nothing]")
+    view.press(ESCAPE, "jobs 1/30")
+    view.press(TAB + "sS", r"sorted by 'machine'.*\n.*\n ws7")
+    view.press(ENTER, r"runs +fit.py \(00000002\) on 4 slots")
+    view.press(ESCAPE, "machines 1/8")
+
+
+def test_mouse_sorts_selects_and_scrolls(view):
+    view.click("memory", r"sorted by 'memory'.*\n.*\n ws1")
+    view.click("queued #2", "jobs 5/30")
+    view.press("\x1b[<65;5;5M", "jobs 8/30")
+    view.click("c cancel", "Cancel fit.py")
+    view.click("n no", "enter open")
+
+
+def test_only_a_confirmed_action_runs_and_only_on_the_chosen_jobs(view):
+    view.press("r", r"Retry \[b]é\[/x]")
+    view.press("n", "enter open")
+    view.press("jjj  c", "Cancel fit.py")
+    view.press("y", "cancel 00000003 00000004")
+    assert b"retry -d" not in view.written
+
+
+def test_names_stay_text_without_colours_in_an_ascii_locale():
+    with Window(simulated_top.command(8, 30), NO_COLOR="1", LC_ALL="C") as view:
+        view.see(r"\[b]\?\[/x](.*\n)+.*q quit")
+        cells = [cell for line in view.screen.buffer.values() for cell in line.values()]
+        assert {colour for cell in cells for colour in (cell.fg, cell.bg)} == {"default"}
+        assert view.screen.buffer[3][5].reverse
+        assert view.written.isascii()
+        assert b"title" not in view.written
+
+
+def test_no_other_command_imports_textual():
+    program = "import sys, cli.commands as c; [each.load() for each in c.COMMANDS.values()]"
+    subprocess.run(
+        [sys.executable, "-c", f"{program}; sys.exit('textual' in sys.modules)"], check=True
+    )
+
+
+FAILING = """
+import grid
+def parse(n):
+    if n == 2:
+        raise ValueError("no column [b]")
+print(list(grid.map(parse, range(4))))
+"""
+
+
+@pytest.mark.clocks("failures")
+def test_a_lab_is_run_from_the_view(tmp_path):
+    with Grid(tmp_path) as grid:
+        desk = grid.home("desk").start()
+        attic, _ = (grid.home(name).start(desk.invite) for name in ("attic", "cellar"))
+        assert desk.job(FAILING, "--name", "parse").status == 1
+        assert re.search(r"parse .* failed(.*\n)+attic .*%", desk("top").out)
+        with Window([*PROGRAM, "top"], desk.environment()) as view:
+            view.see("parse .* failed")
+            view.press(ENTER, r"0:2 +failed .* ValueError: no column \[b]")
+            view.press(ENTER, r"task 0:2 on (.*\n)+.*raise ValueError")
+            view.press(ESCAPE, "r retry")
+            view.press(ESCAPE, "jobs 1/1")
+            view.press("r", "Retry parse")
+            view.press("y", "parse .* failed.*\n parse .* failed")
+
+            gate = Gate(tmp_path / "gate")
+            job = desk.detached(GATE + "gate(1); print('half', 'way'); gate(2)", *gate.options)
+            view.see("job.py .* running")
+            view.press(END + ENTER, "job.py .* is running")
+            gate.open(1)
+            view.see("half way")
+            view.press("c", "Cancel job.py")
+            view.press("y", "is cancelled")
+            assert desk.show(job)["state"] == "cancelled"
+            view.press(ESCAPE, "p pause")
+
+            view.press("p", "p resume")
+            view.press("p", "p pause")
+            attic.kill()
+            view.see("attic .*(gone|does not answer)")
+            desk.stop()
+            view.see("not up to date: .*peer isn't running")
+            desk.start()
+            view.see(r"\A\d machines? ")
+            assert view.quit() == 0
