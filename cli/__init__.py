@@ -10,7 +10,7 @@ daemon that `grid join` runs on each machine, and they print the answer.
 - `peer_process/` starts peers and prepares their data folders.
 - `trace/` reads the traces of jobs, and `ui/` is the page of `grid ui` with its server.
 - `parameters.py` reads plain command lines, and `application.py` gives all others to typer.
-- `options.py` declares shared options.
+- `options.py` declares shared options, and `selection.py` selects the jobs of a command.
 - `records.py` declares the keys of `--json` that are not part of the peer's answers. Those answers
   are declared in `grid.ipc.answers`.
 - `errors.py` maps errors to exit statuses, and `interrupts.py` handles signals.

@@ -65,6 +65,16 @@ JOB = argument(metavar="JOB", help=JOB_HELP, autocompletion=complete_job)
 _LAST_HELP = f"{JOB_HELP.rstrip('.')}, or the grid's newest job if this machine submitted none."
 LAST_JOB = argument(default="last", metavar="JOB", help=_LAST_HELP, autocompletion=complete_job)
 """A job argument for commands in which it is optional and defaults to "last"."""
+_JOBS_HELP = f"{JOB_HELP} A pattern, such as 'fit-*', selects all of your jobs whose names match."
+JOBS = argument(metavar="[JOB...]", help=_JOBS_HELP, autocompletion=complete_job)
+"""With `ALL` and `STATE`, this is the command line that `cli.selection` reads."""
+LAST_JOBS = argument(**JOBS.settings, show_default="last")
+ALL = option("--all", "--mine", help="Select all of your jobs, or all of yours with these names.")
+STATE = option(
+    metavar="STATE",
+    help="Like --all, but only pending, running, finished, failed, cancelled or removed jobs. "
+    "Repeatable.",
+)
 
 
 def open_client() -> tuple[Home, Client]:
@@ -115,6 +125,13 @@ def job_rows(rows: Iterable[dict[str, Any]]) -> list[JobRow]:
     return [typed(JobRow, row | {"name": row["name"][:NAME_CHARS_MAX]}) for row in rows]
 
 
+def listed_jobs(client: Client) -> list[dict[str, Any]]:
+    """Return the rows of `grid jobs` as they arrived, newest first."""
+    stream = client.stream("jobs", older=True)
+    older = [row for _, batch, _ in stream for row in batch["jobs"]]
+    return sorted(stream.result + older, key=lambda row: -row["submitted_s"])
+
+
 def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> str:
     """Return the full id of the job that `text` names: a name, a prefix of an id, or "last".
 
@@ -130,11 +147,11 @@ def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> 
 
 
 @contextlib.contextmanager
-def open_job(text: str, *, own: bool = False) -> Iterator[tuple[Home, Client, str]]:
+def open_job(text: str) -> Iterator[tuple[Home, Client, str]]:
     """Yield the home, a connection to the peer, and the id of a job (see `resolve_job`)."""
     home, client = open_client()
     with client:
-        yield home, client, resolve_job(home, client, text, own=own)
+        yield home, client, resolve_job(home, client, text)
 
 
 def _job_of_grid(jobs: Sequence[JobRow]) -> str:

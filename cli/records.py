@@ -24,7 +24,9 @@ class Failed(Struct):
     """The object of any command that has failed."""
 
     error: Problem | UnsetType = UNSET
-    """The command failed. The object then has no other keys than `schema` and `error`."""
+    """The command failed. The object then has only `schema`, `error` and, if the command failed
+    for one of many jobs, `job`.
+    """
 
 
 # ---- machines ----
@@ -153,7 +155,7 @@ class JobList(Struct):
     """The object of `grid jobs`."""
 
     jobs: list[JobRow]
-    """All known jobs, the newest first."""
+    """All known jobs or the selected ones, the newest first."""
     unreadable: list[UnreadableItem]
     """[Stored data that this machine can't read](home.md)."""
 
@@ -194,6 +196,8 @@ class Output(Struct):
     """Only for `grid result`: the job's output files."""
     stdout: str
     """Only for `grid result`: the script's output, encoded like `text` in `grid logs`."""
+    folder: str | UnsetType = UNSET
+    """Only for `grid result -o` with many jobs: this job's folder."""
 
 
 class Refusal(Problem):

@@ -9,49 +9,47 @@ from __future__ import annotations
 from cli.display.console import console
 from cli.display.text import clean, short
 from cli.errors import FAILED, Exit
-from cli.options import JOB_HELP, JSON, open_client, resolve_job
-from cli.parameters import argument
+from cli.options import ALL, JOBS, JSON, STATE
+from cli.parameters import Repeated
 from cli.records import Refusal, Removals
+from cli.selection import select
 from grid.ipc.answers.jobs import Forgotten
-from grid.ipc.control_client import ConnectionLost, ControlError, typed
+from grid.ipc.control_client import ControlError, typed
 from grid.ipc.phrases import series
 
 
 def forget(
-    jobs: list[str] = argument(metavar="JOB...", help=JOB_HELP),
+    words: Repeated = JOBS,
+    every: bool = ALL,
+    state: Repeated = STATE,
     json: bool = JSON,
 ) -> None:
     """Remove your ended jobs, with their output and files, from all machines."""
-    home, client = open_client()
     done, refused = [], []
-    with client:
-        # All names are looked up first, so that a typing error removes nothing.
-        for job in dict.fromkeys([resolve_job(home, client, text, own=True) for text in jobs]):
-            try:
-                done.append(client.call("forget", job=job))
-            except ControlError as error:
-                if len(jobs) == 1 or isinstance(error, ConnectionLost):
-                    raise
-                refused.append(Refusal(error.code, error.message, error.hint, job))
-                if not json:
-                    console.fail(error)
-            else:
-                if not json:
-                    _report(typed(Forgotten, done[-1]))
+
+    def forget_one(job: str) -> int:
+        done.append(selection.client.call("forget", job=job))
+        result = typed(Forgotten, done[-1])
+        if not json:
+            _report(result, selection.label(job))
+        return FAILED if result.kept_on and not result.removed_from else 0
+
+    def refuse(job: str, error: ControlError) -> None:
+        refused.append(Refusal(error.code, error.message, error.hint, job))
+
+    with select("forget", words, every, state) as selection:
+        selection.each(forget_one, refuse if json else None)
     if json:
         console.record(Removals(done, refused))
-    if refused or any(
-        each.kept_on and not each.removed_from for each in typed(list[Forgotten], done)
-    ):
-        raise Exit(FAILED)
+    raise Exit(selection.status)
 
 
-def _report(result: Forgotten) -> None:
+def _report(result: Forgotten, label: str) -> None:
     job = short(result.job)
     if names := [clean(machine.name) for machine in result.removed_from]:
-        console.say(f"job {job} is removed from {series(names)}")
+        console.say(f"{label} is removed from {series(names)}")
     elif not result.kept_on:
-        console.say(f"job {job} has already been removed")
+        console.say(f"{label} has already been removed")
     for step in result.waiting:
         console.warn(f"{clean(step.name)} ({short(step.id)}) needed job {job}, and now fails")
     for machine in result.kept_on:

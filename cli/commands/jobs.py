@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 import time
+from contextlib import suppress
 
 from msgspec import UNSET
 
@@ -24,23 +25,26 @@ from cli.display.text import (
     wrap_line,
 )
 from cli.display.verify import checks_of, name_in
-from cli.errors import FAILED, Exit
+from cli.errors import Exit
 from cli.options import (
+    ALL,
     JOB_HELP,
+    JOBS,
     JSON,
     LAST_JOB,
+    STATE,
     complete_job,
     job_rows,
+    listed_jobs,
     open_client,
     open_job,
     resolve_job,
 )
-from cli.parameters import argument, option
+from cli.parameters import Repeated, argument, option
 from cli.records import Findings, JobList, JobState, NotableTasks, OfJob, UnreadableItem
 from grid.ipc.answers.jobs import Cancelled, Description, Explanation, Started
-from grid.ipc.control_client import Client, ConnectionLost, ControlError, typed
+from grid.ipc.control_client import Client, ControlError, plain, typed
 from grid.ipc.phrases import format_size
-from grid.replication import aside
 
 UNREADABLE_SHOWN_MAX = 5
 """`grid jobs` warns about stored data that this machine can't read. It shows at most this many
@@ -55,17 +59,30 @@ then use the parts at hand.
 RECOVERED = "yes: the job continued although most machines with a copy of it were gone"
 
 
-def jobs(json: bool = JSON) -> None:
-    """List the grid's jobs, with unfinished jobs first and then the newest."""
-    home, client = open_client()
-    with client:
-        stream = client.stream("jobs", older=True)
-        older = [row for _, batch, _ in stream for row in batch["jobs"]]
-    rows = [*stream.result, *older]
+def jobs(
+    words: Repeated = JOBS,
+    every: bool = ALL,
+    state: Repeated = STATE,
+    json: bool = JSON,
+) -> None:
+    """List the grid's jobs or the selected ones, with unfinished jobs first and then the newest."""
+    from grid.replication import aside
+
+    if words or every or state:
+        from cli.selection import STATES, select
+
+        with select("jobs", words, every, state) as selection:
+            home, chosen, known = selection.home, set(selection.jobs), selection.rows.values()
+        rows = plain([row for row in reversed(known) if row.id in chosen])
+        selection.mention_namesakes(known, STATES, "not shown")
+        if not (chosen or json):
+            return
+    else:
+        home, client = open_client()
+        with client:
+            rows = listed_jobs(client)
     unreadable = aside.unreadable(home.path)
     if json:
-        if older:
-            rows.sort(key=lambda row: -row["submitted_s"])
         console.record(JobList(rows, [UnreadableItem(*item) for item in unreadable]))
         return
     found = in_order(job_rows(rows))
@@ -208,31 +225,33 @@ def _finished_tasks(job: Description) -> Lines:
 
 
 def cancel(
-    job: list[str] = argument(metavar="JOB...", help=JOB_HELP, autocompletion=complete_job),
+    words: Repeated = JOBS,
+    every: bool = ALL,
+    state: Repeated = STATE,
     force: bool = option(help="Cancel another owner's job (needs the admin role)."),
     json: bool = JSON,
 ) -> None:
     """Cancel jobs, from any machine of the grid. With --json, each job gets one line."""
-    home, client = open_client()
-    status = 0
-    with client:
-        # The later jobs go first, or they would start in the slots of the earlier ones.
-        for text in reversed(job):
-            try:
-                full = resolve_job(home, client, text, own=True)
-                found = client.call("cancel", job=full, force=force)
-            except ControlError as error:
-                # A workflow tool cancels all of its jobs at once, and one must not spare the rest.
-                if len(job) == 1 or isinstance(error, ConnectionLost):
-                    raise
-                console.fail(error)
-                status = FAILED
-                continue
-            if json:
-                console.record(OfJob(full), found)
-            else:
-                console.say(f"job {short(full)} is {typed(Cancelled, found).state}")
-    raise Exit(status)
+    from cli.selection import select
+
+    def cancel_one(job: str) -> None:
+        found = selection.client.call("cancel", job=job, force=force)
+        if json:
+            console.record(OfJob(job), found)
+        else:
+            console.say(f"{selection.label(job)} is {typed(Cancelled, found).state}")
+
+    with select("cancel", words, every, state) as selection:
+        # Queued and later jobs go first, or they would start in the slots of the others.
+        queued = {job for job, row in selection.rows.items() if row.state == "pending"}
+        selection.jobs.reverse()
+        selection.jobs.sort(key=lambda job: job not in queued)
+        selection.each(cancel_one)
+        if selection.names:
+            with suppress(ControlError):
+                rows = job_rows(selection.client.call("jobs"))
+                selection.mention_namesakes(rows, LIVE_STATES, "still queued or running")
+    raise Exit(selection.status)
 
 
 def start(

@@ -7,38 +7,45 @@ The commands get their data from this machine's peer. `grid submit` and `grid sq
 from __future__ import annotations
 
 import os
+import re
 import signal
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+from msgspec import UNSET, UnsetType
 
 from cli.display.console import console
 from cli.display.text import Line, Lines, clean, files_line, short
 from cli.display.verify import checks_of, name_in
-from cli.errors import DETACHED, TIMED_OUT, WRONG_USE, Exit, Failure, status_of_outcome
+from cli.errors import DETACHED, TIMED_OUT, Exit, Failure, UsageError, status_of_outcome
 from cli.options import (
+    ALL,
     JSON,
     LAST_JOB,
+    LAST_JOBS,
     OVERWRITE,
+    STATE,
+    listed_jobs,
     open_job,
     parse_task,
 )
-from cli.parameters import option
+from cli.parameters import Repeated, option
 from cli.records import LogPiece, NamedFile, OfJob, Output
 from cli.submitting import in_place_hint
-from cli.submitting.reruns import offer
 from grid.ipc import patterns
 from grid.ipc.answers.following import Ending, Logs, Piece, Result
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, ConnectionLost, ControlError, Stream, typed
 from grid.ipc.phrases import format_duration, plural
-from grid.peer.home import parse_duration
+from grid.peer.home import Home, parse_duration
 from grid.platform import nfs
 
 if TYPE_CHECKING:
+    from cli.selection import Selection
     from cli.staging import Staging
 
 STDERR_LINES = 8
@@ -46,6 +53,8 @@ STDERR_LINES = 8
 STDERR_BYTES_MAX = 4096
 STAGES_MAX = 5
 """The failed tasks of at most this many stages are counted. The latest stages are chosen."""
+FOLDER_NAME_CHARS_MAX = 60
+"""A job's folder has at most this much of the job's name, so that it fits into 255 bytes."""
 
 
 def logs(
@@ -63,8 +72,7 @@ def logs(
         outcome = typed(Logs, _watch(client, full, ask)).outcome
         if outcome and not json and (follow or outcome.state == "failed"):
             report_end(client, full, outcome)
-            if status_of_outcome(outcome):
-                offer(home, client, full)
+            _offer_rerun(home, client, full, outcome)
 
 
 def _watch(
@@ -124,39 +132,64 @@ def _log(name: str, offset: int, body: bytes, text: bytearray | None) -> None:
 
 
 def wait(
-    job: str = LAST_JOB,
+    words: Repeated = LAST_JOBS,
+    every: bool = ALL,
+    state: Repeated = STATE,
     timeout: str | None = option(metavar="TIME", help="Give up after this long (exit status 124)."),
     json: bool = JSON,
 ) -> None:
-    """Wait until a job ends, and exit with its script's exit status."""
+    """Wait until jobs end, and exit with the status of the first one that has not succeeded."""
+    from cli.selection import LIVE, select
+
     deadline = time.monotonic() + parse_duration(timeout) if timeout else None
-    with open_job(job) as (home, client, full):
+
+    @cache
+    def states_at_deadline() -> dict[str, str]:
+        return {row["id"]: row["state"] for row in listed_jobs(selection.client)}
+
+    def wait_for(full: str) -> int:
+        client = selection.client
 
         def ask() -> Stream:
             left_s = None if deadline is None else max(deadline - time.monotonic(), 0.0)
             return client.stream("wait", job=full, timeout_s=left_s)
 
         answer = _watch(client, full, ask)
+        if selection.is_many and answer["state"] in LIVE:
+            # An earlier job may have used up the time, so that the peer didn't look at this one.
+            answer["state"] = states_at_deadline().get(full, "running")
+            if answer["state"] not in LIVE:
+                answer = client.call("wait", job=full)
         outcome = typed(Ending, answer)
-        if outcome.state in ("pending", "running"):
-            text = f"job {short(full)} is still {outcome.state} after {timeout}"
+        if outcome.state in LIVE:
+            text = f"{selection.label(full)} is still {outcome.state} after {timeout}"
             raise Failure(
                 "wait-timeout", text, f"continue with: grid wait {short(full)}", status=TIMED_OUT
             )
         see_files(client, full)
         if json:
             console.record(OfJob(full), answer)
+        elif selection.is_many:
+            report_end(client, full, outcome, label=selection.label(full))
         else:
             report_end(client, full, outcome, output=True)
-            if status_of_outcome(outcome):
-                offer(home, client, full)
-    raise Exit(status_of_outcome(outcome))
+            _offer_rerun(selection.home, client, full, outcome)
+        return status_of_outcome(outcome)
+
+    with select("wait", words, every, state) as selection:
+        selection.each(wait_for)
+    raise Exit(selection.status)
 
 
 def result(
-    job: str = LAST_JOB,
+    words: Repeated = LAST_JOBS,
+    every: bool = ALL,
+    state: Repeated = STATE,
     output: Path | None = option(
-        "--output", "-o", metavar="DIR", help="Download the job's files into DIR."
+        "--output",
+        "-o",
+        metavar="DIR",
+        help="Download the job's files into DIR, or those of many jobs into DIR/NAME-ID.",
     ),
     now: bool = option(
         "--now", help="With -o, don't wait: download a running job's files as they are now."
@@ -165,61 +198,81 @@ def result(
     json: bool = JSON,
 ) -> None:
     """Print a job's output, and download its files if -o is given."""
+    from cli.selection import select
+
     if now and output is None:
-        raise Failure(
-            "usage", "--now needs a folder for the files", "add: -o DIR", status=WRONG_USE
-        )
-    with open_job(job) as (home, client, full):
-        if now and output and _download_if_running(client, full, output):
-            return
-        staging = None
+        raise UsageError("--now needs a folder for the files", "add: -o DIR")
+    with select("result", words, every, state) as selection:
+        selection.each(partial(_result, selection, output, now, json))
+    raise Exit(selection.status)
+
+
+def folder_name(name: str, job: str) -> str:
+    """Return the name of a job's folder. It needs no quotes, is not hidden, and is no option."""
+    safe = re.sub(r"^\W|[^\w.=-]", "_", name[:FOLDER_NAME_CHARS_MAX])
+    return f"{safe}-{short(job)}"
+
+
+def _result(selection: Selection, output: Path | None, now: bool, json: bool, full: str) -> int:
+    """Carry out `grid result` for the job with the id `full`, and return its exit status."""
+    client = selection.client
+    folder: str | UnsetType = UNSET
+    if selection.is_many:
+        if not json:
+            console.say(f"{selection.label(full)}:", "bold")
         if output:
-            from cli.staging import Staging
+            output /= folder_name(client.ask(Description, "show", job=full).name, full)
+            folder = str(output)
+    if now and output and _download_if_running(client, full, output, folder):
+        return 0
+    staging = None
+    if output:
+        from cli.staging import Staging
 
-            staging = Staging(full, output)
+        staging = Staging(full, output)
 
-        def ask() -> Stream:
-            if staging:
-                staging.begin(client)
-            return client.stream("result", job=full, stdout=True)
+    def ask() -> Stream:
+        if staging:
+            staging.begin(client)
+        return client.stream("result", job=full, stdout=True)
 
-        text = bytearray() if json else None
-        try:
-            answer = _watch(client, full, ask, text, staging)
-        except Exit:
-            if staging:
-                staging.mention()
-            raise
-        see_files(client, full)
-        outcome = typed(Result, answer)
-        files, status = outcome.files, status_of_outcome(outcome)
-        if files or json or output:
-            # Imported here because it would take half the time of a job without files.
-            from cli.download import FileList, fetch
-        if text is not None:
-            named = [NamedFile(file.name, file.size) for file in FileList(client, full, files)]
-            stdout = text.decode("utf-8", "surrogateescape")
-            console.record(OfJob(full), answer, Output(named, stdout))
-        else:
-            if status or outcome.error:
-                report_end(client, full, outcome)
-            if files and output is None:
-                left = FileList(client, full, files)
-                console.say_line(
-                    files_line(
-                        left.names, left.size, hint=f". To download: grid result {short(full)} -o ."
-                    )
+    text = bytearray() if json else None
+    try:
+        answer = _watch(client, full, ask, text, staging)
+    except Exit:
+        if staging:
+            staging.mention()
+        raise
+    see_files(client, full)
+    outcome = typed(Result, answer)
+    files, status = outcome.files, status_of_outcome(outcome)
+    if files or json or output:
+        # Imported here because it would take half the time of a job without files.
+        from cli.download import FileList, fetch
+    if text is not None:
+        named = [NamedFile(file.name, file.size) for file in FileList(client, full, files)]
+        stdout = text.decode("utf-8", "surrogateescape")
+        console.record(OfJob(full), answer, Output(named, stdout, folder))
+    else:
+        if status or outcome.error:
+            report_end(client, full, outcome)
+        if files and output is None:
+            left = FileList(client, full, files)
+            console.say_line(
+                files_line(
+                    left.names, left.size, hint=f". To download: grid result {short(full)} -o ."
                 )
-        if output is not None:
-            fetch(client, full, files, output)
-            if not files:
-                console.note("The job left no files.")
-        if status and not json:
-            offer(home, client, full)
-    raise Exit(status)
+            )
+    if output is not None:
+        fetch(client, full, files, output)
+        if not files:
+            console.note("The job left no files.")
+    if not json:
+        _offer_rerun(selection.home, client, full, outcome)
+    return status
 
 
-def _download_if_running(client: Client, job: str, into: Path) -> bool:
+def _download_if_running(client: Client, job: str, into: Path, folder: str | UnsetType) -> bool:
     """Download a job's files as they are now. Return False instead if the job has ended."""
     from cli.download_now import fetch_now
 
@@ -228,14 +281,21 @@ def _download_if_running(client: Client, job: str, into: Path) -> bool:
         return False
     if shown.in_place:
         text = f"job {short(job)} works in place, so its files are in {clean(shown.in_place)}"
-        raise Failure("usage", text, "open them there", status=WRONG_USE)
+        raise UsageError(text, "open them there")
     named = [NamedFile(file.name, file.size) for file in fetch_now(client, job, into)]
     if console.json:
-        console.record(OfJob(job), Ending(shown.state, None, None, None), Output(named, ""))
+        console.record(OfJob(job), Ending(shown.state, None, None, None), Output(named, "", folder))
     return True
 
 
 # ---- reporting how a job ended ----
+
+
+def _offer_rerun(home: Home, client: Client, job: str, outcome: Ending) -> None:
+    if status_of_outcome(outcome):
+        from cli.submitting.reruns import offer
+
+        offer(home, client, job)
 
 
 def see_files(client: Client, job: str) -> None:
@@ -247,10 +307,13 @@ def see_files(client: Client, job: str) -> None:
                 nfs.refresh(shown.in_place, patterns.MARKER_PREFIX)
 
 
-def report_end(client: Client, job: str, outcome: Ending, *, output: bool = False) -> None:
+def report_end(
+    client: Client, job: str, outcome: Ending, *, output: bool = False, label: str = ""
+) -> None:
     """Print one line that says how the job ended and how many tasks it ran.
 
-    If `output` is true, also print the command that fetches the job's output and files.
+    If `output` is true, also print the command that fetches the job's output and files. A `label`
+    tells the job from others of its name.
     """
     shown = Description()
     # The reply to "show" only adds details, so the outcome is reported even if this request fails.
@@ -262,9 +325,11 @@ def report_end(client: Client, job: str, outcome: Ending, *, output: bool = Fals
             f"running on those. When they are back, type: grid wait {short(job)}"
         )
     if error := outcome.error:
+        if label:
+            error.message = f"{label}: {error.message}"
         console.fail(error)
         return
-    console.say_line(end_line(shown.name or f"job {short(job)}", outcome, shown))
+    console.say_line(end_line(label or shown.name or f"job {short(job)}", outcome, shown))
     if advice := in_place_hint.hint(client, shown):
         console.alert(advice)
     if output:

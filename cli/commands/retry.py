@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import os
+from collections import defaultdict
 from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
@@ -17,23 +18,24 @@ from cli.commands.submit import Job, detached
 from cli.display.console import console
 from cli.display.text import clean, short
 from cli.errors import DETACHED, Exit, UsageError, status_of_outcome
-from cli.options import LAST_JOB, job_rows, open_job
+from cli.options import ALL, LAST_JOBS, STATE, job_rows, listed_jobs
 from cli.parameters import Repeated, option
+from cli.selection import UNSUCCESSFUL, select
 from cli.submitting import folders, reruns
 from cli.submitting.steps import Wanted
 from cli.submitting.submit_options import environment
 from grid.ipc.answers.following import Ending
-from grid.ipc.answers.jobs import Description, JobBatch, Retryable
-from grid.ipc.control_client import Client, ControlError, plain, typed
+from grid.ipc.answers.jobs import Description, Retryable
+from grid.ipc.control_client import Client, ControlError, plain
 from grid.ipc.phrases import first_few
 from grid.peer.home import Home
-from grid.protocol.job import CANCELLED, FAILED, Step
-
-UNSUCCESSFUL = FAILED, CANCELLED
+from grid.protocol.job import CANCELLED, Step
 
 
 def retry(
-    job: str = LAST_JOB,
+    words: Repeated = LAST_JOBS,
+    every: bool = ALL,
+    state: Repeated = STATE,
     detach: bool = option("--detach", "-d", help="Return as soon as the jobs are queued."),
     env: Repeated = option(
         metavar="NAME[=VALUE]", help="Give a variable of --env again, since no value is kept."
@@ -47,9 +49,13 @@ def retry(
     The jobs run with the files that were sent with them.
     """
     given = environment(env or []) or {}
-    with open_job(job, own=True) as (home, client, full):
-        pipeline = _Pipeline(client, full)
-        doomed = pipeline.repairs()
+    retries: dict[str, list[str]] = defaultdict(list)
+
+    def repair(job: str) -> int:
+        if job not in pipeline.due:
+            return 0
+        pipeline.due.remove(job)
+        doomed = pipeline.repairs(job)
         variables = {each.id: _check(home, client, each) for each in doomed}
         needed = {name for names in variables.values() for name in names}
         if missing := sorted(needed - given.keys()):
@@ -61,8 +67,10 @@ def retry(
                 "a file that you edited while the job was still running counts as unchanged: "
                 "if there is one, submit the job again"
             )
-        jobs, status = [], 0
+        status = 0
         for old in doomed:
+            if selection.is_many:
+                console.say(f"{selection.label(old.id)}:", "bold")
             submission = {
                 "retry": old.id,
                 "env": {name: given[name] for name in variables[old.id]},
@@ -70,45 +78,78 @@ def retry(
                 "kept": ["*"] if keep_finished else [],
             }
             new, submitted = _submit(home, client, old, submission)
-            jobs.append(new)
+            retries[job].append(new)
             status = status or submitted
             pipeline.add(new)
+            pipeline.due.discard(old.id)
             reruns.inherit(home, new, old.id)
-        for id_ in () if detach else jobs:
-            logs(id_, follow=True, task=None, json=False)
-            if status := status_of_outcome(client.ask(Ending, "wait", job=id_)):
-                break
-    raise Exit(status)
+        return status if detach else 0
+
+    def follow(job: str) -> int:
+        for new in retries[job]:
+            logs(new, follow=True, task=None, json=False)
+            if status := status_of_outcome(client.ask(Ending, "wait", job=new)):
+                return status
+        return 0
+
+    with select("retry", words, every, state) as selection:
+        home, client = selection.home, selection.client
+        pipeline = _Pipeline(client, selection.jobs)
+        selection.each(repair)
+        if not detach:
+            selection.each(follow)
+    raise Exit(selection.status)
 
 
 class _Pipeline:
-    """A job and the user's later jobs.
+    """The selected jobs and their owners' later jobs.
 
     Jobs of one name that repeat each other are *attempts* at the same step. The id of the first
     attempt, their *origin*, stands for all of them.
     """
 
-    def __init__(self, client: Client, job: str) -> None:
+    def __init__(self, client: Client, jobs: list[str]) -> None:
         self._client = client
         self._show = functools.cache(lambda id_: client.ask(Description, "show", job=id_))
-        self._named = named = self._show(job)
+        self.due = set(jobs)
+        """The selected jobs whose turn is yet to come, unless they were repeated after a step."""
         self._newest: dict[str, Description] = {}
-        """The newest attempt for each origin. Each comes after its steps."""
-        # The job's own steps may have been retried before it was submitted.
-        since_s = named.submitted_s
-        for id_ in (job, *(step.id for step in named.after or ())):
+        """The newest attempt for each origin."""
+        self._order: dict[str, int] = {}
+        """A number for each origin, which is greater than those of its steps."""
+        self._dependents: dict[str, set[str]] = defaultdict(set)
+        """For each origin, the origins of the jobs that have it as a step."""
+        owners, since_s = set(), float("inf")
+        for job in jobs:
             with suppress(ControlError):
-                since_s = min(since_s, self._show(self._origin(id_)).submitted_s)
-        stream = client.stream("jobs", older=True)
-        rows = [row for _, data, _ in stream for row in typed(JobBatch, data).jobs]
-        for row in sorted([*rows, *job_rows(stream.result)], key=lambda row: row.submitted_s):
-            if row.owner == named.owner and row.submitted_s >= since_s:
+                named = self._show(job)
+                owners.add(named.owner)
+                since_s = min(since_s, named.submitted_s)
+                # The job's own steps may have been retried before it was submitted.
+                for id_ in (job, *(step.id for step in named.after or ())):
+                    with suppress(ControlError):
+                        since_s = min(since_s, self._show(self._origin(id_)).submitted_s)
+        for row in reversed(job_rows(listed_jobs(client))):
+            if row.owner in owners and row.submitted_s >= since_s:
                 with suppress(ControlError):
                     self.add(row.id)
 
     def add(self, job: str) -> None:
         """Record a job that is newer than all that were added before."""
-        self._newest[self._origin(job)] = self._show(job)
+        origin = self._origin(job)
+        self._newest[origin] = shown = self._show(job)
+        self._order.setdefault(origin, len(self._order))
+        for step in shown.after or ():
+            self._dependents[self._origin(step.id)].add(origin)
+
+    def _downstream(self, origin: str) -> set[str]:
+        """Return this origin and those that depend on it, however indirectly."""
+        found, unvisited = {origin}, [origin]
+        while unvisited:
+            new = self._dependents[unvisited.pop()] - found
+            found |= new
+            unvisited += new
+        return found
 
     def _origin(self, job: str) -> str:
         with suppress(ControlError):
@@ -151,22 +192,21 @@ class _Pipeline:
         step = self._failed_step(job, repaired)
         return f"it needs {_label(step)} too. Type: grid retry {short(step.id)}" if step else ""
 
-    def repairs(self) -> list[Description]:
+    def repairs(self, named: str) -> list[Description]:
         """Return the jobs to retry, each after its steps. Raises UsageError if there are none."""
-        root, found = self._latest(self._named.id), dict[str, Description]()
+        root, found = self._latest(named), dict[str, Description]()
         if root.state in UNSUCCESSFUL:
             if step := self._failed_step(root, ()):
                 text = f"{_label(root)} needs {_label(step)}, which has not succeeded"
                 raise UsageError(text, f"type: grid retry {short(step.id)}")
             found[root.id] = root
-        affected = {self._origin(root.id)}
-        for origin, job in self._newest.items():
+        affected = self._downstream(self._origin(root.id))
+        for origin in sorted(self._order.keys() & affected, key=self._order.__getitem__):
+            job = self._newest[origin]
             steps = [each for each in job.after or () if self._origin(each.id) in affected]
-            if steps:
-                affected.add(origin)
             broken = [each for each in steps if self._has_failed(each.id)]
             is_doomed = any(each.must_succeed for each in broken)
-            if broken and not is_doomed and job.id != root.id:
+            if broken and not is_doomed and job.id != root.id and job.id not in self.due:
                 console.warn(
                     f"{_label(job)} has only the files of the unsuccessful "
                     f"{clean(broken[-1].name)}, and is not repeated: submit it again"
@@ -174,7 +214,9 @@ class _Pipeline:
             if not is_doomed:
                 continue
             if obstacle := self._obstacle(job, found):
-                console.warn(f"{_label(job)} is not repeated: {obstacle}")
+                # The job gets another chance at its own turn, or at that of another of its steps.
+                if self.due.isdisjoint([job.id, *(each.id for each in job.after or ())]):
+                    console.warn(f"{_label(job)} is not repeated: {obstacle}")
             else:
                 # It may have yet to notice that its step has failed.
                 job.state = self._client.ask(Ending, "wait", job=job.id).state

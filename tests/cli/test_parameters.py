@@ -65,7 +65,7 @@ def test_any_line_that_is_read_means_the_same_to_typer(name: str, data: st.DataO
 
 @pytest.mark.parametrize(
     "line",
-    ["ui --port 70000", "ui --port x", "logs --task", "logs a b", "forget", "keys x y", "ls -x"],
+    ["ui --port 70000", "ui --port x", "logs --task", "logs a b", "start", "keys x y", "ls -x"],
 )
 def test_wrong_line_is_left_to_typer(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     name, *words = line.split()

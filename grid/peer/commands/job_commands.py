@@ -7,6 +7,7 @@ question to the job's leader, or to a peer that stores the job.
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
 from collections.abc import Iterator
@@ -18,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import trio
 
-from dht.core.identity import short_id
+from dht.core.identity import PeerId, short_id
 from grid.ipc.answers.following import (
     Accepted,
     Copying,
@@ -40,6 +41,7 @@ from grid.ipc.answers.jobs import (
     Started,
 )
 from grid.ipc.control_client import ControlError
+from grid.peer.archive.archive import BATCH_JOBS
 from grid.peer.commands.detaching import Detaching
 from grid.peer.commands.downloads import Download, Holders
 from grid.peer.commands.follower import Follower
@@ -104,6 +106,7 @@ class Commands:
         wiring.methods(self.result, self.result_file, self.output_files, self.snapshots)
         wiring.methods(self.download_early, self.download, self.downloaded)
         wiring.methods(self.jobs, self.show, self.resolve, self.explain, self.cancel, self.forget)
+        wiring.methods(self.all_jobs)
 
     # ---- submitting ----
 
@@ -366,6 +369,21 @@ class Commands:
         for batch in self.job_list.rest(rows) if older else ():
             await call.event("jobs", JobBatch(batch))
         return rows
+
+    async def all_jobs(self, call: Call) -> str:
+        """Stream all known jobs, with a note if some may be missing. Return this owner's id."""
+        job_list, answered = self.job_list, list[PeerId]()
+        rows = await job_list.rows(older=True, answered=answered, room=math.inf)
+        for first in range(0, len(rows), BATCH_JOBS):
+            await call.event("jobs", JobBatch(rows[first : first + BATCH_JOBS]))
+        for batch in job_list.rest(rows):
+            await call.event("jobs", JobBatch(batch))
+        if (heard := len(answered) + 1) < (members := job_list.count_members()):
+            await call.note(
+                f"the selection may be incomplete, because only {heard} of {members} machines "
+                "listed all of their jobs"
+            )
+        return job_list.membership.owner.hex()
 
     async def show(self, call: Call) -> Description:
         """Return a job's description for `grid show`, with the names of its machines.

@@ -20,7 +20,7 @@ from grid.ipc.answers.jobs import JobRow, Resolved
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import BATCH_JOBS, REMOVED
 from grid.peer.asking import for_each
-from grid.peer.jobs.job_answers import MATCHES_MAX
+from grid.peer.jobs.job_answers import LIST_BYTES_MAX, LISTED_MAX, MATCHES_MAX
 from grid.protocol import answers
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL, JobId
@@ -44,6 +44,8 @@ ROWS_BYTES_MAX: Final = 3 << 20
 """The maximum size of the list, chosen so that the list fits into one reply. This is enough for
 about 6,000 jobs. `JobList.rest` yields the archived jobs that do not fit.
 """
+FULL_LIST_BYTES: Final = LIST_BYTES_MAX - 32_768
+"""Another peer's list of this size may have had no room for its next row."""
 
 
 class _Report(NamedTuple):
@@ -82,19 +84,26 @@ class JobList:
     count_members: Callable[[], int]
     """A function that returns the number of the grid's machines, including those that are off."""
 
-    async def rows(self, leaders: set[str] | None = None, older: bool = False) -> list[JobRow]:
+    async def rows(
+        self,
+        leaders: set[str] | None = None,
+        older: bool = False,
+        answered: list[PeerId] | None = None,
+        room: float = ROWS_BYTES_MAX,
+    ) -> list[JobRow]:
         """Return a row for each running or recent job, newest first.
 
         If `leaders` is given, only the peers with those ids (in hex) are asked. If `older` is true,
-        the peers are asked for as many jobs as they can send.
+        the peers are asked for as many jobs as they can send, and only those that have sent all are
+        added to `answered`. The rows take at most `room` bytes.
         """
-        table = await self._elsewhere(leaders, older=older)
+        table = await self._elsewhere(leaders, answered, older=older)
         for row in self.jobs.known([JobId(bytes.fromhex(job)) for job in table]).values():
             own = _Report(row, self.jobs.me.hex())
             if own.rank() >= table.get(row.id, own).rank():
                 table[row.id] = own
         gone = {peer.hex() for peer in self.presence.gone()}
-        rows, room = [], ROWS_BYTES_MAX
+        rows = []
         # Take the first row of each peer's list, then the second row, and so on. If the reply
         # fills up, one peer's long list then can't crowd out the jobs of the other peers.
         for row, _, _ in sorted(table.values(), key=lambda report: report.position):
@@ -206,11 +215,14 @@ class JobList:
         async def ask(peer: PeerId) -> None:
             try:
                 answer = decode(await self.mesh.request(peer, request, ASK_S))
-                rows = answers.read("jobs", answer.result) if isinstance(answer, Answer) else ()
+                if not isinstance(answer, Answer):
+                    return
+                rows = answers.read("jobs", answer.result)
             except (TransportError, CodecError, trio.TooSlowError) as error:
                 self.mesh.counters["malformed"] += isinstance(error, CodecError)
                 return
-            if answered is not None:
+            is_cut = len(rows) >= LISTED_MAX or len(answer.result) >= FULL_LIST_BYTES
+            if answered is not None and not (is_cut and question.get("older")):
                 answered.append(peer)
             for place, row in enumerate(rows):
                 report = _Report(row, peer.hex(), place)

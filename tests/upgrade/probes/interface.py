@@ -179,6 +179,9 @@ def commands() -> Facts:
                     yield f"{key} includes", sorted(choices)
                 if takes != "flag" and each.default not in (None, "", [], ()):
                     yield f"{key} default", str(getattr(each.default, "value", each.default))
+                elif isinstance(info.show_default, str):
+                    # The command applies this default itself, since it depends on other options.
+                    yield f"{key} default", info.show_default
         yield f"grid {name} requires", sorted(required)
 
 

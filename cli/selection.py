@@ -1,0 +1,242 @@
+"""Selects the jobs for `grid jobs`, `cancel`, `wait`, `retry`, `result` and `forget`.
+
+An id, a plain name or "last" names one job. A pattern, `--all` and `--state` search the user's own
+jobs, and never a colleague's. A word that is the name of one of the user's jobs is not a pattern.
+
+The form of the output depends on the command line, and not on the number of jobs that were found. A
+script can therefore rely on that form even if its pattern matches only one job.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+
+from cli import options
+from cli.display.console import console
+from cli.display.text import one_line, short
+from cli.errors import UsageError, status_of
+from cli.parameters import Repeated
+from cli.records import Failed, OfJob
+from grid.ipc.answers.following import Note, Problem
+from grid.ipc.answers.jobs import Description, JobBatch, JobRow
+from grid.ipc.control_client import ControlError, typed
+from grid.ipc.phrases import plural
+
+UNSUCCESSFUL = "failed", "cancelled"
+LIVE = "pending", "running"
+ENDED = "finished", *UNSUCCESSFUL
+STATES = *LIVE, *ENDED, "removed"
+USUAL_STATES = {"jobs": STATES, "cancel": LIVE, "retry": UNSUCCESSFUL, "forget": ENDED}
+"""The states that a command searches for without `--state`. The others take all jobs that exist."""
+OUTCOME_COMMANDS = "wait", "result", "retry"
+"""The commands that default to the last job, and for which a retry replaces its earlier attempt."""
+FATAL_CODES = "peer-lost", "no-peer", "interrupted"
+"""The codes of the errors that concern the whole command, and not just one of its jobs."""
+
+
+@contextmanager
+def select(command: str, words: Repeated, every: bool, states: Repeated) -> Iterator[Selection]:
+    """Connect to the peer, and yield the jobs that a command line selects.
+
+    Raises ControlError if a word stands for no job, so that a typing error changes nothing.
+    """
+    wanted = ",".join(states).replace("queued", "pending").split(",") if states else []
+    for state in wanted:
+        if state not in STATES:
+            raise UsageError(f"{state!r} is not a job's state", f"use one of: {', '.join(STATES)}")
+    every = every or bool(wanted)
+    if not (words or every):
+        if command not in OUTCOME_COMMANDS:
+            raise UsageError("missing argument 'JOB...'", f"see: grid {command} --help")
+        words = ["last"]
+    selection = Selection(command)
+    with selection.client:
+        selection.find(words or [], every, wanted)
+        yield selection
+
+
+class Selection:
+    """The jobs of one command, and its connection to the peer."""
+
+    def __init__(self, command: str) -> None:
+        self._command = command
+        self.home, self.client = options.open_client()
+        self.jobs: list[str] = []
+        """The ids of the named jobs in the order given, and then of the others, oldest first."""
+        self.rows: dict[str, JobRow] = {}
+        """All of the grid's jobs by id, oldest first. They are not fetched for one plain word."""
+        self.names: set[str] = set()
+        """The plain names, each of which has selected only its newest job."""
+        self.is_many = False
+        """True unless the command line names exactly one job."""
+        self.status = 0
+        """The first exit status other than 0 that a job has had."""
+        self._own: dict[str, list[str]] = defaultdict(list)
+        """The ids of the user's jobs for each name."""
+        self._by_short_id: dict[str, list[str]] = defaultdict(list)
+        self._warning = ""
+
+    def find(self, words: list[str], every: bool, states: Collection[str]) -> None:
+        """Fill in `jobs`. If `every` is true, a name stands for all of the user's jobs with it."""
+        self.is_many = every or len(words) > 1
+        if self.is_many or _has_wildcard(words[0]) or self._command == "jobs":
+            try:
+                self._list()
+            except ControlError as error:
+                # A peer of an earlier release can still look up names and ids.
+                if every or error.code != "unknown-method" or self._command == "jobs":
+                    raise
+        names = set() if words else set(self._own)
+        # Ids select the same jobs, whichever machines have answered.
+        if self._warning and (every or any(short(word) not in self._by_short_id for word in words)):
+            console.warn(self._warning)
+        for word in words:
+            if matches := self._names_for(word, every):
+                names.update(matches)
+                continue
+            try:
+                job = self._resolve(word, every)
+                if not states or self.client.ask(Description, "show", job=job).state in states:
+                    self.jobs.append(job)
+            except ControlError as error:
+                # A workflow tool cancels all of its jobs at once, and one must not spare the rest.
+                if self._command != "cancel":
+                    raise
+                self._count_error(error)
+                console.fail(error)
+        if names or every:
+            self.is_many = True
+            self._search(names, states)
+        self.jobs = list(dict.fromkeys(self.jobs))
+
+    def _list(self) -> None:
+        stream, rows = self.client.stream("all_jobs"), []
+        for event, data, _ in stream:
+            if event == "note":
+                self._warning = typed(Note, data).text
+            else:
+                rows += typed(JobBatch, data).jobs
+        for row in sorted(rows, key=lambda row: row.submitted_s):
+            self.rows[row.id] = row
+            self._by_short_id[short(row.id)].append(row.id)
+            if row.owner == stream.result:
+                self._own[row.name].append(row.id)
+
+    def _names_for(self, word: str, every: bool) -> list[str]:
+        """Return the names of which `word` selects all jobs."""
+        if word in self._own:
+            return [word] if every else []
+        if not _has_wildcard(word):
+            return []
+        import fnmatch
+
+        return fnmatch.filter(self._own, word)
+
+    def _resolve(self, word: str, every: bool) -> str:
+        # The peer would go through all jobs again for each of thousands of words.
+        if word in self._own and word != "last":
+            self.names.add(word)
+            return self._own[word][-1]
+        if len(known := self._by_short_id[word]) == 1:
+            return known[0]
+        own = self._command in ("cancel", "retry", "forget")
+        job = options.resolve_job(self.home, self.client, word, own=own)
+        if word != "last" and not job.startswith(word.lower()):
+            if every:
+                hint = "name a colleague's job by its id"
+                raise ControlError("unknown-job", f"you have no job {word!r}", hint)
+            self.names.add(word)
+        return job
+
+    def _search(self, names: set[str], states: Collection[str]) -> None:
+        """Add the user's jobs with these names and states, and count the others for the user."""
+        found = {job: self.rows[job].state for name in names for job in self._own[name]}
+        if self._command in OUTCOME_COMMANDS:
+            found |= {job: "retried" for name in names for job in self._retried(name)}
+        wanted = states or USUAL_STATES.get(self._command, LIVE + ENDED)
+        self.jobs += [job for job in self.rows if found.get(job) in wanted]
+        if not self.jobs:
+            console.say("none of your jobs is selected")
+        if others := Counter(state for state in found.values() if state not in wanted):
+            counts = (f"{count} {state}" for state, count in sorted(others.items()))
+            console.note(f"left out: {', '.join(counts)}")
+
+    def _retried(self, name: str) -> Iterator[str]:
+        """Yield the user's unsuccessful jobs of this name that a later one has repeated."""
+        unsuccessful: set[str] = set()
+        for job in self._own[name]:
+            if unsuccessful:
+                with suppress(ControlError):
+                    earlier = self.client.ask(Description, "show", job=job).reuses
+                    if earlier and earlier in unsuccessful:
+                        yield earlier
+            if self.rows[job].state in UNSUCCESSFUL:
+                unsuccessful.add(job)
+
+    def mention_namesakes(
+        self, rows: Collection[JobRow], states: Collection[str], what: str
+    ) -> None:
+        """Count the same owner's other jobs in `states` for each plain name. They are `what`."""
+        import shlex
+
+        chosen = set(self.jobs)
+        others = Counter(
+            (row.owner, row.name) for row in rows if row.state in states and row.id not in chosen
+        )
+        for row in rows:
+            count = others[row.owner, row.name]
+            if count and row.id in chosen and row.name in self.names:
+                console.alert(
+                    f"{what}: {plural(count, 'other job')} named {row.name}. For all of yours, "
+                    f"type: grid {self._command} --all {shlex.quote(row.name)}"
+                )
+
+    def label(self, job: str) -> str:
+        """Return the words that tell a job from the others, such as `job 2fe0c454 (fit.py 0.1)`."""
+        if row := self.rows.get(job):
+            called = one_line(f"{row.name} {row.arguments or ''}")
+            return f"job {short(job)} ({called})"
+        return f"job {short(job)}"
+
+    def each(
+        self,
+        action: Callable[[str], int | None],
+        on_error: Callable[[str, ControlError], None] | None = None,
+    ) -> None:
+        """Call `action` with each job's id, and keep the exit status that it returns in `status`.
+
+        Among many jobs, the error of one is passed to `on_error` or printed, and the rest go on.
+        """
+        for job in self.jobs:
+            try:
+                status = action(job)
+                self.status = self.status or status or 0
+            except ControlError as error:
+                self._count_error(error)
+                (on_error or self._print_error)(job, error)
+                # This ends the requests that the action left open, of which the peer allows few.
+                self.client.reopen()
+
+    def _count_error(self, error: ControlError) -> None:
+        """Record an error's exit status, or raise the error if it ends the command."""
+        if not self.is_many or error.code in FATAL_CODES:
+            raise error
+        status = status_of(error, self._command)
+        # A script must learn that jobs are still running, even if another one has failed.
+        if not self.status or error.code == "wait-timeout":
+            self.status = status
+
+    def _print_error(self, job: str, error: ControlError) -> None:
+        problem = Problem(error.code, error.message, error.hint)
+        if console.json:
+            console.record(OfJob(job), Failed(problem))
+            return
+        if short(job) not in problem.message:
+            problem.message = f"{self.label(job)}: {problem.message}"
+        console.fail(problem)
+
+
+def _has_wildcard(word: str) -> bool:
+    return any(char in word for char in "*?[")
