@@ -66,10 +66,10 @@ _LAST_HELP = f"{JOB_HELP.rstrip('.')}, or the grid's newest job if this machine 
 LAST_JOB = argument(default="last", metavar="JOB", help=_LAST_HELP, autocompletion=complete_job)
 """A job argument for commands in which it is optional and defaults to "last"."""
 _JOBS_HELP = f"{JOB_HELP} A pattern, such as 'fit-*', selects all of your jobs whose names match."
-JOBS = argument(metavar="[JOB...]", help=_JOBS_HELP, autocompletion=complete_job)
+JOBS = argument(metavar="JOB", help=_JOBS_HELP, autocompletion=complete_job)
 """With `ALL` and `STATE`, this is the command line that `cli.selection` reads."""
 LAST_JOBS = argument(**JOBS.settings, show_default="last")
-ALL = option("--all", "--mine", help="Select all of your jobs, or all of yours with these names.")
+ALL = option("--all", help="Select all of your jobs, or all of yours with these names.")
 STATE = option(
     metavar="STATE",
     help="Like --all, but only pending, running, finished, failed, cancelled or removed jobs. "

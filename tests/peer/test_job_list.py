@@ -9,8 +9,10 @@ import pytest
 
 from grid.ipc.answers.jobs import JobRow, Resolved
 from grid.ipc.control_client import ControlError
+from grid.peer.jobs.job_answers import LISTED_MAX
 from grid.peer.jobs.job_list import JobList
 from grid.peer.owners import Owners
+from tests.security.test_odd_answers import job_list
 
 
 @pytest.fixture
@@ -62,3 +64,14 @@ async def test_machine_that_is_cut_off_doubts_a_name_but_not_an_id(jobs: JobList
 async def test_start_of_two_ids_is_ambiguous(jobs: JobList) -> None:
     with pytest.raises(ControlError, match="may be"):
         await jobs.resolve("2")
+
+
+@pytest.mark.slow
+async def test_list_that_may_be_cut_is_used_but_does_not_count_as_whole() -> None:
+    rows = [
+        JobRow(id=f"{number:064x}", name="fit", state="finished", leader="", submitted_s=1.0)
+        for number in range(LISTED_MAX)
+    ]
+    answered: list[Any] = []
+    assert len(await job_list(rows, rows[:1]).rows(older=True, answered=answered)) == LISTED_MAX
+    assert answered == [b"\x01"]
