@@ -101,7 +101,9 @@ def without(cells: Cells, titles: Container[str]) -> Cells:
 
 def table_of(rows: Sequence[Cells], width: int = 0) -> Lines:
     """Return a `table` of rows with equal titles, or no lines if there are no rows."""
-    return table([*rows[0]], [[*row.values()] for row in rows], width) if rows else []
+    if not rows:
+        return []
+    return table(list(rows[0]), [list(row.values()) for row in rows], width)
 
 
 def overview(
@@ -342,9 +344,7 @@ def telling_arguments(jobs: Sequence[JobRow]) -> list[JobRow]:
                 if own := [word for index, word in enumerate(words) if index not in common]:
                     shortened[name, arguments] = "…" + " ".join(own)
     return [
-        replace(job, arguments=text)
-        if (text := shortened.get((job.name, job.arguments or "")))
-        else job
+        replace(job, arguments=shortened.get((job.name, job.arguments or ""), job.arguments))
         for job in jobs
     ]
 

@@ -37,7 +37,7 @@ class Top(App[None]):
 
     def _end_without_terminal(self) -> None:
         """If the terminal was closed and no SIGHUP came, Textual would keep a core busy."""
-        if not os.isatty(0):
+        if not os.isatty(0) and not self.is_headless:
             os._exit(1)
 
 

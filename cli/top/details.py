@@ -12,7 +12,7 @@ from textual.binding import Binding
 from cli.commands.watching.job_status import state_lines
 from cli.commands.watching.tasks import ask_for_errors, task_name
 from cli.display.machine import machine_lines
-from cli.display.overview import job_label, owner_of
+from cli.display.overview import LIVE_STATES, job_label, owner_of
 from cli.display.text import Line, Lines, short
 from cli.records import NotableTasks, TaskRun
 from cli.top.history import History
@@ -53,9 +53,10 @@ class MachinePage(_Detail):
 
     def show(self, found: None) -> Line:
         status, loads, _ = self._latest()
+        running = [job for job in status.jobs if job.state in LIVE_STATES]
         for machine in status.peers:
             if machine.id == self._machine.id:
-                lines = machine_lines(machine, status.jobs, loads.get(machine.id))
+                lines = machine_lines(machine, running, loads.get(machine.id))
                 self.query_one(Pane).show(lines)
         self.query_one(Graph).refresh()
         return [(self._machine.name, "bold")]

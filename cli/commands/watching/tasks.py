@@ -109,12 +109,13 @@ def task_summary(error: str) -> str:
 
 
 def task_cells(row: TaskRun, width: int) -> Cells:
+    memory = format_size(row.peak_bytes) if row.peak_bytes else ""
     return {
         "task": task_name(row),
         "state": (row.state, _STYLES.get(row.state, "")),
         "machine": fit(row.machine, MACHINE_WIDTH_MAX) if width else row.machine,
         "time": format_duration(row.seconds) if row.peer else "",
-        "memory": format_size(row.peak_bytes) if row.peak_bytes else "",
+        "memory": memory,
         "call": one_line(row.function + row.arguments),
     }
 
