@@ -487,7 +487,7 @@ def test_job_is_called_by_its_id_where_names_repeat() -> None:
         for line in overview(status_of(peers=[], jobs=same), 100, 24)
     )
     assert "grid result 00000000 -o ." in text
-    assert "pi.py 00000000" in text
+    assert "pi.py  00000000" in text
 
 
 def test_names_move_no_cursor_and_are_no_markup(
