@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -13,6 +14,10 @@ from grid.protocol.job import InPlace, JobKind
 
 TARBALL = "code.tar"
 """The name of the job's tarball in the staging folder."""
+ARGUMENTS_END_CHARS = 120
+"""A list of jobs shows this much of each end of long arguments."""
+SECRET_CHARS_MIN = 4
+"""A shorter value of `--env`, as in `DEBUG=1`, is not masked in a job's arguments."""
 NOT_PASSED_ON = ("name", "env", "files", "with", "requirements")
 """The options that packing consumes, or that have a field of their own in `Submission`."""
 
@@ -72,6 +77,8 @@ class Submission:
     in_place: InPlace | None = None
     """The folder of a job with `--in-place`."""
     kind: JobKind = JobKind.SCRIPT
+    arguments: str = ""
+    """The value of `JobSpec.arguments`."""
 
 
 def with_header(
@@ -91,6 +98,15 @@ def with_header(
     return merged, specs + [(spec, folder) for spec in header.options.get("files", ())]
 
 
+def arguments_text(words: list[str], options: JobOptions) -> str:
+    """Quote and shorten a job's arguments for lists of jobs, with the values of `--env` masked."""
+    for secret in sorted(options.get("env", {}).values(), key=len, reverse=True):
+        if len(secret) >= SECRET_CHARS_MIN:
+            words = [word.replace(secret, "***") for word in words]
+    text, end = shlex.join(words).encode(errors="replace").decode(), ARGUMENTS_END_CHARS
+    return text if len(text) <= 2 * end else f"{text[:end]}...{text[-end:]}"
+
+
 def assemble(
     name: str,
     script: str,
@@ -104,6 +120,7 @@ def assemble(
         name=name,
         script=script,
         argv=argv,
+        arguments=arguments_text(argv, options),
         code=str(staging / TARBALL),
         python=shipment.python,
         lock=shipment.lock,

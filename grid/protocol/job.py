@@ -236,6 +236,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """The file of `--stdin` in a job with steps, which may write it. It is relative to `cwd`."""
     placement: Placement | None = None
     """See `grid.peer.queue.placement`. A leader that ignores this starts the script itself."""
+    arguments: str = ""
+    """The arguments as lists show them. The `argv` of a job of commands has only its programs."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

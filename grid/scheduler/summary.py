@@ -55,6 +55,7 @@ def describe(
     return Description(
         id=job.hex(),
         name=spec.name[:NAME_CHARS_MAX],
+        arguments=spec.arguments[:NAME_CHARS_MAX] or UNSET,
         owner=spec.owner.hex(),
         owner_name=spec.owner_name[:NAME_CHARS_MAX],
         state=state,
@@ -83,6 +84,7 @@ def describe(
         branch=known.branch or UNSET,
         uncopied_bytes=UNSET if outcome else known.uncopied_bytes or UNSET,
         paused=UNSET if outcome else known.paused,
+        left_s=UNSET if outcome else known.left_s,
     )
 
 
@@ -101,7 +103,9 @@ def machines_in(shown: Description) -> list[PeerId]:
 
 def pack_shown(shown: Description) -> bytes:
     """Compress a description. An ended job stores it in the last event of its log."""
-    stored = to_builtins(replace(shown, uncopied_bytes=UNSET, phase=UNSET))
+    stored = to_builtins(
+        replace(shown, uncopied_bytes=UNSET, phase=UNSET, arguments=UNSET, left_s=UNSET)
+    )
     # The log of a job without needs must stay as release 871222d writes it.
     if not shown.needs:
         del stored["needs"]
@@ -242,6 +246,8 @@ def summary(shown: Description) -> JobRow:
         gpus=shown.gpus,
         waits_for=shown.waits_for,
         phase=shown.phase,
+        arguments=shown.arguments,
+        left_s=shown.left_s,
     )
 
 

@@ -196,6 +196,10 @@ class Description(Struct):
     """
     names: dict[Hex, Name] | Later = UNSET
     """The names of the job's machines, by their ids."""
+    arguments: Name | UnsetType = UNSET
+    """The job's arguments as a shell would quote them, shortened if they are long."""
+    left_s: Time | UnsetType = UNSET
+    """The estimated number of seconds until its tasks have ended, once that can be told."""
 
     @property
     def progress(self) -> str:
@@ -270,7 +274,7 @@ class JobRow(Struct, kw_only=True):
     arguments: Name | UnsetType = UNSET
     """The job's arguments as a shell would quote them, shortened if they are long."""
     place: Count | UnsetType = UNSET
-    """The place of a queued job in its queue, from 1."""
+    """The place of a queued job among its owner's, from 1."""
     wait_reason: Name | UnsetType = UNSET
     """The reason why the job makes no progress, for people."""
     is_stuck: bool | UnsetType = UNSET

@@ -50,7 +50,7 @@ from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
 from grid.packing.staging import NOBODY, Recipient
-from grid.packing.submission import TARBALL, Submission, assemble, with_header
+from grid.packing.submission import TARBALL, Submission, arguments_text, assemble, with_header
 from grid.packing.terms import (
     FileSpec,
     InputPaths,
@@ -296,6 +296,8 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     submission = assemble(str(merged["name"]), SCRIPT, argv, merged, shipment, staging)
     submission.notes += [*found.notes, *_about_environment(program, shipment.lock)]
     submission.kind = JobKind.COMMANDS
+    lists = [word for source, _ in command.sources for word in (source.option, *source.texts)]
+    submission.arguments = arguments_text([*program.words[1:], *lists], merged)
     submission.needs.append(features.COMMANDS)
     code = [script, *found.files] if program.file else []
     return Prepared(text, collector, found, code, specs, submission, shipment.has_conda)

@@ -380,6 +380,7 @@ class Submissions:
             after=msgspec.convert(options.get("after") or (), Steps),
             kind=msgspec.convert(submission.get("kind"), JobKind | None),
             stdin_path=str(options.get("stdin-path") or ""),
+            arguments=str(submission.get("arguments", "")),
         )
         return spec, blobs
 
