@@ -530,10 +530,17 @@ class JobRegistry:
 
         The archive may be very large, so only its recent jobs and those in `also` are included.
         """
+        heard, recent = dict(self.board.entries()), self.archived.newest(RECENT_JOBS)
+        return self.rows(dict.fromkeys((*heard, *recent, *also, *self.hosted, *self.led)))
+
+    def rows(self, jobs: Collection[JobId]) -> dict[JobId, JobRow]:
+        """Return the rows of those of `jobs` that this peer knows, by job id, newest first."""
         table: dict[JobId, JobRow] = {}
-        dormant = {job: row for job, held in self.hosted.items() if (row := held.dormant_row)}
-        for job, entry in self.board.entries():
-            if job in dormant:
+        hosted = filter(None, map(self.hosted.get, jobs))
+        dormant = {held.job: row for held in hosted if (row := held.dormant_row)}
+        jobs = [job for job in jobs if job not in dormant]
+        for job in jobs:
+            if (entry := self.board.get(job)) is None:
                 continue
             announcement = entry.announcement
             holders = max(announcement.proof.voters, entry.spec.replicas, key=len)
@@ -546,11 +553,9 @@ class JobRegistry:
             table[job].reachable = (
                 not entry.live or trio.current_time() - entry.heard_s <= limits.JOB_FORGET_S
             )
-        table |= self.archived.rows(
-            dict.fromkeys((*table, *self.archived.newest(RECENT_JOBS), *also))
-        )
-        for job in dict.fromkeys((*self.hosted, *self.led)):
-            if job in dormant or (source := self.get(job)) is None:
+        table |= self.archived.rows(jobs)
+        for job in filter(self.is_open, jobs):
+            if (source := self.get(job)) is None:
                 continue
             row = summary(source.describe())
             if source.output.outcome is not None:

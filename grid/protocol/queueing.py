@@ -5,8 +5,9 @@ The record is a note, which earlier releases store without reading it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Final, TypeAlias
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import AnyStr, Final, TypeAlias
 
 from grid.protocol import codec
 from grid.protocol.job import JobKind, JobSpec, first_leader, kind_of
@@ -68,6 +69,16 @@ def needs_of(spec: JobSpec) -> Resources:
 def rank_of(spec: JobSpec) -> tuple[int, float]:
     """Return the job's sort key among its owner's jobs. It is the same on every peer."""
     return -spec.priority, spec.created_s
+
+
+def places(queued: Iterable[tuple[tuple[int, float], AnyStr, AnyStr]]) -> dict[AnyStr, int]:
+    """Number each owner's jobs from 1. `queued` has the rank, the owner and the id of each job."""
+    counts: Counter[AnyStr] = Counter()
+    found = {}
+    for _, owner, job in sorted(queued):
+        counts[owner] += 1
+        found[job] = counts[owner]
+    return found
 
 
 def noted_event(spec: JobSpec, notes: Notes) -> Event:

@@ -30,7 +30,7 @@ from grid.peer.members.releases import Releases, read_any_info
 from grid.peer.metrics_option import metrics_checks
 from grid.peer.policy import refusals, shares
 from grid.protocol.codec import CodecError
-from grid.protocol.job import FINAL
+from grid.protocol.job import FINAL, PENDING
 from grid.worker import gpu_devices
 from grid.worker.sandbox.shares import Share
 
@@ -90,9 +90,13 @@ class GridCommands:
         wiring.methods(self.status, self.trust, self.leave, self.doctor)
 
     async def status(self, call: Call | None = None) -> Status:
-        """Return the answer for `grid status`: all machines, the latest jobs, and recent events."""
+        """Return the answer for `grid status`: all machines, the latest jobs, and recent events.
+
+        With the parameter "without_jobs", the cost does not depend on the number of jobs.
+        """
         me = self.jobs.me
-        rows, accounts, jobs = await self._survey()
+        jobs = [] if call and call.params.get("without_jobs") else [*self.jobs.known().values()]
+        rows, accounts = await self._survey(jobs)
         unreachable = self.links.unreachable()
         self._add_absent(rows, unreachable)
         rows = {
@@ -107,7 +111,9 @@ class GridCommands:
         # A peer reports an ended job as removed once it has deleted its own copy of the job. We
         # leave such jobs out instead of showing that state, which could be wrong. Only the peers
         # that ran the jobs' scripts were asked, and another machine may still have a copy.
-        known = [row for row in jobs or self.jobs.known().values() if row.state != REMOVED]
+        known = [row for row in jobs if row.state != REMOVED]
+        # Running jobs come first. The sort is stable, so each group stays ordered newest first.
+        known.sort(key=lambda row: (row.state in FINAL, row.state == PENDING))
         owned: list[Machine | JobRow] = [own, *rows.values(), *known]
         for each in owned:
             each.owner_label = self.jobs.owners.label(each.owner, each.owner_name)
@@ -116,8 +122,7 @@ class GridCommands:
             grid=self.profile.membership.grid.hex(),
             me=me.hex(),
             peers=[own, *sorted(rows.values(), key=lambda row: (row.name, row.id))],
-            # Running jobs come first. The sort is stable, so each group stays ordered newest first.
-            jobs=sorted(known, key=lambda row: row.state in FINAL)[:STATUS_JOBS_MAX],
+            jobs=known[:STATUS_JOBS_MAX],
             jobs_known=self.jobs.archived.count_listed({row.id for row in known}),
             alone=self.solitude.why(),
             updates=updates,
@@ -127,18 +132,19 @@ class GridCommands:
         )
 
     async def _survey(
-        self,
-    ) -> tuple[dict[PeerId, Machine], dict[PeerId, Occupancy | None], list[JobRow]]:
-        """Return the rows, the accounts and the jobs that other machines tell within `STATUS_S`."""
+        self, jobs: list[JobRow]
+    ) -> tuple[dict[PeerId, Machine], dict[PeerId, Occupancy | None]]:
+        """Return the rows and the accounts that other machines tell within `STATUS_S`.
+
+        The contents of `jobs` are replaced if their leaders' lists arrive in that time.
+        """
         contacts = [each for each in await self.node.crawl() if each.id != self.jobs.me]
         rows: dict[PeerId, Machine] = {}
         accounts: dict[PeerId, Occupancy | None] = {}
-        jobs: list[JobRow] = []
 
         async def ask_jobs() -> None:
-            jobs.extend(
-                await self.job_list.rows({row.leader for row in self.jobs.known().values()})
-            )
+            if jobs:
+                jobs[:] = await self.job_list.rows({row.leader for row in jobs})
 
         async def ask_resources() -> None:
             accounts.update(await self.inventory.survey())
@@ -158,7 +164,7 @@ class GridCommands:
                     name, address = self.presence.name(contact.id), format_address(contact.address)
                     rows[contact.id] = Machine(contact.id.hex(), name, address, state="silent")
                     nursery.start_soon(ask, contact)
-        return rows, accounts, jobs
+        return rows, accounts
 
     def _add_absent(self, rows: dict[PeerId, Machine], unreachable: dict[PeerId, str]) -> None:
         """Add or correct the rows of the machines that are unreachable or gone."""

@@ -26,17 +26,19 @@ import trio
 from dht.core.identity import PeerId, short_id
 from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import Cancelled, Description, Explanation, Reason
+from grid.ipc.answers.values import Hash
 from grid.ipc.control_client import ControlError
 from grid.ipc.watching import task_notes
 from grid.peer.archive.archive import REMOVED, Archive
 from grid.peer.job_registry import HostedJob, JobRegistry, KnownJob
 from grid.peer.jobs.queue_reasons import why_queued
+from grid.peer.jobs.row_reasons import RowReasons
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.wiring import Wiring
 from grid.protocol import answers, codec, limits, listing
 from grid.protocol.answers import FinishedFiles, Poll, TaskLog
 from grid.protocol.errors import RefusedError
-from grid.protocol.job import CANCELLED, FINAL, JobId, JobSpec, Outcome
+from grid.protocol.job import CANCELLED, FINAL, RUNNING, JobId, JobSpec, Outcome
 from grid.protocol.lifecycle import WAITING
 from grid.protocol.messages import Announcement, Answer, Ask, Question
 from grid.protocol.transcript import digest as digest_of
@@ -81,6 +83,8 @@ class ListQuestion(msgspec.Struct, frozen=True):
     """True to list as many jobs as fit into the answer, and not only the recent ones."""
     match: str = ""
     """A name or the start of an id. Matching jobs are listed however old they are."""
+    only: tuple[Hash, ...] = ()
+    """The ids of the only jobs to list, if there are any. It needs `features.QUEUE`."""
 
 
 @dataclass
@@ -113,6 +117,12 @@ class JobAnswers:
     """A function that returns True if a dormant job may have gone on without this peer."""
     snapshot: Callable[[JobId], Awaitable[Reply]]
     """The handler of the method "snapshot" (see `grid.peer.jobs.snapshots`)."""
+
+    def __post_init__(self) -> None:
+        for_progress = True
+        self.reasons = RowReasons(
+            self.jobs, lambda run: self.machines(run, for_progress), self.why_leaderless
+        )
 
     def declare(self, wiring: Wiring) -> None:
         """Answer other peers' questions."""
@@ -223,7 +233,8 @@ class JobAnswers:
         """Return the answer to another peer's message. Raises ControlError, RefusedError."""
         try:
             if message.method == "jobs":
-                return Answer(self._list(msgspec.json.decode(message.params, type=ListQuestion)))
+                wanted = msgspec.json.decode(message.params, type=ListQuestion)
+                return Answer(await self._list(wanted))
             question = msgspec.json.decode(message.params, type=Question)
             job = JobId(bytes.fromhex(question.job))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -233,7 +244,7 @@ class JobAnswers:
         )
         return Answer(answers.write(result), body)
 
-    def _list(self, question: ListQuestion) -> bytes:
+    async def _list(self, question: ListQuestion) -> bytes:
         """Return as many rows of `grid jobs` as fit into a message.
 
         Running jobs and the jobs that match `question.match` come first. Ended jobs follow, newest
@@ -243,11 +254,13 @@ class JobAnswers:
         matches = archive.matching(question.match, MATCHES_MAX) if question.match else ()
         wanted = dict.fromkeys(matches)
         newest = archive.newest(LISTED_MAX) if question.older else ()
-        known = self.jobs.known([*wanted, *newest])
+        only = [JobId(bytes.fromhex(job)) for job in question.only[:LISTED_MAX]]
+        known = self.jobs.rows(only) if only else self.jobs.known([*wanted, *newest])
+        await self.reasons.add(known)
         rows, room = [], LIST_BYTES_MAX
-        for job in sorted(
-            known, key=lambda job: job not in wanted and known[job].state in (*FINAL, REMOVED)
-        ):
+        ordered = sorted(known, key=lambda job: known[job].state != RUNNING)
+        ordered.sort(key=lambda job: job not in wanted and known[job].state in (*FINAL, REMOVED))
+        for job in ordered:
             row = json.dumps(msgspec.to_builtins(known[job]), separators=(",", ":"))
             if (room := room - len(row) - 1) < 0:
                 break

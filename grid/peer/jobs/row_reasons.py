@@ -1,0 +1,94 @@
+"""Adds to the rows of a list of jobs why each job waits, and its place in the queue.
+
+These are short forms of what `grid explain` says. No dormant job is woken for them, and other
+machines are asked only about tasks that their leader can't run itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import trio
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from dht.core.identity import short_id
+from grid.ipc.answers.values import NAME_CHARS_MAX
+from grid.ipc.phrases import plural
+from grid.protocol import queueing
+from grid.protocol.lifecycle import Phase
+from grid.replication import returning
+from grid.scheduler.obstacles import NOTHING, Machines, in_words
+from grid.scheduler.waiting import LACKS, RUNNING, explain
+
+if TYPE_CHECKING:
+    from grid.ipc.answers.jobs import JobRow
+    from grid.peer.job_registry import JobRegistry
+    from grid.protocol.job import JobId
+    from grid.scheduler.job_run import JobRun
+
+SURVEY_S: Final = 0.8
+"""The time that one list waits for the machines' accounts. Its asker waits at least a second."""
+STUCK: Final = "no-machine", "no-room", "too-few-owners"
+"""The codes of the reasons that last until somebody acts."""
+
+
+@dataclass
+class RowReasons:
+    """Explains the jobs that this peer leads or hosts."""
+
+    jobs: JobRegistry
+    machines: Callable[[JobRun], Awaitable[Machines]]
+    """A function that asks the machines for their resources, at the rate of a progress line."""
+    why_leaderless: Callable[[JobId], str]
+
+    async def add(self, rows: dict[JobId, JobRow]) -> None:
+        """Replace the rows of waiting jobs. The rows themselves may be cached, and don't change."""
+        places = queueing.places(
+            (queueing.rank_of(held.spec), held.spec.owner, job)
+            for job, held in self.jobs.hosted.items()
+            if held.life.phase is Phase.QUEUED
+        )
+        until_s = trio.current_time() + SURVEY_S
+        for job, row in rows.items():
+            text, is_stuck = await self._reason(job, row, until_s)
+            if text:
+                text, place = text[:NAME_CHARS_MAX], places.get(job, UNSET)
+                rows[job] = replace(row, wait_reason=text, is_stuck=is_stuck, place=place)
+
+    async def _reason(self, job: JobId, row: JobRow, until_s: float) -> tuple[str, bool]:
+        """Return why a job waits, or "" if it doesn't, and whether it is stuck."""
+        if not row.phase or (known := self.jobs.get(job)) is None:
+            return "", False
+        if text := self.why_leaderless(job):
+            is_held = text == returning.message(job)
+            return f"held until: grid start {short_id(job)}" if is_held else text, is_held
+        if row.waits_for:
+            return f"waits for {row.waits_for[0]}", False
+        needs = queueing.needs_of(known.spec)
+        if wanted := in_words(needs):
+            wanted = f" with {wanted}"
+        if row.phase == Phase.QUEUED:
+            return f"waits for {plural(needs.cpus, 'core')}{wanted}", False
+        if row.phase in (Phase.AWAITING_MACHINE, Phase.INTERRUPTED):
+            return f"no machine{wanted} can run it", True
+        run = self.jobs.running(job)
+        return await self._reason_of_tasks(run, until_s) if run else ("", False)
+
+    async def _reason_of_tasks(self, run: JobRun, until_s: float) -> tuple[str, bool]:
+        names = self.jobs.names
+        here = names([self.jobs.me])
+        reasons = explain(run, here, names)
+        if any(each.code in ("no-slot", *LACKS.values()) for each in reasons):
+            with trio.move_on_at(until_s):
+                machines = await self.machines(run)
+                if all(machines.accounts.values()) and not machines.suitable(NOTHING):
+                    return "no machine can run its tasks", True
+                reasons = explain(run, here, names, machines)
+        for each in reasons:
+            if each.code in STUCK:
+                return each.text.partition(". ")[0], True
+        is_working = any(each.code in (*RUNNING, "driver", "moving") for each in reasons)
+        return "" if is_working or not reasons else reasons[0].text, False
