@@ -187,7 +187,7 @@ class Host(Machine):
     async def activity(self, within_s: float) -> Activity:
         return self.observed
 
-    def counters(self) -> Counters:
+    def counters(self, home: Home) -> Counters:
         return Counters()
 
     def probe(self) -> Probe:

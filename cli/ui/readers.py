@@ -1,6 +1,6 @@
-"""Reads what the page shows from this machine's peer, and asks only for what may have changed.
+"""Reads what `grid top` and the page show from this machine's peer, asking mostly for changes.
 
-An open page polls every second or two, and may cost the peer at most 2 % of a core. All methods
+An open view polls every second or two, and may cost each peer at most 3 % of a core. All methods
 block, raise ControlError, and may be called from several threads at once.
 """
 
@@ -13,29 +13,34 @@ import time
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from cli.download import FileList
+from cli.options import job_rows
 from cli.trace.reading import JobTrace, TraceReader
 from cli.ui.job_view import JsonObject, job_view
 from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import JobRow
+from grid.ipc.answers.machines import Machine, MachineChange
 from grid.ipc.answers.status import Status
 from grid.ipc.answers.watching import MachineLoad, Pulse, Tail
 from grid.ipc.control_client import Client, ControlError, plain
-from grid.protocol.job import FINAL
+from grid.protocol.job import FINAL, PENDING, RUNNING
+from grid.protocol.queueing import places
 
-STATUS_S: Final = 3.0
+STATUS_S: Final = 5.0
 STATUS_S_PER_MACHINE: Final = 0.5
-STATUS_S_PER_JOB: Final = 0.2
-"""The request `status` crawls the DHT, and asks every machine and every job's leader. Its answer is
-therefore used for the sum of these times.
+"""The request `status` crawls the DHT and asks every machine. Its answer is therefore used for the
+sum of these times, unless a machine comes or goes.
 """
+LIST_S_PER_JOB: Final = 0.1
+LIST_S_MAX: Final = 180.0
+"""The whole list of jobs is used for longer than that: by this much for each job, up to a limit."""
 JOBS_LISTED_MAX: Final = 100
 FILES_LISTED_MAX: Final = 1_000
 TAIL_BYTES: Final = 64 << 10
 """The amount that is shown of the end of a job's stdout, and of its stderr."""
+NO_PULSE: Final = Pulse({}, {}, [], paused=False)
 
 
 class Snapshot(NamedTuple):
@@ -47,17 +52,21 @@ class Snapshot(NamedTuple):
 
 
 class GridReader:
-    """Reads the grid's machines and jobs: `status` rarely, and the cheap request `pulse` always."""
+    """Reads the grid's machines and jobs: all of them rarely, and their changes always."""
 
     def __init__(self, jobs_max: int = JOBS_LISTED_MAX) -> None:
         self._jobs_max = jobs_max
         self._lock = threading.Lock()
         self._status = Status("", "")
-        self._expires_s = -math.inf
+        self._pulse = NO_PULSE
+        self._jobs: dict[str, JobRow] = {}
+        """The rows by their ids, with the one that was read longest ago first."""
+        self._has_whole_queue = False
+        self._is_expired = True
 
     def expire(self) -> None:
-        """Make the next `read` fetch everything, because something is known to have changed."""
-        self._expires_s = -math.inf
+        """Make the next snapshot fetch everything, because something is known to have changed."""
+        self._is_expired = True
 
     def read(self, client: Client) -> JsonObject:
         """Return the answer to GET /api/grid."""
@@ -69,31 +78,82 @@ class GridReader:
     def snapshot(self, client: Client) -> Snapshot:
         """Return the grid's machines, their loads and its jobs."""
         with self._lock:
-            if time.monotonic() >= self._expires_s:
-                self._status = client.ask(Status, "status")
-                self._expires_s = time.monotonic() + STATUS_S
-                self._expires_s += STATUS_S_PER_MACHINE * len(self._status.peers)
-                self._expires_s += STATUS_S_PER_JOB * len(self._status.jobs)
-            jobs = {row.id: row for row in self._status.jobs}
+            # The flag keeps a call of `expire` that comes while another thread is in here.
+            if self._is_expired:
+                self._is_expired = False
+                self._status_s = self._listed_s = -math.inf
+            now_s = time.monotonic()
+            age_s = STATUS_S + STATUS_S_PER_MACHINE * len(self._status.peers)
+            before = self._jobs.copy()
+            if now_s >= self._listed_s + age_s + min(LIST_S_PER_JOB * len(before), LIST_S_MAX):
+                self._read_jobs(client)
+                self._listed_s = now_s
+            last, pulse = self._pulse, self._read_pulse(client)
+            has_changed = pulse.gone != last.gone or pulse.peers.keys() != last.peers.keys()
+            if has_changed or now_s >= self._status_s + age_s:
+                self._status = client.ask(Status, "status", without_jobs=True)
+                self._status_s = now_s
+            self._pulse = pulse
+            if self._has_whole_queue:
+                self._renumber()
+            # A view redraws only the rows that are new objects.
+            self._jobs |= {job: row for job, row in before.items() if row == self._jobs.get(job)}
+            rows = [row for row in self._jobs.values() if row.state != "removed"]
+            rows.sort(key=lambda row: (row.state in FINAL, row.state == PENDING, -row.submitted_s))
+            status = replace(
+                self._status,
+                peers=[_updated(each, pulse.peers.get(each.id)) for each in self._status.peers],
+                jobs=rows[: self._jobs_max],
+                jobs_known=max(len(rows), self._status.jobs_known),
+            )
+            return Snapshot(status, pulse.loads, pulse.paused)
+
+    def _read_jobs(self, client: Client) -> None:
+        stream = client.stream("jobs", older=self._jobs_max > JOBS_LISTED_MAX)
+        older = [row for _, batch, _ in stream for row in batch["jobs"]]
+        rows = job_rows(stream.result + older)
+        self._jobs = {row.id: row for row in rows}
+        # Another machine's list may lack the front of a queue of thousands.
+        told = [row.place for row in rows if row.place]
+        self._has_whole_queue = max(told, default=0) <= len(told)
+
+    def _read_pulse(self, client: Client) -> Pulse:
+        """Apply the changes to the jobs, and return the pulse. An old peer's is empty."""
+        try:
             pulse = client.ask(
                 Pulse,
                 "pulse",
-                unfinished=[job for job, row in jobs.items() if row.state not in FINAL],
-                newest_s=max((row.submitted_s for row in jobs.values()), default=0.0),
+                unfinished=[
+                    job for job, row in self._jobs.items() if row.state in (PENDING, RUNNING)
+                ],
+                newest_s=max((row.submitted_s for row in self._jobs.values()), default=0.0),
             )
-            jobs |= {row.id: _updated(jobs.get(row.id, row), row) for row in pulse.jobs}
-            rows = sorted(jobs.values(), key=lambda row: (row.state in FINAL, -row.submitted_s))
-            self._status.jobs = rows[: self._jobs_max]
-            peers = [
-                replace(machine, slots=pulse.peers.get(machine.id, machine).slots)
-                for machine in self._status.peers
-            ]
-            return Snapshot(replace(self._status, peers=peers), pulse.loads, pulse.paused)
+        except ControlError as error:
+            if error.code != "unknown-method":
+                raise
+            return NO_PULSE
+        for row in pulse.jobs:
+            self._jobs.pop(row.id, None)
+            self._jobs[row.id] = row
+        return pulse
+
+    def _renumber(self) -> None:
+        """Correct the places in the queue, because no pulse has the dormant jobs."""
+        queued = [
+            ((-(row.priority or 0), row.submitted_s), row.owner, job)
+            for job, row in self._jobs.items()
+            if row.place
+        ]
+        for job, place in places(queued).items():
+            self._jobs[job] = replace(self._jobs[job], place=place)
 
 
-def _updated(old: JobRow, new: JobRow) -> JobRow:
-    """Return `new`, with the values of `old` for the keys that it lacks."""
-    return replace(old, **{key: value for key, value in asdict(new).items() if value is not UNSET})
+def _updated(machine: Machine, change: MachineChange | None) -> Machine:
+    """Return a machine's row with the known values of `change`."""
+    if change is None or machine.state == "gone":
+        return machine
+    known = {key: value for key, value in asdict(change).items() if value is not None}
+    return replace(machine, **known)
 
 
 class JobReader:

@@ -43,9 +43,9 @@ class Machine:
         """Return whether the machine was used within this time, and whether it is on battery."""
         return await trio.to_thread.run_sync(observe, within_s, abandon_on_cancel=True)
 
-    def counters(self) -> Counters:
-        """Return the processor time that the machine has used, and its memory."""
-        return machine_counters()
+    def counters(self, home: Home) -> Counters:
+        """Return the processor time that the machine has used, its memory and its free disk."""
+        return machine_counters(home.path)
 
     def pool(self, keeps_spares: bool) -> WorkerPool:
         """Return the pool that starts the peer's child processes."""

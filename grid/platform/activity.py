@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 import psutil
 
 from grid.platform.features import HAS_PROC, read_kernel_file
+from grid.platform.resources import stat_fields
 
 TERMINALS: Final = ("/dev/pts/[0-9]*", "/dev/tty[0-9]*", "/dev/ttys[0-9]*")
 SESSIONS: Final = "/run/systemd/sessions"
@@ -71,7 +72,7 @@ def _terminals() -> dict[int, int | str]:
     found: dict[int, int | str] = {}
     if HAS_PROC:
         for name in filter(str.isdecimal, os.listdir("/proc")):
-            if fields := read_kernel_file(f"/proc/{name}/stat").rpartition(b")")[2].split():
+            if fields := stat_fields(name):
                 found[int(name)] = int(fields[4])
     else:
         listing = _output("ps", "-A", "-o", "pid=", "-o", "tty=")

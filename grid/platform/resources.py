@@ -14,6 +14,8 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import psutil
@@ -22,6 +24,8 @@ from grid.platform.features import HAS_PROC, read_kernel_file
 
 PROCESSES_MAX: Final = 256
 """The most processes that are counted in one tree, so that a fork bomb can't stall the peer."""
+ANCESTRIES_MAX: Final = 16_384
+"""The number of processes for which it is remembered whether they descend from this one."""
 _NUMBER: Final = re.compile(rb"^(\w+):\s+(\d+)", re.MULTILINE)
 _RESIDENT: Final = re.compile(rb"\nRss(?:Anon|Shmem):\s+(\d+)")
 
@@ -39,14 +43,45 @@ class Counters(NamedTuple):
     idle_s: float = 0.0
     memory_used: int = 0
     memory_total: int = 0
+    own_s: float = 0.0
+    """The time of this process and its descendants, or 0 if the system doesn't tell it."""
+    disk_free: int | None = None
 
 
-def machine_counters() -> Counters:
-    """Return this machine's counters, which cover all of its programs."""
+def machine_counters(folder: Path) -> Counters:
+    """Return this machine's counters, with the free bytes on the disk of `folder`."""
     times, (total, available) = psutil.cpu_times()._asdict(), machine_bytes()
     # Linux counts the time of virtual machines twice: as "guest", and within "user" or "nice".
     cpu_s = sum(seconds for name, seconds in times.items() if not name.startswith("guest"))
-    return Counters(cpu_s, times["idle"] + times.get("iowait", 0), max(total - available, 0), total)
+    idle_s, free = times["idle"] + times.get("iowait", 0), None
+    with suppress(OSError):
+        free = psutil.disk_usage(str(folder)).free
+    return Counters(cpu_s, idle_s, max(total - available, 0), total, _own_cpu_s(), free)
+
+
+def _own_cpu_s() -> float:
+    """Return the processor time of this process and its descendants, including reaped ones.
+
+    This reads one file for each descendant. `tree` would read one for each of their threads.
+    """
+    ticks = 0
+    for entry in os.scandir("/proc") if HAS_PROC else ():
+        if entry.name.isdecimal() and _is_own(int(entry.name), entry.inode()):
+            ticks += sum(map(int, stat_fields(entry.name)[11:15]))  # From utime to cstime.
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+@lru_cache(ANCESTRIES_MAX)
+def _is_own(pid: int, _inode: int) -> bool:
+    """Return True for this process and its descendants. The inode tells reused ids apart."""
+    while pid != os.getpid() and (fields := stat_fields(pid)):
+        pid = int(fields[1])
+    return pid == os.getpid()
+
+
+def stat_fields(pid: int | str) -> list[bytes]:
+    """Return the fields of /proc/PID/stat from the state on, or [] if there is no such process."""
+    return read_kernel_file(f"/proc/{pid}/stat").rpartition(b")")[2].split()
 
 
 def tree(pid: int) -> Iterator[int]:

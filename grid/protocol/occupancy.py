@@ -63,6 +63,9 @@ class Load(codec.Struct, frozen=True):
     memory_total: Amount
     sent_bytes_per_s: Amount
     received_bytes_per_s: Amount
+    grid_cpu: Annotated[float, msgspec.Meta(ge=0, le=1)] | None = None
+    """The part of `cpu` that the peer and its descendants have used."""
+    disk_free: Amount | None = None
 
 
 class Occupancy(codec.Struct, frozen=True):
@@ -86,7 +89,14 @@ class Occupancy(codec.Struct, frozen=True):
     until_s: codec.Time | None = None
     """The time by which a borrowed machine leaves."""
     load: Load | None = None
-    """The current load, or None if the machine's release doesn't measure it."""
+    """The current load, or None if the machine doesn't measure it, or has only just begun to."""
+    idle_because: Text | None = None
+    """The reason why the machine doesn't help with some job, or "". It is None before 0.12.0."""
+
+    @property
+    def gpus_busy(self) -> float:
+        """The number of GPUs that the holders use."""
+        return round(sum((each.gpus for each in self.holders), 0.0), 6)
 
     @property
     def offer(self) -> Resources:

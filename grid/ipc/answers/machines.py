@@ -36,6 +36,14 @@ class Quarantined(Struct):
     """The time at which the quarantine ends."""
 
 
+class MachineChange(Struct):
+    """The keys of a machine's row of `grid status` that change quickly. None means unknown."""
+
+    slots: SlotUse
+    gpus_busy: float | None = None
+    idle_because: str | None = None
+
+
 class Machine(Named):
     """A machine's row of `grid status`. The defaults are those of one that has not answered."""
 

@@ -3,7 +3,7 @@
 from msgspec import Struct
 
 from grid.ipc.answers.jobs import Description, JobRow
-from grid.ipc.answers.machines import SlotUse
+from grid.ipc.answers.machines import MachineChange
 
 
 class MachineLoad(Struct):
@@ -21,20 +21,16 @@ class MachineLoad(Struct):
     """The slots that each job uses on the machine, by the job's id."""
 
 
-class MachineChange(Struct):
-    """The keys of a machine's row of `grid status` that change quickly."""
-
-    slots: SlotUse
-
-
 class Pulse(Struct):
     """The answer to "pulse". `loads` and `peers` are keyed by the machines' ids."""
 
     loads: dict[str, MachineLoad]
     peers: dict[str, MachineChange]
     jobs: list[JobRow]
-    """The rows that may have changed. They lack `conflict`, which only the full list tells."""
+    """The rows that may have changed."""
     paused: bool
+    gone: list[str] = []
+    """The ids of the machines that were lost recently."""
 
 
 class Tail(Struct):

@@ -45,7 +45,7 @@ class Connections:
         self.links = Links(mesh, node, name=name, tell=self.presence.tell)
         self.solitude = Solitude(mesh, node, self.links, local.rng)
         self.relays = Relays(local.network, mesh, node)
-        load = LoadMeter(local.machine.counters, mesh.traffic)
+        load = LoadMeter(lambda: local.machine.counters(local.home), mesh.traffic)
         self.inventory = Inventory(
             node, mesh, profile, overseer, self.solitude.why, load.read, name=name
         )

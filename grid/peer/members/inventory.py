@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from dht.core.callbacks import NameOf
 from dht.core.identity import PeerId, short_id
 from dht.node import Contact, Node, Unanswered
-from grid.ipc.answers.machines import Gpu, Machine
+from grid.ipc.answers.machines import Gpu, Machine, MachineChange, SlotUse
 from grid.ipc.phrases import series
 from grid.peer.asking import request
 from grid.peer.job_registry import HostedJob
@@ -87,7 +87,7 @@ class Inventory:
     nursery: Nursery
     alone: Callable[[], str]
     """A function that returns the reason why this peer reaches none of the other members, or ""."""
-    load: Callable[[], Load]
+    load: Callable[[], Load | None]
     name: NameOf
     """A function that returns a member's name, even if it has never been connected."""
 
@@ -137,6 +137,7 @@ class Inventory:
             is_whole=len(tags) == len(slots.tags),
             until_s=self.profile.options.until_s,
             load=self.load(),
+            idle_because=self.profile.idle_because()[:TEXT_CHARS_MAX],
         )
 
     # ---- the whole grid ----
@@ -276,7 +277,13 @@ def add_resources(row: Machine, account: Occupancy | None) -> None:
         row.tags = [tag for tag in account.tags if not tag.startswith(AUTOMATIC_TAGS)]
         row.memory_bytes, row.until_s = account.memory_bytes, account.until_s
         row.gpus = [Gpu(each.id, each.name, each.memory_bytes) for each in account.gpus]
-        row.gpus_busy = round(sum((each.gpus for each in account.holders), 0.0), 6)
+        row.gpus_busy = account.gpus_busy
+
+
+def change_of(account: Occupancy) -> MachineChange:
+    """Return the parts of a machine's row of `grid status` that change quickly."""
+    slots = SlotUse(0 if account.rests_because else account.slots, account.busy)
+    return MachineChange(slots, account.gpus_busy if account.gpus else None, account.idle_because)
 
 
 def _devices(ids: Iterable[str]) -> tuple[Device, ...]:

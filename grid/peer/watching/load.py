@@ -16,6 +16,8 @@ from grid.transport.meter import Traffic
 
 INTERVAL_S: Final = 1.0
 """The shortest time between two measurements. Processor time is counted in steps of 10 ms."""
+STALE_S: Final = 240.0
+"""No average over a longer time is reported. A view of 1,000 machines asks each more often."""
 
 
 class LoadMeter:
@@ -25,23 +27,30 @@ class LoadMeter:
         self._counters, self._traffic = counters, traffic
         self._last = trio.current_time(), counters(), Traffic()
         self._load: Load | None = None
+        self._due_s = trio.current_time()
 
-    def read(self) -> Load:
-        """Return the current load."""
+    def read(self) -> Load | None:
+        """Return the current load. After a long silence, it is None for `INTERVAL_S`."""
+        now_s = trio.current_time()
+        if now_s < self._due_s:
+            return self._load
         then_s, old, old_traffic = self._last
-        if self._load is None or trio.current_time() - then_s >= INTERVAL_S:
-            self._last = now_s, new, traffic = (
-                trio.current_time(),
-                self._counters(),
-                self._traffic(),
-            )
-            seconds, cpu_s = max(now_s - then_s, INTERVAL_S), new.cpu_s - old.cpu_s
-            busy = 1 - (new.idle_s - old.idle_s) / cpu_s if cpu_s > 0 else 0.0
-            self._load = Load(
-                round(min(max(busy, 0.0), 1.0), 3),
-                new.memory_used,
-                new.memory_total,
-                round((traffic.sent_bytes - old_traffic.sent_bytes) / seconds),
-                round((traffic.received_bytes - old_traffic.received_bytes) / seconds),
-            )
+        new, traffic = self._counters(), self._traffic()
+        self._last, self._due_s = (now_s, new, traffic), now_s + INTERVAL_S
+        seconds, cpu_s = max(now_s - then_s, INTERVAL_S), new.cpu_s - old.cpu_s
+        busy = _share(cpu_s - (new.idle_s - old.idle_s), cpu_s)
+        load = Load(
+            busy,
+            new.memory_used,
+            new.memory_total,
+            round((traffic.sent_bytes - old_traffic.sent_bytes) / seconds),
+            round((traffic.received_bytes - old_traffic.received_bytes) / seconds),
+            min(busy, _share(new.own_s - old.own_s, cpu_s)) if new.own_s else None,
+            new.disk_free,
+        )
+        self._load = load if seconds <= STALE_S else None
         return self._load
+
+
+def _share(part: float, whole: float) -> float:
+    return round(min(max(part / whole, 0.0), 1.0), 3) if whole > 0 else 0.0

@@ -1,4 +1,4 @@
-"""Answers the requests that an open page of `grid ui` repeats every second or two.
+"""Answers the requests that `grid top` and an open page of `grid ui` repeat every second or two.
 
 These requests change nothing, and their cost hardly grows with the size of the grid, the number of
 its jobs, or the length of a job's output.
@@ -7,37 +7,38 @@ its jobs, or the length of a job's output.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 import trio
-from msgspec import UNSET
 from msgspec.structs import asdict
 
 from grid.ipc.answers.jobs import JobRow
-from grid.ipc.answers.machines import SlotUse
-from grid.ipc.answers.watching import MachineChange, MachineLoad, Pulse, Tail
+from grid.ipc.answers.watching import MachineLoad, Pulse, Tail
 from grid.ipc.control_client import ControlError
 from grid.peer.control import job_in
-from grid.protocol import answers
-from grid.protocol.job import JobId
+from grid.peer.jobs.queries import recently_live
+from grid.peer.members.inventory import Inventory, change_of
+from grid.protocol import answers, features
+from grid.protocol.job import RUNNING, JobId
 from grid.scheduler.summary import summary
 from grid.storage.job_output import CHUNK_BYTES_MAX
 
 if TYPE_CHECKING:
+    from dht.core.identity import PeerId
     from grid.peer.control import Call
     from grid.peer.job_registry import JobRegistry
     from grid.peer.jobs.job_list import JobList
     from grid.peer.jobs.queries import JobQueries
-    from grid.peer.members.inventory import Inventory
     from grid.peer.wiring import Wiring
 
 REQUESTS_PER_S: Final = 5.0
 """The average rate at which machines are asked for their load."""
-JOBS_MAX: Final = 8
-"""The number of jobs whose progress one pulse reports. Those submitted last are chosen."""
+JOBS_MAX: Final = 24
+"""One pulse reports on this many new or ended jobs, and on as many others."""
 JOB_S: Final = 1.0
 """The time that a job's leader has to report its progress."""
 
@@ -59,38 +60,66 @@ class Polls:
     async def pulse(self, call: Call) -> Pulse:
         """Return the machines' loads, and those parts of `grid status` that change quickly.
 
-        The client describes its list of jobs by "unfinished", the ids of those that had not ended,
-        and "newest_s", the latest time of submission. It gets the rows that may have changed.
+        The client describes its list of jobs by "unfinished", the ids of those that had not ended
+        with the stalest row first, and "newest_s", the latest time of submission. It gets the rows
+        that may have changed.
         """
-        unfinished = call.params.get("unfinished", ())
-        newest_s = call.params.get("newest_s", math.inf)
-        changing = [
-            (entry.spec.created_s, job)
-            for job, entry in self.jobs.board.entries()
-            if entry.live or job.hex() in unfinished or entry.spec.created_s > newest_s
-        ]
+        due = self._due(call.params.get("unfinished", ()), call.params.get("newest_s", math.inf))
         rows: list[JobRow] = []
         gone = {peer.hex() for peer in self.job_list.presence.gone()}
 
-        async def ask(job: JobId) -> None:
-            # A faulty peer's description may make no valid row. The job's row then stays as it was.
+        async def ask(peer: PeerId) -> None:
             with trio.move_on_after(JOB_S), suppress(ControlError):
-                row = summary(await self.queries.show(job))
-                if answers.valid_row(row) and row.id == job.hex():
-                    row.conflict = UNSET  # Only the full list of jobs tells that.
-                    rows.append(self.job_list.name_machines(row, gone))
+                found = await self._rows(peer, due[peer])
+                wanted = (row for row in found if bytes.fromhex(row.id) in due[peer])
+                rows.extend(self.job_list.name_machines(row, gone) for row in wanted)
 
         async with trio.open_nursery() as nursery:
-            for _, job in sorted(changing)[-JOBS_MAX:]:
-                nursery.start_soon(ask, job)
+            for peer in due:
+                nursery.start_soon(ask, peer)
             accounts = await self.inventory.survey(REQUESTS_PER_S)
         loads, changes = {}, {}
         for peer, each in accounts.items():
-            if each and each.load:
-                slots = SlotUse(0 if each.rests_because else each.slots, each.busy)
-                loads[peer.hex()] = MachineLoad(**asdict(each.load))
-                changes[peer.hex()] = MachineChange(slots)
-        return Pulse(loads, changes, rows, self.is_paused())
+            if each is None:
+                continue
+            changes[peer.hex()] = change_of(each)
+            if each.load:
+                runs: Counter[str] = Counter()
+                for holder in each.holders:
+                    runs[holder.job.hex()] += holder.slots
+                loads[peer.hex()] = MachineLoad(**asdict(each.load), runs=dict(+runs))
+        return Pulse(loads, changes, rows, self.is_paused(), sorted(gone))
+
+    def _due(self, unfinished: list[str], newest_s: float) -> dict[PeerId, list[JobId]]:
+        """Choose the jobs of one pulse, by the peer to ask. Dormant jobs are left out."""
+        turns = {job: turn for turn, job in enumerate(unfinished)}
+        changed, active = [], []
+        for job, entry in self.jobs.board.entries():
+            turn, is_heard = turns.get(job.hex()), recently_live(entry)
+            # Only this peer can tell that a leader has fallen silent.
+            source = self.jobs.me if entry.live and not is_heard else entry.leader
+            if turn is not None and entry.live:
+                if is_heard or entry.announcement.state == RUNNING:
+                    active.append((turn, job, source))
+            elif turn is not None or is_heard or entry.spec.created_s > newest_s:
+                changed.append((entry.spec.created_s, job, source))
+        due: dict[PeerId, list[JobId]] = {}
+        for _, job, source in sorted(changed)[:JOBS_MAX] + sorted(active)[:JOBS_MAX]:
+            due.setdefault(source, []).append(job)
+        return due
+
+    async def _rows(self, peer: PeerId, jobs: list[JobId]) -> Iterable[JobRow]:
+        """Ask a peer for the rows of some jobs. Raises ControlError."""
+        if peer == self.jobs.me:
+            own = self.jobs.rows(jobs)
+            await self.queries.local.reasons.add(own)
+            return own.values()
+        if self.queries.mesh.supports(peer, features.QUEUE):
+            only = [job.hex() for job in jobs]
+            rows, _ = await self.queries.request_unproved(peer, jobs[0], "jobs", {"only": only})
+            return list(rows)
+        # An earlier release would send its whole list. This also finds a lost leader's replicas.
+        return filter(answers.valid_row, [summary(await self.queries.show(job)) for job in jobs])
 
     async def tail(self, call: Call) -> Tail:
         """Return the last "size" bytes of a job's "stream" (stdout or stderr), and their offset.

@@ -2,13 +2,18 @@
 
 import pytest
 import trio
+from msgspec.structs import replace
 
+from grid.packing.submission import arguments_text
+from grid.peer.watching import polls
 from grid.peer.watching.load import LoadMeter
 from grid.peer.watching.polls import length_of
 from grid.platform.resources import Counters
 from grid.protocol.occupancy import Load
 from grid.storage.job_output import CHUNK_BYTES_MAX
 from grid.transport.meter import Traffic
+from simulations.scenario import Size
+from tests.simulations.queues.story import COMMAND, SCRIPT, tell
 from tests.simulations.test_takeover import JOB, play
 
 
@@ -34,6 +39,46 @@ async def test_a_load_is_the_average_since_the_last_measurement(autojump_clock):
     assert meter.read() == meter.read() == Load(0.75, 2, 8, 1_000, 5)
     await trio.sleep(2)
     assert meter.read() == Load(0.0, 3, 8, 0, 200)
+
+
+async def test_no_load_is_an_average_over_a_long_silence(autojump_clock):
+    counters = [Counters(), Counters(9_000, 9_000, own_s=1), Counters(9_004, 9_001, 2, 8, 2, 77)]
+    meter = LoadMeter(iter(counters).__next__, Traffic)
+    await trio.sleep(3_600)
+    assert meter.read() is meter.read() is None
+    await trio.sleep(1)
+    assert meter.read() == Load(0.75, 2, 8, 0, 0, grid_cpu=0.25, disk_free=77)
+
+
+def test_long_arguments_keep_both_ends():
+    text = arguments_text(["a\udcff", *map(str, range(10_000))], {})
+    assert (text[:8], text[-9:], len(text)) == ("'a?' 0 1", "9998 9999", 243)
+
+
+@pytest.mark.slow
+def test_lists_explain_a_sleeping_queue_and_pulses_take_turns(monkeypatch):
+    monkeypatch.setattr(polls, "JOBS_MAX", 1)
+
+    async def plot(world, *hosts):
+        await world.submit()
+        await trio.sleep(40)
+        ids = [world.by_number[number].id for number in range(14)]
+        term = world.held(hosts[0], 12).dormant.term
+        for host in hosts:
+            for listed in (await host.ask("jobs", {}), (await host.ask("status", {}))["jobs"]):
+                rows = sorted(listed, key=lambda row: ids.index(row["id"]))
+                assert [row.get("place") for row in rows] == [None, *range(1, 13), None]
+                assert [(row["wait_reason"], row["is_stuck"]) for row in rows[12:]] == [
+                    ("waits for 1 core", False),
+                    ("no machine with 1 GPU can run it", True),
+                ]
+            for turn in (0, 1):
+                pulse = await host.ask("pulse", {"unfinished": ids[turn:] + ids[:turn]})
+                assert pulse["jobs"] == [rows[turn]]
+        assert world.held(hosts[0], 12).dormant.term == term
+
+    jobs = [SCRIPT, *[COMMAND] * 12, replace(COMMAND, gpus=1)]
+    tell(plot, [Size(0), Size(1), Size(0), Size(0)], jobs, drains=False)
 
 
 @pytest.mark.slow

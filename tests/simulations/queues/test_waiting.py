@@ -91,6 +91,7 @@ def test_submitter_that_was_away_starts_only_the_job_that_its_user_insists_on(ab
         await trio.sleep(60)
         assert not started_on_laptop()
         assert "grid start" in str(await world.ask(laptop, "explain", 4))
+        assert "held until: grid start" in (await laptop.ask("jobs", {}))[0]["wait_reason"]
         await world.ask(laptop, "start", 3)
         await world.reach(started_on_laptop)
         await trio.sleep(20)

@@ -1,0 +1,120 @@
+"""Tests the snapshots from which `grid top` and the page are drawn."""
+
+import os
+from unittest.mock import MagicMock
+
+import pytest
+from msgspec import UNSET
+
+from cli.ui import readers
+from cli.ui.readers import GridReader
+from grid.ipc.answers.jobs import JobRow
+from grid.ipc.answers.status import Status
+from grid.ipc.answers.watching import Pulse
+from grid.ipc.control_client import Client, ControlError, plain
+from tests.e2e.grids import Grid
+from tests.program import until
+
+
+def row(number, state="pending", **more):
+    return JobRow(id=f"{number:064x}", name="a", state=state, leader="", submitted_s=number, **more)
+
+
+class FakeClient:
+    def __init__(self, *listed):
+        self.listed, self.changes, self.asked = listed, [], {}
+
+    def stream(self, method, **params):
+        return MagicMock(result=plain(list(self.listed)))
+
+    def ask(self, kind, method, **params):
+        self.asked[method] = params
+        if method == "status":
+            return Status("", "")
+        if self.changes is None:
+            raise ControlError("unknown-method", "the peer is too old")
+        return Pulse({}, {}, self.changes, paused=False)
+
+
+@pytest.fixture(autouse=True)
+def no_periodic_refresh(monkeypatch):
+    monkeypatch.setattr(readers, "STATUS_S", 1e6)
+
+
+def test_a_started_job_loses_its_reason_and_the_queue_moves_up():
+    queued = [row(n, place=n, wait_reason="waits for 1 core") for n in (1, 2, 3)]
+    client, reader = FakeClient(*queued, row(0, "failed"), row(9, "removed")), GridReader()
+    first = reader.snapshot(client).status.jobs
+    client.changes = [row(1, "running")]
+    second = reader.snapshot(client).status.jobs
+    assert [each.place for each in first] == [3, 2, 1, UNSET]
+    assert [each.place for each in second] == [UNSET, 2, 1, UNSET]
+    assert second[0].wait_reason is UNSET
+    reader.snapshot(client)
+    assert client.asked["pulse"]["unfinished"] == [row(n).id for n in (2, 3, 1)]
+    reader.expire()
+    assert [*map(id, reader.snapshot(client).status.jobs)] == [*map(id, second)]
+
+
+def test_places_stay_if_the_front_of_the_queue_is_not_listed():
+    assert GridReader().snapshot(FakeClient(row(1, place=3_000))).status.jobs[0].place == 3_000
+
+
+def test_a_peer_without_pulse_gives_its_jobs():
+    client = FakeClient(row(1))
+    client.changes = None
+    assert GridReader().snapshot(client).status.jobs == [row(1)]
+
+
+@pytest.mark.slow
+@pytest.mark.clocks("failures")
+def test_another_machine_is_watched_from_its_arrival_until_it_leaves(tmp_path):
+    with (
+        Grid(tmp_path) as grid,
+        Client.open((desk := grid.home().start("--no-work")).home) as client,
+    ):
+        reader = GridReader(10_000)
+
+        def job(id_):
+            rows = reader.snapshot(client).status.jobs
+            return next((each for each in rows if each.id.startswith(id_)), row(0))
+
+        def machines():
+            return reader.snapshot(client).status.peers
+
+        assert len(machines()) == 1
+        server = grid.join(desk, slots=1)
+        until(lambda: len(machines()) == 2, "the new machine is listed")
+
+        stuck = server.detached("import grid\nlist(grid.options(tags=['big']).map(abs, [1]))")
+        until(lambda: job(stuck).is_stuck, "the job is stuck")
+        reason = "no machine that runs tasks has the tag big"
+        for rows in (desk.status()["jobs"], server("jobs", "--json").json["jobs"]):
+            assert rows[0]["wait_reason"] == job(stuck).wait_reason == reason
+
+        def submit(*words):
+            return server("submit", "-d", "--json", "--env", "KEY=secret", *words).json["job"]
+
+        busy = submit(server.script("while True: pass", "busy.py"), "--rate", "a secret")
+
+        def is_loaded():
+            loads = reader.snapshot(client).loads
+            own, other = loads[desk.id], loads[server.id]
+            assert other.disk_free > 0
+            return other.runs == {busy: 1} and other.grid_cpu > own.grid_cpu + 0.05 / os.cpu_count()
+
+        until(is_loaded, "the script's processor time counts for its peer")
+        slurm = submit(server.script("#!/bin/sh\n#SBATCH -c 1\necho $1", "run.sh"), "7")
+        command = submit("--array", "1-2", "--", "echo", "{}")
+        until(lambda: job(command).place == 2, "both jobs are queued")
+        arguments = [job(each).arguments for each in (busy, slurm, command)]
+        assert arguments == ["--rate 'a ***'", "7", "'{}' --array 1-2"]
+
+        for each in (stuck, busy):
+            server("cancel", each)
+        until(lambda: job(slurm).state == job(command).state == "finished", "the queue drains")
+        assert (job(slurm).arguments, job(slurm).place, job(stuck).is_stuck) == ("7", UNSET, UNSET)
+        server("pause")
+        until(lambda: machines()[1].idle_because == "rests: paused", "the pause is shown")
+        server.stop()
+        until(lambda: machines()[-1].state == "gone", "the machine is gone")
