@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -106,6 +107,7 @@ def job_list(*told: Any) -> JobList:
         PRESENCE,
         SimpleNamespace(owner=b"me"),
         lambda: 1,
+        add_reasons=AsyncMock(),
     )
 
 

@@ -106,7 +106,13 @@ class Leadership:
         self.reuse: ReuseRequests = ReuseRequests(self.queries, store, net.fetcher, membership)
         self.retries = Retries(self.reuse)
         self.job_list = JobList(
-            jobs, net.node, mesh, net.presence, membership, local.directory.count_members
+            jobs,
+            net.node,
+            mesh,
+            net.presence,
+            membership,
+            local.directory.count_members,
+            self.queries.local.reasons.add,
         )
         self.hosted: HostedJobs = HostedJobs(
             jobs, self.led, self.queries, work.helper, store, copies, overseer, self._replicas

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -83,6 +83,7 @@ class JobList:
     membership: Membership
     count_members: Callable[[], int]
     """A function that returns the number of the grid's machines, including those that are off."""
+    add_reasons: Callable[[dict[JobId, JobRow]], Awaitable[None]]
 
     async def rows(
         self,
@@ -98,7 +99,9 @@ class JobList:
         added to `answered`. The rows take at most `room` bytes.
         """
         table = await self._elsewhere(leaders, answered, older=older)
-        for row in self.jobs.known([JobId(bytes.fromhex(job)) for job in table]).values():
+        known = self.jobs.known([JobId(bytes.fromhex(job)) for job in table])
+        await self.add_reasons(known)
+        for row in known.values():
             own = _Report(row, self.jobs.me.hex())
             if own.rank() >= table.get(row.id, own).rank():
                 table[row.id] = own
