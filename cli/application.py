@@ -26,6 +26,8 @@ COMPLETION_HELP = {
     "show_completion": "Print the script for completion.",
 }
 """Shorter texts for typer's own options, so that each fits on one line."""
+EQUIVALENTS = {"ps": "jobs", "queue": "jobs", "peers": "status", "kill": "cancel"}
+"""Our commands for those that users know from other tools."""
 
 
 class _Group(TyperGroup):
@@ -117,6 +119,9 @@ def run(name: str, argv: list[str], loaded: Container[str]) -> int:
         option = getattr(error, "option_name", "")
         if name == "submit" and (advice := gnu_parallel.advice(option)):
             message, hint = f"grid submit has no option {option}", advice
+        if name in EQUIVALENTS:
+            message = f"no such command {name!r}. Did you mean {EQUIVALENTS[name]!r}?"
+            hint = f"grid {EQUIVALENTS[name]}"
         raise UsageError(message[:1].lower() + message[1:], hint) from None
 
 

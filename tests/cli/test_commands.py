@@ -121,6 +121,10 @@ def test_peer_stopped_since_it_joined(grid: Grid) -> None:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
+        ("ps -a", "Try: grid jobs"),
+        ("queue", "Try: grid jobs"),
+        ("peers", "Try: grid status"),
+        ("kill 12ab", "Try: grid cancel"),
         ("nosuch", "no such command 'nosuch'"),
         ("status --nosuch", "no such option: --nosuch"),
         ("cancel", "missing argument 'JOB...'"),
