@@ -1,6 +1,7 @@
 #!/bin/sh
 # Prints the state of a job in Snakemake's words. A job counts as running while no machine can say
-# how it is doing, because it will go on when they are back. sidecar.sh explains the folder.
+# how it is doing, because it will go on when they are back. A job that the grid has removed or
+# does not know counts as failed. sidecar.sh explains the folder.
 trap '' INT
 folder=$SNAKEMAKE_CLUSTER_SIDECAR_VARS
 if [ "$folder" ]; then
@@ -9,7 +10,8 @@ if [ "$folder" ]; then
 fi
 case $(grid show --json "$1") in
     *'"state":"finished"'*) state=success ;;
-    *'"state":"failed"'* | *'"state":"cancelled"'* | *'"code":"removed"'*) state=failed ;;
+    *'"state":"failed"'* | *'"state":"cancelled"'*) state=failed ;;
+    *'"code":"removed"'* | *'"code":"unknown-job"'*) state=failed ;;
     *) state=running ;;
 esac
 if [ "$folder" ] && [ $state != running ]; then rm -f "$folder/running/$1"; fi

@@ -1,4 +1,4 @@
-"""The Snakemake profile's status script cancels a job only after the workflow has ended."""
+"""Tests which state the Snakemake profile's status script prints, and when it cancels a job."""
 
 import os
 import subprocess
@@ -37,3 +37,14 @@ def test_only_the_end_of_the_workflow_cancels_a_job(tmp_path: Path, sidecar, cal
     command = [ROOT / "examples/snakemake/status.sh", "0123abcd"]
     assert subprocess.check_output(command, env=environment) == b"running\n"
     assert (tmp_path / "grid.calls").read_text().split() == calls
+
+
+@pytest.mark.parametrize(
+    ("code", "state"),
+    [("unknown-job", "failed"), ("no-peer", "running"), ("leader-unreachable", "running")],
+)
+def test_an_unknown_job_has_failed_but_an_unreachable_one_runs(tmp_path: Path, code, state) -> None:
+    (tmp_path / "grid").write_text(f"""#!/bin/sh\necho '{{"error":{{"code":"{code}"}}}}'""")
+    (tmp_path / "grid").chmod(0o755)
+    command = [ROOT / "examples/snakemake/status.sh", "0123abcd"]
+    assert subprocess.check_output(command, env={"PATH": tmp_path}, text=True) == f"{state}\n"
