@@ -306,8 +306,10 @@ def leave(
         return
     with client:
         show_notes(client.stream("leave", forget=forget, **({"force": True} if force else {})))
-    wait_until_free(home)
-    had_service = service.remove(home)
+    try:
+        wait_until_free(home)
+    finally:
+        had_service = service.remove(home)
     if forget:
         back = "To come back, ask for an invite"
     elif had_service:

@@ -17,6 +17,7 @@ from typing import Any
 
 import msgspec
 
+from cli.display.console import console
 from cli.interrupts import interrupted_later
 from cli.options import show_notes
 from cli.peer_process import service
@@ -27,8 +28,10 @@ from grid.ipc.answers.status import Ready, Status
 from grid.ipc.control_client import Client, ConnectionLost, ControlError
 from grid.peer.home import NEVER, ConfigError, Home, JoinOptions
 
-STOP_TIMEOUT_S = 10.0
-"""The time to wait for the peer's process to exit after it has confirmed that it is leaving."""
+STOP_TIMEOUT_S = 600.0
+"""The time to wait for the peer's process to exit after it has confirmed that it is leaving.
+It first deletes its jobs' folders, which can take minutes on a slow disk.
+"""
 
 
 def restart(home: Home, change: JoinOptions, *, force: bool) -> Ready:
@@ -82,9 +85,23 @@ def _stop(home: Home, method: str, **params: Any) -> bool:
 
 
 def wait_until_free(home: Home) -> None:
-    """Wait until the peer unlocks its data folder, so that a subsequent `grid join` succeeds."""
+    """Wait until the peer unlocks its data folder, so that a subsequent `grid join` succeeds.
+
+    Raises ControlError if it doesn't.
+    """
+    console.busy("Waiting for the peer to stop")
+    lock = home.path / "lock"
+    pid = lock.read_text()
     deadline = time.monotonic() + STOP_TIMEOUT_S
     while time.monotonic() < deadline:
         with suppress(ConfigError), home.lock():
             return
+        # A supervisor may have started the next peer already.
+        if lock.read_text() != pid:
+            return
         time.sleep(0.02)
+    raise ControlError(
+        "peer-running",
+        f"the peer has left the grid, but its process still runs after {STOP_TIMEOUT_S:g} s",
+        f"to end it: kill -9 {pid}",
+    )
