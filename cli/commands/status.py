@@ -1,6 +1,7 @@
 """Implements `grid status`, which shows the jobs and machines known to this machine's peer.
 
-`watching/job_status.py` builds the answer to `grid status JOB`.
+`watching/job_status.py` builds the answer to `grid status JOB`, and
+`watching/machine_status.py` the one to `grid status MACHINE`.
 """
 
 from __future__ import annotations
@@ -10,20 +11,24 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from cli.display.console import console, is_terminal, size, stdout_width
 from cli.display.links import alone_warning
 from cli.display.overview import in_order, overview, plain_jobs, plain_machines, upgrade_line
-from cli.display.text import Lines, unfolded
+from cli.display.text import SHORT_ID_CHARS, Lines, unfolded
 from cli.options import JOB, JSON, job_rows, open_client, resolve_job
 from cli.parameters import option
 from grid.ipc.answers.status import Status
-from grid.ipc.control_client import Client, typed
+from grid.ipc.control_client import Client, ControlError, typed
 from grid.peer.home import Home
 
 WATCH_INTERVAL_S = 1.0
 WATCH_FOOTER = "q closes this view; everything keeps running"
+
+View = Callable[[int], tuple[list[Any], Lines]]
+"""Returns the parts of the JSON object about a job or a machine, and its lines for a width."""
 
 
 def status(
@@ -33,13 +38,14 @@ def status(
 ) -> None:
     """Show the grid's jobs and machines, or how one job is doing.
 
-    With JOB, show the job's progress, why it waits, and its failed or hanging tasks.
+    With JOB, show the job's progress, why it waits, and its failed or hanging tasks. If no job
+    has that name, show the machine that has it.
     """
     home, client = open_client()
     with client, suppress(KeyboardInterrupt):
-        full = None if job is None else resolve_job(home, client, job)
+        full, view = (None, None) if job is None else _resolve(home, client, job)
         if not watch:
-            _print(home, client, full)
+            _print(client, view)
             if full and not json:
                 from cli.submitting.reruns import offer
 
@@ -49,29 +55,44 @@ def status(
 
         with closed_by_q() as sleep:
             if not json and is_terminal(sys.stdout):
-                _watch_on_screen(home, client, full, sleep)
+                _watch_on_screen(client, view, sleep)
             while True:
-                _print(home, client, full)
+                _print(client, view)
                 sleep(WATCH_INTERVAL_S)
 
 
-def _print(home: Home, client: Client, job: str | None) -> None:
-    """Print the status of a job, or of the grid if `job` is None."""
-    if job is None:
+def _resolve(home: Home, client: Client, text: str) -> tuple[str | None, View]:
+    """Return the id and the view of the job that `text` names, or else None and a machine's view.
+
+    Raises ControlError if it names neither.
+    """
+    # The code that reads traces would slow down the start of a plain `grid status`.
+    from cli.commands.watching.job_status import job_status
+    from cli.commands.watching.machine_status import machine_view
+
+    try:
+        job = resolve_job(home, client, text)
+    except ControlError as error:
+        if error.code in ("unknown-job", "ambiguous-job") and (view := machine_view(client, text)):
+            return None, view
+        raise
+    # A name such as "c1" may be the start of a job's id by chance.
+    is_chance = len(text) < SHORT_ID_CHARS and job.startswith(text.lower())
+    if is_chance and (view := machine_view(client, text)):
+        return None, view
+    return job, partial(job_status, home, client, job)
+
+
+def _print(client: Client, view: View | None) -> None:
+    """Print the status of a job or a machine, or of the grid if `view` is None."""
+    if view is None:
         show(client.call("status"))
         return
-    parts, lines = _job_status(home, client, job)
+    parts, lines = view(stdout_width())
     if console.json:
         console.record(*parts)
     else:
         console.lines(lines)
-
-
-def _job_status(home: Home, client: Client, job: str) -> tuple[list[Any], Lines]:
-    # The code that reads traces would slow down the start of a plain `grid status`.
-    from cli.commands.watching.job_status import job_status
-
-    return job_status(home, client, job, stdout_width())
 
 
 def show(answer: dict[str, Any]) -> None:
@@ -97,19 +118,17 @@ def _status(answer: dict[str, Any]) -> Status:
     return typed(Status, answer | {"jobs": job_rows(answer["jobs"])})
 
 
-def _watch_on_screen(
-    home: Home, client: Client, job: str | None, sleep: Callable[[float], None]
-) -> None:
+def _watch_on_screen(client: Client, view: View | None, sleep: Callable[[float], None]) -> None:
     """Redraw the status on the whole screen every second, until KeyboardInterrupt is raised."""
     rate = Rate()
     with console.whole_screen():
         while True:
-            if job is None:
+            if view is None:
                 found = _status(client.call("status"))
                 per_s = rate.update(found, time.monotonic())
                 lines = overview(found, *size(), rate=per_s, footer=WATCH_FOOTER)
             else:
-                lines = [*unfolded(_job_status(home, client, job)[1]), [], [(WATCH_FOOTER, "dim")]]
+                lines = [*unfolded(view(stdout_width())[1]), [], [(WATCH_FOOTER, "dim")]]
             console.frame(lines)
             sleep(WATCH_INTERVAL_S)
 
