@@ -41,6 +41,8 @@ _STYLES = {
 }
 # The colour of the unfilled part of a progress bar.
 _EMPTY_STYLE = "90"
+_WRAP_OFF, _WRAP_ON = "\x1b[?7l", "\x1b[?7h"
+_ERASE_DOWN = "\r\x1b[J"
 _PROGRAMS = ("grid ", "pip ", "uv ")
 
 
@@ -55,7 +57,7 @@ class Console:
         self.json = False
         self.debug = False
         self._live: Lines = []
-        self._drawn = 0
+        self._is_drawn = False
         self._busy_with = ""
         self._busy_over = threading.Event()
         self._busy: threading.Thread | None = None
@@ -225,9 +227,9 @@ class Console:
             self._busy_over.set()
             self._busy.join()
             self._busy, self._live = None, []
-        if self._drawn:
-            self._error_text(f"\x1b[{self._drawn}A\r\x1b[J")
-            self._drawn = 0
+        if self._is_drawn:
+            self._error_text(_ERASE_DOWN)
+            self._is_drawn = False
 
     def _mid_line(self) -> bool:
         """Return whether the terminal's cursor is at the end of an unfinished line of output."""
@@ -244,10 +246,11 @@ class Console:
         if self._live and not self._mid_line():
             width, height = size()
             lines = self._live[: height - 1]
-            self._error_text(
-                "".join(f"{render(fit_line(line, width - 1), sys.stderr)}\n" for line in lines)
-            )
-            self._drawn = len(lines)
+            text = "".join(f"{render(fit_line(line, width - 1), sys.stderr)}\n" for line in lines)
+            # Some terminals rewrap their lines when they are narrowed and others cut them, so the
+            # way back up is known only now. The cursor therefore waits on the first live line.
+            self._error_text(f"{_WRAP_OFF}{text}\x1b[{len(lines)}A{_WRAP_ON}")
+            self._is_drawn = True
 
     def _error_text(self, text: str) -> None:
         with contextlib.suppress(OSError, ValueError):

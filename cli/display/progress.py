@@ -66,6 +66,8 @@ class Progress:
         self._next_line_s = now() + LINE_INTERVAL_S
         self._stages: list[Stage] = []
         self._machines = 0
+        self._printed: object = None
+        """The counts in the last progress lines. A new estimate alone doesn't add to a log."""
 
     def take(self, name: str, data: object) -> None:
         """Handle a "progress", "waiting" or "note" event of the job. Ignore other events."""
@@ -98,14 +100,18 @@ class Progress:
                 self._ended.add(index)
                 if self._lasting and now_s - started_s >= LONG_S:
                     console.say_line(self._line(stage, now_s))
+        counts = [(stage.done, stage.failed, stage.total, bool(stage.left_s)) for stage in stages]
         if is_terminal(sys.stderr):
             if now_s >= self._next_s:
                 self._next_s = now_s + REDRAW_INTERVAL_S
                 console.live([self._line(stage, now_s) for stage in self._running()])
-        elif self._time_for_a_line(now_s):
+        elif counts != self._printed and self._time_for_a_line(now_s):
+            self._printed = counts
             console.say_line(*[self._line(stage, now_s) for stage in self._running()])
 
     def _wait(self, event: following.Waiting) -> None:
+        for stage in self._stages:
+            stage.left_s = 0
         lines = [self._line(stage, self._now()) for stage in self._running()]
         if text := one_line(event.text):
             waited = format_duration(max(round(event.for_s), 1))
@@ -137,7 +143,7 @@ class Progress:
             words = [name, plural(done, "task"), f"in {format_duration(elapsed_s)}", *where]
             return [("  ".join(words), "dim"), *failures]
         rate = (done - before) / elapsed_s if elapsed_s > 0.2 else 0.0
-        words = progress_words(done, total, rate, is_open=stage.open)
+        words = progress_words(done, total, rate, stage.left_s or 0)
         return [
             (f"{name}  ", ""),
             (bar(done, total), "cyan"),

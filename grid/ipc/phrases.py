@@ -85,15 +85,15 @@ def format_rate(per_s: float) -> str:
 
 
 def progress_words(
-    done: int, total: int | None, per_s: float = 0.0, *, is_open: bool = False
+    done: int, total: int | None, per_s: float = 0.0, left_s: float = 0.0
 ) -> list[str]:
-    """Return the words beside a progress bar, such as "30/90", "12/s" and "5.0s left".
+    """Return the words beside a progress bar, such as "30/90", "12/s" and "5s left".
 
-    `is_open` means that the total may still grow, so that the remaining time is unknown.
+    A rate or a time of 0 is unknown, and is left out.
     """
     words = [f"{done:,}/{total:,}" if total is not None else f"{done:,}"]
     if per_s:
         words.append(f"{format_rate(per_s)}/s")
-        if total and not is_open:
-            words.append(f"{format_duration((total - done) / per_s)} left")
+    if left_s:
+        words.append(f"{format_duration(round(left_s))} left")
     return words

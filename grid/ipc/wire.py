@@ -866,11 +866,13 @@ class CountSlots(FromChild, tag=39, frozen=True):
 class CountEnded(FromChild, tag=70, frozen=True):
     """Asks how many tasks of one of the child's stages have ended, for a progress bar.
 
-    `Reply.text` is the number of successes, a space, and the number of failures.
+    `Reply.text` is the number of successes, a space, and the number of failures. If the request
+    has the stage's expected `total`, the estimated seconds left may follow as a third integer.
     """
 
     id: int
     stage: int
+    total: int | None = None
 
 
 class CommandCounts(FromChild, tag=130, frozen=True):

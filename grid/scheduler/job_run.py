@@ -64,7 +64,7 @@ from grid.scheduler.replay.reading import Recorded, read_record
 from grid.scheduler.replay.replayer import Replayer
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.script import Script
-from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
+from grid.scheduler.summary import add_time_left, describe, pack_outcome, pack_shown, progress_of
 from grid.scheduler.tasks.own_work import OwnWork
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BlobId
@@ -897,6 +897,8 @@ class JobRun:
             last = self._last_progress if stages_max is None else None
             progress = last or progress_of(self.scheduler, stages_max)
             known.stages, known.peers = progress.stages, progress.peers
+            if self._last_progress is None and self.output.outcome is None:
+                add_time_left(known, self.scheduler)
         for extension in self.extensions:
             extension.describe(known)
         return describe(self.job, self.spec, self.output.state, self.output.outcome, known)

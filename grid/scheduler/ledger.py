@@ -60,6 +60,10 @@ class StageState:
     settled: RangeSet = field(default_factory=RangeSet)
     done: int = 0
     failed: int = 0
+    failed_at_once: int = 0
+    """The number of failed tasks whose last run was shorter than a heartbeat."""
+    recorded: int = 0
+    """The number of done or failed tasks whose outcome came from an earlier leader or job."""
     cancelled: bool = False
     attempts: dict[int, int] = field(default_factory=dict)
     """The number of failures of each unsettled task, not counting deaths of its worker."""

@@ -129,9 +129,12 @@ class Producer(StageOwner):
                     self._replayer.strike(index, lo, hi)
             case wire.CountEnded(number, stage) if self._lacks(stage):
                 self._post(wire.Reply(number, error=f"stage {stage} is not open"), b"")
-            case wire.CountEnded(number, stage):
+            case wire.CountEnded(number, stage, total):
                 state = self._stage(stage)
-                self._post(wire.Reply(number, text=f"{state.done} {state.failed}"), b"")
+                text = f"{state.done} {state.failed}"
+                if total and (left_s := self._scheduler.left_s(state.index, total)):
+                    text += f" {left_s:.0f}"
+                self._post(wire.Reply(number, text=text), b"")
             case wire.CommandCounts() if not self._nested:
                 self._scheduler.count_commands(message)
             case wire.Preview(number, stage, count):

@@ -182,6 +182,14 @@ class Scheduler(Dispatcher):
         """True if no task and no call to an actor is unfinished."""
         return self.unsettled == len(self.actors.hosts) and not self.actors.is_busy
 
+    def awaited_stages(self) -> set[int]:
+        """Return the script's unfinished stages, except those of actors, which last to the end."""
+        return {
+            stage.index
+            for stage in self.ledger.live
+            if stage.parent is None and not stage.name.startswith(wire.ACTOR_PREFIX)
+        }
+
     def retire(self, kept: RangeSet, calls: Range = (0, 0)) -> None:
         """End any replay, and mark all stages except `kept` as obsolete, as well as the script's
         `calls` to actors. Call this when the script saves a checkpoint.

@@ -28,6 +28,7 @@ from grid.scheduler.tasks.dispatcher import COMMANDS_NOTE, Dispatcher
 
 if TYPE_CHECKING:
     from grid.replication.state.job_state import JobState
+    from grid.scheduler.scheduler import Scheduler
 
 ROW_PEERS_MAX: Final = 8
 """The most machines in a job's row of `grid jobs`. Those that ran the most tasks are listed."""
@@ -83,6 +84,7 @@ def describe(
         branch=known.branch or UNSET,
         uncopied_bytes=UNSET if outcome else known.uncopied_bytes or UNSET,
         paused=UNSET if outcome else known.paused,
+        left_s=UNSET if outcome else known.left_s,
     )
 
 
@@ -214,6 +216,19 @@ def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> Descrip
         for peer, tally in scheduler.tallies.items()
     }
     return Description(stages=_with_commands(stages, scheduler.commands), peers=peers)
+
+
+def add_time_left(known: Description, scheduler: Scheduler) -> None:
+    """Set `left_s` in the stages that have an estimate, and in the job if all of them have one."""
+    awaited = scheduler.awaited_stages()
+    times_s = []
+    for stage in known.stages:
+        if stage.index in awaited and stage.done + stage.failed < stage.total:
+            left_s = None if stage.open else scheduler.left_s(stage.index, stage.total)
+            stage.left_s = left_s or UNSET
+            times_s.append(left_s or 0.0)
+    if times_s and all(times_s):
+        known.left_s = max(times_s)
 
 
 def summary(shown: Description) -> JobRow:

@@ -230,7 +230,7 @@ def test_progress_moves_and_goes(peer: Grid, terminal: Callable[..., Terminal]) 
     text = COLOUR.sub("", text)
     assert "count  ░" in text
     assert "job.py finished: 5 tasks on 1 machine" in text
-    erased = re.sub(r"[^\n]*\n\x1b\[1A\r\x1b\[J", "", text)  # what moved on is gone from the screen
+    erased = re.sub(r"[^\n]*\n\x1b\[1A\x1b\[\?7h\r\x1b\[J", "", text)
     assert "░" not in erased
 
 
@@ -308,10 +308,18 @@ def test_running_stage_says_so_now_and_then_in_a_file(capsys: pytest.CaptureFixt
     now_s = 0.0
     progress = Progress(now=lambda: now_s)
     for now_s in range(35):
-        progress.take("progress", progress_event(total=100, done=now_s, failed=1))
+        progress.take("progress", progress_event(total=100, done=now_s, failed=1, left_s=70))
     lines = capsys.readouterr().err.splitlines()
     assert len(lines) == 3
     assert lines[-1].endswith("30/100  1.0/s  1m 10s left  on 3 machines  1 failed")
+
+
+def test_new_estimates_alone_add_no_lines_to_a_file(capsys: pytest.CaptureFixture[str]) -> None:
+    now_s = 0.0
+    progress = Progress(now=lambda: now_s)
+    for now_s in range(35):
+        progress.take("progress", progress_event(total=9, left_s=100 - now_s))
+    assert capsys.readouterr().err.count("\n") == 1
 
 
 def test_reason_to_wait_is_told_now_and_then_in_a_file(capsys: pytest.CaptureFixture[str]) -> None:
@@ -509,7 +517,7 @@ def test_names_move_no_cursor_and_are_no_markup(
     shown = "".join(capsys.readouterr())
     assert shown.count("[red]a") > 8
     assert not re.search(
-        r"[\x00-\x09\x0b-\x1f\x7f-\x9f]", re.sub(r"\x1b\[(1A\r|J|\d*m)", "", shown)
+        r"[\x00-\x09\x0b-\x1f\x7f-\x9f]", re.sub(r"\r\x1b\[J|\x1b\[(1A|\?7[hl]|\d*m)", "", shown)
     )
 
 
@@ -519,7 +527,8 @@ def test_wide_names_keep_the_moving_lines_on_one_line_each(
     monkeypatch.setattr("cli.display.console.is_terminal", lambda stream: True)
     monkeypatch.setenv("COLUMNS", "11")
     Console().live([[("計算計算計算計算", "")], [("e\u0301" * 20, "")], [("x" * 20, "")]])
-    assert capsys.readouterr().err.splitlines() == ["計算計算…", "e\u0301" * 9 + "…", "x" * 9 + "…"]
+    drawn = capsys.readouterr().err.removeprefix("\x1b[?7l").removesuffix("\x1b[3A\x1b[?7h")
+    assert drawn.splitlines() == ["計算計算…", "e\u0301" * 9 + "…", "x" * 9 + "…"]
 
 
 def test_status_shows_offers_and_the_whole_reason_for_a_rest_in_80_columns() -> None:

@@ -17,7 +17,7 @@ from cli.display.text import Line, Lines, format_age, listed, one_line, short, u
 from cli.records import NotableTasks, Notified, OfJob, TaskRun
 from grid.ipc.answers.jobs import Description, Explanation
 from grid.ipc.control_client import Client, typed
-from grid.ipc.phrases import plural
+from grid.ipc.phrases import format_duration, plural
 from grid.peer import notification
 from grid.peer.home import Home
 from grid.protocol import features
@@ -76,6 +76,7 @@ def _live_lines(shown: Description, explanation: Explanation) -> Iterator[Line]:
         (f"{shown.name} ({short(shown.id)}) is {shown.state}", "cyan"),
         (f", submitted {format_age(shown.submitted_s)}", ""),
         (f": {shown.progress}" if shown.progress else "", ""),
+        (f", {format_duration(round(shown.left_s))} left" if shown.left_s else "", ""),
     ]
     # A reason without tasks concerns a machine or the whole job, which is the greater surprise.
     reasons = sorted(explanation.reasons, key=lambda reason: reason.tasks > 0)

@@ -8,7 +8,7 @@ only if the process has already imported it.
 A map does nothing for its bar. A background thread looks at the maps a few times a second, and runs
 only while some of them are unfinished. An ordered map receives its results in order, so one slow
 task would stall a bar that counts them. The thread therefore asks the peer how many tasks have
-ended.
+ended, and how much time is left.
 
 A program that executes a notebook stops listening when the last cell ends. The displays are
 therefore also brought up to date at the end of each cell, in the kernel's own thread.
@@ -51,6 +51,7 @@ class Meter:
         self.began_s = time.monotonic()
         self.done = self.failed = 0
         self.total: int | None = None
+        self.left_s = 0
         self.words = ""
 
     def ask_peer(self) -> None:
@@ -58,8 +59,11 @@ class Meter:
         stage = self.stage
         if stage is not None and stage.session.setup.counts_ended and not stage.has_ended:
             with contextlib.suppress(GridError):
-                reply = stage.session.requests.ask(lambda id_: wire.CountEnded(id_, stage.number))
-                self.done, self.failed = map(int, reply.text.split())
+                reply = stage.session.requests.ask(
+                    lambda id_: wire.CountEnded(id_, stage.number, self.total)
+                )
+                self.done, self.failed, *estimate = map(int, reply.text.split())
+                self.left_s = estimate[0] if estimate else 0
 
     def update(self) -> None:
         """Bring the counts and their text up to date, and let go of a map that has ended."""
@@ -77,7 +81,8 @@ class Meter:
         elif has_ended:
             words = [*progress_words(self.done, self.total), f"stopped after {took}"]
         else:
-            words = progress_words(self.done, self.total, self.done / max(elapsed_s, LONG_S))
+            per_s = self.done / max(elapsed_s, LONG_S)
+            words = progress_words(self.done, self.total, per_s, self.left_s)
         if self.failed:
             words.append(f"{self.failed:,} failed")
         self.words = "  ".join(words)

@@ -91,7 +91,7 @@ class Follower:
         numbers its reports independently.
         """
         self._last_activity_s = trio.current_time()
-        self._waiting = False
+        self._must_clear = False
 
     async def now(self) -> Ending | None:
         """Send the output that exists so far, without waiting. Return the outcome, if any."""
@@ -134,7 +134,8 @@ class Follower:
                 return ending
             if await self._progress(last) or body:
                 self._last_activity_s = trio.current_time()
-                self._waiting = False
+                # If the reports stop, a "waiting" event must withdraw their estimate.
+                self._must_clear = any(stage.left_s for stage in last.stages or ())
             else:
                 await self._explain()
 
@@ -194,7 +195,7 @@ class Follower:
             reasons = answer.reasons
         runs = any(reason.code in RUNNING for reason in reasons)
         text = "" if runs else "; ".join(reason.text for reason in reasons)[: limits.TEXT_MAX]
-        if text or self._waiting:
-            self._waiting = bool(text)
+        if text or self._must_clear:
+            self._must_clear = bool(text)
             for_s = trio.current_time() - self._last_activity_s
             await self._call.event("waiting", Waiting(text, reasons[0].code if text else "", for_s))

@@ -19,6 +19,7 @@ passes all these messages to the job's `Helpers` object.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -200,6 +201,8 @@ class Helpers:
             retired=self._completions.replay_ended,
             discard=self.discard,
             need=policy.need,
+            running=self._count_running,
+            is_installing=lambda: bool(self.installing),
         )
         context = GateContext(scheduler, self._speculator, self._placement.asked, self._poke_peer)
         scheduler.connect(hooks, policy.open_gate(context))
@@ -323,6 +326,17 @@ class Helpers:
         # A peer without slots for this job loses its queued tasks through referrals. Where there
         # are none, those tasks have to count as running, so that they become late and are copied.
         return slots if self.scheduler.gate.allows_referrals else max(1, slots)
+
+    def _count_running(self) -> Counter[int]:
+        """Return the number of tasks that the helpers are running, by stage."""
+        claims, counts = self.scheduler.claims, Counter[int]()
+        for peer in claims.peers():
+            counts.update(stage for stage, _, _ in self._speculator.running_on(peer))
+            # Heartbeats don't list running commands.
+            if self.scheduler.runner.runs_commands:
+                for stage, held in claims.table(peer).items():
+                    counts[stage] += min(held.count, self._slots_of(peer))
+        return counts
 
     def _surplus(self, peer: PeerId) -> int:
         """Return how many more tasks the peer holds than it can run at once."""

@@ -18,7 +18,7 @@ for this machine's workers, and other peers (the *helpers*) take some of them fr
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
@@ -38,6 +38,7 @@ from grid.protocol.signed import StageOptions, segment_name
 from grid.scheduler.ledger import Ledger, Pieces, StageState, Table
 from grid.scheduler.recorder import Recorder
 from grid.scheduler.tasks.claims import ClaimTable
+from grid.scheduler.tasks.estimate import RESOLUTION_S, Estimate
 from grid.scheduler.tasks.granted import Granted
 from grid.scheduler.tasks.reruns import Reruns
 from grid.scheduler.tracing import LeaderTracer
@@ -173,6 +174,10 @@ class HelperHooks:
     discard: Callable[[Mapping[bytes, Sequence[PeerId]]], None] = lambda blobs: None
     """Tells other peers to delete blobs. See `Helpers.discard`."""
     need: NeedHandler = allow_feature
+    running: Callable[[], Counter[int]] = Counter
+    """Returns the number of tasks that the helpers are running, by stage."""
+    is_installing: Callable[[], bool] = lambda: False
+    """Returns True while a helper installs the job's packages, and so will add its slots."""
 
 
 class Dispatcher:
@@ -209,6 +214,8 @@ class Dispatcher:
         self.tallies = defaultdict(PeerTally, {me: PeerTally()})
         self.argument_bytes = 0
         self.progress = trio.lowlevel.ParkingLot()
+        self._estimates: dict[int, Estimate] = {}
+        self._report_until_s = 0.0
         self._argument_memory = 0
         self._owners: dict[int, StageOwner] = {}
         self._worked = worked
@@ -459,6 +466,7 @@ class Dispatcher:
             body.file.owners += len(new) - 1
         for a, b in new:
             self.tallies[PeerId(peer)].done += b - a
+            stage.recorded += b - a
             self._owners[stage.index].settle(stage, a, b, Item(body, skip + a - lo))
             self._settled(stage, a, b)
 
@@ -471,6 +479,7 @@ class Dispatcher:
             return
         stage.settled.add(index, index + 1)
         stage.failed += 1
+        stage.recorded += 1
         self.tracer.failed(peer, stage, failure, again=False)
         self._owners[stage.index].settle(stage, index, index + 1, Item(None, 0, failure, exception))
         self._settled(stage, index, index + 1)
@@ -515,6 +524,8 @@ class Dispatcher:
             )
             self.runner.push([TaskRange(index, failure.index, failure.index + 1)], head=True)
             return
+        if failure.elapsed_us < limits.HEARTBEAT_S * 1e6:
+            stage.failed_at_once += 1
         self.recorder.failed(index, failure, exception, peer)
         self._owners[index].settle(
             stage, failure.index, failure.index + 1, Item(None, 0, failure, exception)
@@ -563,7 +574,35 @@ class Dispatcher:
         Call this once per heartbeat. If tasks must not run twice at once, `fence.py` queues them.
         """
         self.reruns.sweep()
+        self._sample(now_s)
         return [] if self.runner.is_exclusive else self.requeue_lost(now_s)
+
+    def _sample(self, now_s: float) -> None:
+        """Give the current counts to the estimate of each of the script's unfinished stages."""
+        running = self.hooks.running()
+        running.update(worker.running.stage for worker in self.runner.workers if worker.running)
+        earlier, self._estimates = self._estimates, {}
+        for stage in self.ledger.live:
+            if stage.parent is None:
+                index = stage.index
+                ended = stage.done + stage.failed - stage.recorded - stage.failed_at_once
+                estimate = self._estimates[index] = earlier.get(index) or Estimate()
+                timed_s = self.runner.store.stages[index].pace.per_task_s or 0.0
+                estimate.sample(now_s, ended, running[index], stage.unsettled, timed_s)
+                if self.left_s(index, stage.declared):
+                    self._report_until_s = now_s + RESOLUTION_S
+        # An estimate also changes between results, and followers must see it disappear.
+        if now_s < self._report_until_s:
+            self.changed()
+
+    def left_s(self, index: int, total: int) -> float | None:
+        """Return the time left for a stage that will have `total` tasks, if that can be told."""
+        if index not in self._estimates or self.hooks.is_installing():
+            return None
+        stage = self.ledger.stage(index)
+        cancelled = stage.settled.count - stage.done - stage.failed
+        to_run = total - stage.recorded - cancelled
+        return self._estimates[index].left_s(trio.current_time(), to_run, stage.failed_at_once)
 
     def requeue_lost(self, now_s: float) -> list[TaskRange]:
         """Queue and return the unsettled tasks that no peer holds."""

@@ -121,6 +121,10 @@ class Speculator:
         """Note the tasks that a peer's workers are running."""
         self._running[peer] = running
 
+    def running_on(self, peer: PeerId) -> Sequence[Run]:
+        """Return the tasks that a peer's workers were running at its last heartbeat."""
+        return self._running.get(peer, ())
+
     def finished(self, peer: PeerId, stage: int, tasks: int, elapsed_us: int) -> None:
         """Note that a peer has run `tasks` tasks in `elapsed_us`, even if they were duplicates."""
         if stage not in self._durations:

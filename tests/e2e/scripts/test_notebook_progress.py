@@ -131,6 +131,11 @@ def test_each_cell_has_one_display_that_ends_in_the_final_state(one: Peer, tmp_p
     assert run_kernel(one, CELLS, Gate(tmp_path / "gate")) == "[1.0] 4\n"
 
 
+def test_bar_shows_the_time_left(one: Peer, tmp_path: Path) -> None:
+    cell = 'for _ in grid.map(time.sleep, [0.2] * 9999): until(" left"); break\nprint("shown")'
+    assert run_kernel(one, cell, Gate(tmp_path / "gate")) == "shown\n"
+
+
 def test_connected_notebook_has_a_bar_and_a_submitted_one_has_none(
     one: Peer, tmp_path: Path
 ) -> None:
