@@ -308,7 +308,7 @@ def job_cells(job: JobRow, call: str, width: int) -> Cells:
     return {
         "job": _fitted_label(job, width),
         "id": (short(job.id), "dim"),
-        "": (progress, style),
+        "": (progress if job.total else "", style),
         "done": done if job.total else "",
         "state": (state, style),
         "submitted": format_age(job.submitted_s),

@@ -10,6 +10,7 @@ With FOLDER, more sizes and screens are saved there, on dark and light backgroun
 from __future__ import annotations
 
 import html
+import os
 import sys
 import tempfile
 import time
@@ -26,7 +27,7 @@ RENDER = """
 import time, grid
 
 def render(frame):
-    sum(range(2_000_000 * (1 + frame // 12 % 4)))
+    sum(range(6_000_000 * (1 + frame // 12 % 4)))
     time.sleep(3)
 
 list(grid.map(render, range(400)))
@@ -39,7 +40,8 @@ def fit(fold):
 
 print(sum(grid.map(fit, range(5))))
 """
-WATCH_S = 70
+TRAIN = "import grid; grid.submit(print).result()"
+WATCH_S = 130
 NAMES = "background", "default", "red", "green", "brown", "blue", "cyan", "brightblack"
 PALETTES = {
     "dark": ("#1c1d22", "#d8d8d8", "#ff6b6b", "#7ee07e", "#e0c46c", "#6ca0ff", "#5ed3e6", "#666"),
@@ -76,18 +78,21 @@ def save(browser: Browser, view: Window, palette: str, path: Path) -> None:
 
 def main() -> None:
     """Give a grid some work, and save the pictures."""
+    os.environ["LOGNAME"] = "lab"
     with tempfile.TemporaryDirectory() as root, Grid(Path(root)) as grid, chromium() as browser:
         desk = grid.home("desk").start(slots=2)
+        invite = desk("invite", "--same-owner", "--uses", "4", "--json").json["invite"]
         names = "ws1", "ws2", "attic", "laptop"
-        *_, attic, laptop = (grid.home(name).start(desk.invite, slots=2) for name in names)
+        *_, attic, laptop = (grid.home(name).start(invite, slots=2) for name in names)
         laptop("pause")
+        desk("set", "--add-tag", "ssd")
         for rate in "0.1", "0", "0.2":
             desk("submit", desk.script(FIT, "fit.py"), "--rate", rate)
         desk("submit", "-d", desk.script(RENDER, "render.py"))
-        desk("submit", "-d", "--gpus", "1", desk.script("pass", "train.py"))
+        desk("submit", "-d", "--gpus", "1", desk.script(TRAIN, "train.py"))
         for sample in "liver", "lung", "skin", "bone":
             script = desk.script("import time; time.sleep(600)", "align.py")
-            desk("submit", "-d", script, f"{sample}.fastq")
+            desk("submit", "-d", "--tag", "ssd", script, f"{sample}.fastq")
         with Window([*PROGRAM, "top"], desk.environment(), (116, 30)) as view:
             attic.kill()
             watch(view, WATCH_S)

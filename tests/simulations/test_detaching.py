@@ -6,6 +6,7 @@ import pytest
 import trio
 from blake3 import blake3
 
+from grid.peer.commands import job_commands
 from grid.peer.takeover import detach_wait, input_copies
 from grid.storage.copies import CopyHolder
 from simulations import world
@@ -227,3 +228,19 @@ def test_packs_too_many_to_list_for_the_replicas_are_found_in_the_manifest(monke
         await story.finishes(others[0])
 
     play(plot, 4)
+
+
+def test_failure_during_the_wait_for_the_start_is_reported(monkeypatch):
+    report = job_commands.report
+
+    async def plot(story, laptop):
+        async def fail_and_report(held, *arguments):
+            laptop.peer.jobs.led[held.job].end("failed", 125, "the folder is gone", "failed")
+            return await report(held, *arguments)
+
+        monkeypatch.setattr(job_commands, "report", fail_and_report)
+        told, params = {}, {"submission": story.submission(), "detach": True}
+        await laptop.ask("submit", params, lambda name, data, body: told.update(data))
+        assert (told["state"], told["failure"]) == ("failed", "the folder is gone")
+
+    play(plot, 1)

@@ -27,6 +27,8 @@ class Stage(Struct, kw_only=True):
     """The number of its tasks that have a result."""
     failed: Count
     """The number of its tasks that have failed after all retries."""
+    left_s: Time | UnsetType = UNSET
+    """The estimated number of seconds until its last task has ended, once that can be told."""
 
 
 class Tally(Struct):

@@ -173,12 +173,13 @@ class Commands:
         notes = [*reasons, *self.submissions.notes(spec)]
         if copies and where == "here":
             notes.append("if you close this machine, the script starts again on another one")
-        shown = self.hosted.jobs.describe(job)
-        failure = shown.error if shown.state == FAILED else ""
-        accepted = Accepted(job.hex(), copies, notes, not warning, failure)
+        accepted = Accepted(job.hex(), copies, notes, not warning)
         if held is not None:
             accepted.status, more = await report(held, where, queue.starts.placer, self.queries)
             accepted.state, accepted.notes = held.state, [*more, *notes]
+        # The job may have failed while `report` waited for its start.
+        shown = self.hosted.jobs.describe(job)
+        accepted.failure = shown.error if shown.state == FAILED else ""
         await call.event("accepted", accepted)
 
     async def start(self, call: Call) -> Started:
