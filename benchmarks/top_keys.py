@@ -11,7 +11,7 @@ import statistics
 import time
 
 from tests.cli.watching import simulated_top
-from tests.cli.watching.terminal_window import DOWN, END, ENTER, ESCAPE, TAB, Window
+from tests.cli.watching.terminal_window import DOWN, END, ENTER, ESCAPE, LEFT, TAB, Window
 
 KEYS = [
     ("down", DOWN, "jobs 2/"),
@@ -26,7 +26,7 @@ KEYS = [
     ("answer no", "n", "mark"),
     ("other table", TAB, "ws0; runs"),
     ("open a machine", ENTER, "offered"),
-    ("go back", "\x1b[D", "machines 1/"),
+    ("go back", LEFT, "machines 1/"),
     ("", TAB, ""),
 ]
 PAUSE_S = 0.3

@@ -28,6 +28,7 @@ UNSUCCESSFUL = "failed", "cancelled"
 LIVE = "pending", "running"
 ENDED = "finished", *UNSUCCESSFUL
 STATES = *LIVE, *ENDED, "removed"
+SYNONYMS = {"queued": "pending", "done": "finished"}
 USUAL_STATES = {"jobs": STATES, "cancel": LIVE, "retry": UNSUCCESSFUL, "forget": ENDED}
 """The states that a command searches for without `--state`. The others take all jobs that exist."""
 OUTCOME_COMMANDS = "wait", "result", "retry"
@@ -42,7 +43,7 @@ def select(command: str, words: Repeated, every: bool, states: Repeated) -> Iter
 
     Raises ControlError if a word stands for no job, so that a typing error changes nothing.
     """
-    wanted = ",".join(states).replace("queued", "pending").split(",") if states else []
+    wanted = [SYNONYMS.get(word, word) for text in states or () for word in text.split(",")]
     for state in wanted:
         if state not in STATES:
             raise UsageError(f"{state!r} is not a job's state", f"use one of: {', '.join(STATES)}")

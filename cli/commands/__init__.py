@@ -66,7 +66,7 @@ COMMANDS = {
     "invite": Command("cli.commands.members", "invite", GRID),
     "admit": Command("cli.commands.admit", "admit", GRID),
     "status": Command("cli.commands.status", "status", GRID),
-    "top": Command("cli.commands.watching.top", "top", GRID),
+    "top": Command("cli.top.command", "top", GRID),
     "ui": Command("cli.commands.watching.ui", "ui", GRID),
     "usage": Command("cli.commands.sharing.usage", "usage", GRID),
     "leave": Command("cli.commands.members", "leave", GRID),

@@ -253,10 +253,11 @@ def in_order(jobs: Sequence[JobRow]) -> list[JobRow]:
 def by_urgency(jobs: Sequence[JobRow], failed_most: int | None = None) -> list[JobRow]:
     """Return the recently failed jobs, and then the stuck, running, queued and other ones.
 
-    Failed jobs beyond the newest `failed_most` come after the queued ones.
+    Failed jobs that were retried, or are beyond the newest `failed_most`, follow the queue.
     """
     since_s, newest_first = time.time() - FAILURE_NEWS_S, in_order(jobs)
-    failed = [job for job in newest_first if job.state == "failed"]
+    retried = {job.reuses for job in jobs}
+    failed = [job for job in newest_first if job.state == "failed" and job.id not in retried]
     first = {job.id for job in failed[:failed_most] if (job.ended_s or job.submitted_s) > since_s}
 
     def rank(job: JobRow) -> tuple[int, int]:
@@ -393,7 +394,7 @@ def where(job: JobRow, call: str) -> str:
     if job.state in LIVE_STATES:
         if priority := job.priority:
             remarks.append(f"priority {priority}")
-        if gpus := job.gpus:
+        if (gpus := job.gpus) and not job.wait_reason:
             remarks.append(f"{plural(gpus, 'GPU')} per task")
     return _place(job, call) + (f" ({', '.join(remarks)})" if remarks else "")
 

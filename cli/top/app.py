@@ -9,11 +9,13 @@ import os
 import sys
 from typing import Any, Final
 
+from textual import events
 from textual.app import App
 from textual.binding import Binding
 
 from cli.display.text import cell_len
 from cli.top.overview import Overview
+from cli.top.widgets import Table
 
 _ASCII: Final = dict(zip("▁▂▃▄▅▆▇█░─━│┌┐└┘…", "_.:-=+*#.-=|++++~", strict=True))
 
@@ -31,6 +33,21 @@ class Top(App[None]):
 
     def get_default_screen(self) -> Overview:
         return Overview()
+
+    async def on_event(self, event: events.Event) -> None:
+        """Carry out each key before the next one is looked at.
+
+        Textual would pass it through the queue of the widget that has the focus. Keys that are
+        typed quickly would then act on a screen or a table that an earlier one has left.
+        """
+        if not isinstance(event, events.Key):
+            await super().on_event(event)
+            return
+        self.clear_notifications()
+        if isinstance(self.focused, Table) and self.focused.edit_filter(event):
+            return
+        if found := self.active_bindings.get(event.key):
+            await self.run_action(found.binding.action, found.node)
 
     def on_mount(self) -> None:
         self.set_interval(1, self._end_without_terminal)

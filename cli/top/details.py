@@ -27,6 +27,7 @@ from grid.ipc.control_client import Client, ControlError
 
 OUTPUT_LINES_MAX: Final = 300
 """The number of lines that are shown of the end of a stream. `grid logs` has all."""
+NO_OUTPUT: Final = "No output of this task is at hand. That of commands is on their job's screen."
 STREAMS: Final = "stdout", "stderr"
 
 
@@ -37,7 +38,10 @@ def _output_lines(text: str) -> Lines:
 
 
 class _Detail(Page):
-    BINDINGS = [Binding("escape", "dismiss", "back", key_display="esc"), Binding("left", "dismiss")]
+    BINDINGS = [
+        Binding("escape", "dismiss", "back", key_display="esc"),
+        Binding("left", "dismiss", priority=True),
+    ]
 
 
 class MachinePage(_Detail):
@@ -50,6 +54,9 @@ class MachinePage(_Detail):
     def parts(self) -> ComposeResult:
         yield Pane(id="machine")
         yield Graph(self._history, self._machine.id)
+
+    def on_mount(self) -> None:
+        self.show(None)
 
     def show(self, found: None) -> Line:
         status, loads, _ = self._latest()
@@ -93,7 +100,9 @@ class JobPage(_Detail):
 
     def show(self, found: tuple[Lines, list[TaskRun], dict[str, object]]) -> Line:
         state, tasks, output = found
-        self.query_one("#state", Pane).show(state)
+        pane = self.query_one("#state", Pane)
+        pane.show(state)
+        pane.set_class(not output, "alone")
         self._tasks.show(tasks, TASKS)
         self._tasks.styles.height = len(tasks) + 2
         for stream in STREAMS:
@@ -106,7 +115,7 @@ class JobPage(_Detail):
     def chosen_jobs(self) -> list[JobRow]:
         return [self._job]
 
-    def on_table_opened(self) -> None:
+    def action_open(self) -> None:
         if task := self._tasks.current:
             self.app.push_screen(TaskPage(self._job, task))
 
@@ -127,10 +136,10 @@ class TaskPage(_Detail):
             "logs", job=self._job.id, stage=task.stage, index=task.index
         ):
             data = (data + body)[-TAIL_BYTES:]
-        return data.decode(errors="replace") or task.error or "No output has arrived."
+        return data.decode(errors="replace") or f"{task.error}\n\n{NO_OUTPUT}"
 
     def show(self, found: str) -> Line:
-        self.query_one(Pane).show(_output_lines(found), follow=True)
         task = self._run
-        call = f" on {task.machine}: {task.function}{task.arguments}"
-        return [(f"task {task_name(task)}", "bold"), (call, "")]
+        call = [(task.function + task.arguments, "bold")]
+        self.query_one(Pane).show([call, *_output_lines(found)], follow=True)
+        return [(f"task {task_name(task)} on {task.machine}", "bold")]

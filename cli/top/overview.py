@@ -106,10 +106,10 @@ class Overview(Page):
             )
         self._current.update(as_text([[(text, "")]]), layout=False)
 
-    def on_table_opened(self) -> None:
-        if self._jobs.has_focus:
+    def action_open(self) -> None:
+        if self.focused is self._jobs and self._jobs.rows:
             self.app.push_screen(JobPage(self._jobs.current))
-        elif machine := self._machines.current:
+        elif self.focused is self._machines and (machine := self._machines.current):
             self.app.push_screen(MachinePage(machine, lambda: self._snapshot, self._history))
 
     def chosen_jobs(self) -> list[JobRow]:

@@ -31,7 +31,7 @@ INTERVAL_S: Final = 2.0
 ERROR_SHOWN_S: Final = 20.0
 MESSAGE_LINES_MAX: Final = 8
 JOB_KEYS: Final = [("c", "confirm('cancel')", "cancel"), ("r", "confirm('retry', '-d')", "retry")]
-NEXT_KEY: Final = Binding("tab", "app.focus_next", "next", priority=True)
+NEXT_KEY: Final = Binding("tab", "app.focus_next", "next")
 
 
 class Confirmation(ModalScreen[bool]):
@@ -116,7 +116,7 @@ class Page(Screen[None]):
             line = [(f"not up to date: {found!r}", "red")]
         else:
             line = self.show(found)
-        self._headline.update(as_text([line]))
+        self._headline.update(as_text([line]), layout=False)
 
     # ---- commands ----
 

@@ -56,7 +56,7 @@ JOBS: Final = Columns(
     _job_cells,
     _job_words,
     {
-        "job": attrgetter("name"),
+        "job": lambda job: (job.name, len(job.arguments or ""), job.arguments or ""),
         "state": overview.state_word,
         "done": lambda job: -job.done / (job.total or 1),
         "by": lambda job: job.owner_label or "",

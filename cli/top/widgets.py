@@ -16,7 +16,7 @@ from textual.widget import Widget
 from textual.widgets import Static
 
 from cli.display.overview import table_of
-from cli.display.text import Line, cell_len, clean, set_cell_size, unfolded
+from cli.display.text import Line, Lines, cell_len, clean, set_cell_size, unfolded
 from cli.top.history import LEGEND, History
 from cli.top.rows import Columns
 
@@ -34,7 +34,7 @@ def as_text(lines: Iterable[Line]) -> Text:
 class Footer(Widget):
     """The keys that apply now. Textual's footer takes 50 ms to rebuild at each change of focus."""
 
-    auto_links = False  # type: ignore[assignment]
+    auto_links = False
 
     def on_mount(self) -> None:
         self.screen.bindings_updated_signal.subscribe(self, lambda _: self.refresh())
@@ -52,12 +52,17 @@ class Footer(Widget):
 class Pane(VerticalScroll):
     """Lines that wrap and scroll, below a title."""
 
+    _lines: Lines = []
+
     def compose(self) -> ComposeResult:
         self.border_title = f" {self.id} "
         yield Static()
 
-    def show(self, lines: Iterable[Line], follow: bool = False) -> None:
+    def show(self, lines: Lines, follow: bool = False) -> None:
         """Replace the lines. With `follow`, stay at their end unless the user has scrolled up."""
+        if lines == self._lines:
+            return
+        self._lines = lines
         if follow and self.is_vertical_scroll_end:
             self.scroll_end(animate=False)
         self.query_one(Static).update(as_text(lines))
@@ -83,9 +88,9 @@ class Table(Widget, can_focus=True):
     """
 
     BINDINGS = [
-        ("enter", "open", "open"),
+        ("enter", "screen.open", "open"),
         ("s", "next_sort", "sort"),
-        Binding("slash", "move(0)", "filter", key_display="/"),  # `on_key` does the work.
+        Binding("slash", "move(0)", "filter", key_display="/"),  # See `edit_filter`.
         Binding("S", "reverse"),
         Binding("up,k", "move(-1)"),
         Binding("down,j", "move(1)"),
@@ -94,9 +99,6 @@ class Table(Widget, can_focus=True):
         Binding("home,g", "page(-1_000_000)"),
         Binding("end,G", "page(1_000_000)"),
     ]
-
-    class Opened(Message):
-        """The user has opened the row under the cursor."""
 
     class Moved(Message):
         """Another row may be under the cursor."""
@@ -149,6 +151,8 @@ class Table(Widget, can_focus=True):
         title = f"{self.id} {self._cursor + bool(self.rows):,}/{len(self.rows):,}"
         if self._sort:
             title += f", sorted by {self._sort!r}"
+        if self._is_reversed:
+            title += ", reversed"
         if self._is_typing:
             title += f", filter: {self._filter}_ (enter keeps it, esc clears it)"
         elif self._filter:
@@ -173,12 +177,8 @@ class Table(Widget, can_focus=True):
         self._sort = title
         self._select()
 
-    def action_open(self) -> None:
-        if self.rows:
-            self.post_message(self.Opened())
-
-    def on_key(self, event: events.Key) -> None:
-        """Edit the filter. An input field would lose the keys that arrive before its focus."""
+    def edit_filter(self, event: events.Key) -> bool:
+        """Apply a key to the filter. Return False if the key has another meaning."""
         chosen = self.current
         if event.key == "escape" and (self._is_typing or self._filter):
             self._filter, self._is_typing = "", False
@@ -189,9 +189,9 @@ class Table(Widget, can_focus=True):
         elif self._is_typing and event.is_printable:
             self._filter, chosen = f"{self._filter}{event.character}", None
         else:
-            return
-        event.stop()
+            return False
         self._select(chosen)
+        return True
 
     def on_paste(self, event: events.Paste) -> None:
         self._filter += event.text.strip()
@@ -206,7 +206,7 @@ class Table(Widget, can_focus=True):
     def on_mouse_scroll_up(self) -> None:
         self.action_move(-WHEEL_ROWS)
 
-    def on_click(self, event: events.Click) -> None:
+    async def on_click(self, event: events.Click) -> None:
         """Sort by a title or move to a row. A double click opens the row."""
         row = event.y - 2  # The border and the titles come first.
         if row == -1:
@@ -218,7 +218,7 @@ class Table(Widget, can_focus=True):
         elif 0 <= row < len(self.rows) - self._top:
             self.action_move(self._top + row - self._cursor)
             if event.chain == 2:
-                self.action_open()
+                await self.run_action("screen.open")
 
     def render(self) -> Text:
         if not self.rows:

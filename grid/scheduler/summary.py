@@ -261,6 +261,7 @@ def summary(shown: Description) -> JobRow:
         waits_for=shown.waits_for,
         phase=shown.phase,
         arguments=shown.arguments,
+        reuses=shown.reuses or UNSET,
         left_s=shown.left_s,
     )
 

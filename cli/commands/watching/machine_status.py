@@ -33,9 +33,14 @@ def machine_view(client: Client, text: str) -> Callable[[int], tuple[list[Any], 
         return None
     if others := [*map(short, named[1:])]:
         console.warn(f"{text} is also the name of {listed(others)}. See: grid status {others[0]}")
-    _load(client, named[0])
-    time.sleep(min(MEASURE_S + MEASURE_S_PER_MACHINE * len(machines), MEASURE_S_MAX))
+    measure_loads(client, len(machines))
     return partial(_describe, client, named[0])
+
+
+def measure_loads(client: Client, machines: int) -> None:
+    """Begin a measurement on each machine, and wait until the next request can end it."""
+    _load(client, "")
+    time.sleep(min(MEASURE_S + MEASURE_S_PER_MACHINE * machines, MEASURE_S_MAX))
 
 
 def _describe(client: Client, id_: str, width: int) -> tuple[list[Any], Lines]:

@@ -275,6 +275,8 @@ class JobRow(Struct, kw_only=True):
     """The state of a removed job before its removal."""
     arguments: Name | UnsetType = UNSET
     """The job's arguments as a shell would quote them, shortened if they are long."""
+    reuses: Hash | UnsetType = UNSET
+    """The id of the job that this one retries, or whose results it reuses."""
     place: Count | UnsetType = UNSET
     """The place of a queued job among its owner's, from 1."""
     wait_reason: Name | UnsetType = UNSET

@@ -90,6 +90,8 @@ def _ending(held: HostedJob, outcome: Outcome) -> str:
     with suppress(OSError):
         end = stderr.read(max(0, stderr.length - LAST_LINE_BYTES_MAX), LAST_LINE_BYTES_MAX)
         lines = end.decode(errors="replace").strip().splitlines()
+    # The grid's own remarks may follow the script's error.
+    lines = [line for line in lines if not line.startswith("grid: ")] or lines
     why = outcome.error or ": ".join([f"exit status {outcome.exit_code}", *lines[-1:]])
     return f"has failed: {why}"
 

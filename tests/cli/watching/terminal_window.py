@@ -15,6 +15,7 @@ import pyte
 from tests import PATIENCE_S
 
 ENTER, ESCAPE, TAB, DOWN, END = "\r", "\x1b", "\t", "\x1b[B", "\x1b[F"
+LEFT = "\x1b[D"
 
 
 class Window(contextlib.AbstractContextManager):

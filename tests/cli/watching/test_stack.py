@@ -33,7 +33,7 @@ def printed(monkeypatch, capsys):
     def printed(state="running", missing=(), **answers):
         client = Client(answers, {"name": "job.py", "state": state, "missing": missing})
         monkeypatch.setattr(options, "open_client", lambda: (None, client))
-        monkeypatch.setattr(options, "resolve_job", lambda *_, own: "cd" * 32)
+        monkeypatch.setattr(options, "resolve_job", lambda *_: "cd" * 32)
         run_command(command.stack)
         return capsys.readouterr()
 

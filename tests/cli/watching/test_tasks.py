@@ -42,7 +42,7 @@ class OlderLeader(contextlib.nullcontext):
 def tasks(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Tasks:
     def run(found: JobTrace, *words: str) -> Done:
         monkeypatch.setattr(options, "open_client", lambda: (None, OlderLeader()))
-        monkeypatch.setattr(options, "resolve_job", lambda *_, own: found.job.id)
+        monkeypatch.setattr(options, "resolve_job", lambda *_: found.job.id)
         monkeypatch.setattr(TraceReader, "read", lambda *_: found)
         return Done(main(["tasks", *words]), *capfd.readouterr())
 

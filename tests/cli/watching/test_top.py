@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.cli.watching import simulated_top
-from tests.cli.watching.terminal_window import DOWN, END, ENTER, ESCAPE, TAB, Window
+from tests.cli.watching.terminal_window import DOWN, END, ENTER, ESCAPE, LEFT, TAB, Window
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid
 from tests.program import PROGRAM
@@ -45,7 +45,7 @@ def test_keys_sort_filter_and_open(view):
     view.press(ESCAPE, "jobs 1/30")
     view.press(TAB + "sS", r"sorted by 'machine'.*\n.*\n ws7")
     view.press(ENTER, r"runs +fit.py \(00000002\) on 4 slots")
-    view.press(ESCAPE, "machines 1/8")
+    view.press(f"{LEFT}{ENTER}{ENTER}{LEFT}j{TAB}j", r"jobs 2/30(.*\n)+.*machines 2/8")
 
 
 def test_mouse_sorts_selects_and_scrolls(view):
@@ -108,8 +108,8 @@ def test_a_lab_is_run_from_the_view(tmp_path):
 
             gate = Gate(tmp_path / "gate")
             job = desk.detached(GATE + "gate(1); print('half', 'way'); gate(2)", *gate.options)
-            view.see("job.py .* running")
-            view.press(END + ENTER, "job.py .* is running")
+            view.see("parse .* failed.*\n job.py .* running.*\n parse .* failed")
+            view.press("gj" + ENTER, "job.py .* is running")
             gate.open(1)
             view.see("half way")
             view.press("c", "Cancel job.py")

@@ -23,11 +23,13 @@ def top() -> None:
 
         raise Exit(run())
 
+    from cli.commands.watching.machine_status import measure_loads
     from cli.top.history import History
     from cli.top.rows import JOBS, JOBS_MAX, MachineRows
     from cli.ui.readers import GridReader
 
     with connect() as client:
+        measure_loads(client, len(client.call("status")["peers"]))
         snapshot = GridReader(JOBS_MAX).snapshot(client)
     status, machines = snapshot.status, MachineRows(snapshot, History()).columns()
     console.lines([headline(status.peers, status.jobs)])
