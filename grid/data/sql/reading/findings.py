@@ -24,6 +24,8 @@ from grid.data.sql.text import quoted as quoted_name
 
 LAYOUTS_SHOWN = 5
 """The number of different layouts among a table's files that DESCRIBE prints."""
+_MONTH = re.compile(r"[0-5]?\d\.(19|20)\d\d|(19|20)\d\d\.(0?[1-9]|1[0-2])")
+"""Matches a month or a week before its year, as in 10.2020, and a month after it."""
 FUNCTIONS = {"tsv": "read_csv"}
 _NOT_REPEATED = (
     *("delim", "quote", "escape", "header", "skip", "encoding", "types", "format", "sheet"),
@@ -157,7 +159,15 @@ def _alone(
 def _merged(
     column: str, table: str, known: Evidence, reading: Reading, function: str
 ) -> Iterator[Remark]:
-    """Yield a warning if `reading` makes one number of distinct cells."""
+    """Yield a warning if `reading` makes one number of distinct cells, or numbers of months."""
+    if reading.kind == pa.float64() and known.cells and all(map(_MONTH.fullmatch, known.cells)):
+        cell = max(known.cells, key=lambda each: each.endswith("0"))
+        yield Remark(
+            f"the column {column} of {table} may hold months, but '{cell}' is read as the number "
+            f"{float(cell)}. {_keep(column, function)}, and otherwise the type DOUBLE",
+            "used",
+            column,
+        )
     if pair := notations.merged(pa.array(known.cells, pa.string()), reading.notation, reading.kind):
         yield Remark(
             f"in the column {column} of {table}, '{pair[0]}' and '{pair[1]}' are read as the same "

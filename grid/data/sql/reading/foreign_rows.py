@@ -34,6 +34,8 @@ GLANCE_ROWS = 6
 """In all but a table's first chunk, more rows are examined only if this many show something."""
 ODDS_MIN = 15
 """The odds against chance from which a sum counts. 10 + 20 + 30 = 60 is just enough."""
+LAST_ROW_ODDS = 4
+"""The factor for a last row with an unusual label. With it, 10 + 30 = 40 is just enough."""
 UNITS = 10**6
 """Numbers are counted in millionths, so that their sums are exact."""
 _TOTAL = re.compile(r"(?i)(grand |sub)?(totals?|totale|totaal|sum|summe|gesamt(summe)?)( ?[:(].*)?")
@@ -149,10 +151,23 @@ def _totals(cells: Columns, is_whole: bool) -> Iterator[int]:
     for at, each in odds.items():
         # The numbers that are no sums, such as an id, suggest an ordinary row.
         others = sum(bool(column[at]) for column in numbers) - len(each)
+        if at == len(cells[0]) - 1:
+            each.append(max(map(_odds_of_last_label, cells)))
         if math.prod(each) * ODDS_MIN ** (_stands_out(cells, at) - min(others, 3)) >= ODDS_MIN:
             yield at
     if len(cells) > 1 and _TOTAL.fullmatch(next((each[-1] for each in cells if each[-1]), "")):
         yield -1
+
+
+def _odds_of_last_label(column: list[str]) -> int:
+    """Weigh a last label that is longer than those above it, or out of their alphabetical order."""
+    *above, last = (cell.encode() for cell in column)
+    longest = max(map(len, above))
+    if not _is_word(column[-1]) or last in above:
+        return 1
+    if len(last) > 2 * longest:
+        return ODDS_MIN
+    return LAST_ROW_ODDS if len(last) > longest or column != sorted(column) else 1
 
 
 def _stands_out(cells: Columns, at: int) -> bool:
