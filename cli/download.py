@@ -42,6 +42,7 @@ from cli.display.console import console
 from cli.display.text import clean, files_line, listed
 from cli.early_files import EarlyFiles
 from cli.errors import DETACHED, GRID_FAILED, Failure
+from cli.local_names import LocalNames
 from cli.project_files import ProjectFiles
 from cli.staging import Staging
 from grid.ipc.answers.following import File
@@ -201,7 +202,9 @@ def _fetch(
     staging = Staging(job, Path(os.curdir if here else into), is_early=is_early)
     early = EarlyFiles(job, into)
     download = _Download(client, job, staging, early)
+    local = LocalNames(into)
     try:
+        names = local.choose(names)
         download.run(files, names, into, bounds, starts)
     except KeyboardInterrupt:
         message, hint = "the download was interrupted", f"to continue it: {staging.resume}"
@@ -221,6 +224,7 @@ def _fetch(
         raise damaged(error) from None
     finally:
         console.live([])
+        local.finish()
     startup, refused = download.startup, download.refused
     if download.written:
         where = " in this folder" if here else f" in {into}"

@@ -14,6 +14,7 @@ from cli.display.text import clean, listed, short
 from cli.download import damaged, fetch
 from cli.early_files import EarlyFiles
 from cli.errors import GRID_FAILED, WRONG_USE, Failure
+from cli.local_names import LocalNames
 from grid.ipc.answers.following import File, Snapshot
 from grid.ipc.control_client import Client, typed
 from grid.ipc.phrases import plural
@@ -30,7 +31,8 @@ def fetch_now(client: Client, job: str, into: Path) -> list[File]:
             "usage", f"{clean(str(into))} is not a folder", "choose one", status=WRONG_USE
         )
     early = EarlyFiles(job, os.path.abspath(into))
-    files = _current_files(client, job)
+    local = LocalNames(into)
+    files = _current_files(client, job, local)
     changed, foreign = [], []
     for file in files:
         version = early.version(file.name)
@@ -45,6 +47,7 @@ def fetch_now(client: Client, job: str, into: Path) -> list[File]:
             message = f"can't write to {clean(str(into))}: {error.strerror}"
             raise Failure("output", message, "choose another folder", status=GRID_FAILED) from None
         fetch(client, job, changed, into, is_early=True)
+        local.finish()
     elif not foreign:
         console.note("No file has changed." if files else "The job has written no file yet.")
     if foreign:
@@ -56,7 +59,7 @@ def fetch_now(client: Client, job: str, into: Path) -> list[File]:
     return changed
 
 
-def _current_files(client: Client, job: str) -> list[File]:
+def _current_files(client: Client, job: str, local: LocalNames) -> list[File]:
     """Return the job's files on all machines, under the names that they get in the folder."""
     found: list[File] = []
     left_out, progress = 0, Progress(lasting=False)
@@ -83,5 +86,5 @@ def _current_files(client: Client, job: str) -> list[File]:
             files[file.name] = file
     # Each pack is downloaded once, if its files follow each other.
     ordered = sorted(files.values(), key=lambda file: (file.blob, file.start))
-    names = names_inside([file.name for file in ordered])
+    names = local.choose(names_inside([file.name for file in ordered]))
     return [replace(file, name=name) for file, name in zip(ordered, names, strict=True)]

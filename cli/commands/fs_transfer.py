@@ -26,6 +26,7 @@ from cli.destination import written_whole
 from cli.display.console import console
 from cli.display.text import clean
 from cli.errors import UsageError
+from cli.local_names import LocalNames
 from cli.options import JSON
 from cli.parameters import argument
 from cli.records import Transferred
@@ -282,10 +283,14 @@ def get(
                         f"{files[local].url} and {info.url} would both be saved as {local}",
                         "download a folder that contains both files",
                     )
-    for folder in {local.parent for local in files if local != Path(dest)}:
+    root = Path(dest).parent if Path(dest) in files else Path(dest)
+    names = LocalNames(root)
+    chosen = names.choose([str(local.relative_to(root)) for local in files])
+    files = {root / name: info for name, info in zip(chosen, files.values(), strict=True)}
+    for folder in {local.parent for local in files}:
         # Any member of the grid can choose file names, so a name must not lead through a local
         # symbolic link to a place outside the destination.
-        if not Path(real := os.path.realpath(folder)).is_relative_to(os.path.realpath(dest)):
+        if not Path(real := os.path.realpath(folder)).is_relative_to(os.path.realpath(root)):
             raise UsageError(
                 f"a link leads from {folder} to a place outside {dest}",
                 f"to write to {real}, give that path as the destination",
@@ -302,6 +307,7 @@ def get(
     finally:
         stopped.append(True)
         pool.shutdown(cancel_futures=True)
+        names.finish()
     progress.end(f"fetched to {os.path.commonpath(list(files) or [Path(dest)]) or dest}")
 
 

@@ -1,0 +1,155 @@
+"""Chooses names for downloaded files that the destination's file system accepts and keeps apart.
+
+A disk may ignore case, Unicode normalization or trailing dots, and may refuse characters or long
+names. The rules vary even between folders, so we ask the disk: a folder's names are first created
+as empty files in a temporary folder. A file or folder gets a substitute name if that fails, or if
+its name leads to an existing entry that is spelled differently.
+
+A substitute contains a hash of the original name. A repeated download therefore replaces its
+earlier copy, as it replaces any file of exactly the same name.
+
+A few disks list a name in another spelling than it was created with, such as in lower case. A
+hidden file in the folder records those names, or the next download would take them for the user's.
+"""
+
+from __future__ import annotations
+
+import errno
+import functools
+import os
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from blake3 import blake3
+
+from cli.destination import STAGING_PREFIX, lies_within, written_whole
+from cli.display.console import console
+from cli.display.text import clean, listed
+
+RECORD: Final = f"{STAGING_PREFIX}names"
+NAME_BYTES_MAX: Final = 255
+SAMPLES: Final = "nul", "NUL", "é", "e\u0301", '<>:"\\|?*\n😀\udcff .', "x" * NAME_BYTES_MAX
+"""A disk that stores all of these as they are has Linux's rules, so it is spared further trials."""
+SUBSTITUTES_MAX: Final = 10
+"""The number of substitutes that are tried for one name."""
+PARTS: Final = re.compile(r"(.*?)((?:\.\w{1,8}){0,2})\Z", re.ASCII | re.DOTALL)
+"""Splits a name into its stem and an extension that every disk accepts, such as `.tar.gz`."""
+STEM_CHARS_MAX: Final = 50
+"""The length to which a substitute's stem is cut. A character takes up to four bytes."""
+
+
+class LocalNames:
+    """The names of one download into the folder `into`, which need not exist."""
+
+    def __init__(self, into: str | Path) -> None:
+        self._into = os.path.realpath(into)
+        self._changes: list[str] = []
+        self._records: dict[str, set[str]] = {}
+        self._needs_trial = functools.cache(_needs_trial)
+
+    def choose(self, names: list[str]) -> list[str]:
+        """Return the relative path at which to write each of `names`. Raises OSError."""
+        existing = self._into
+        while not os.path.isdir(existing):
+            existing = os.path.dirname(existing)
+        changed = self._choose_below(self._into, names, existing)
+        return [changed.get(name, name) for name in names]
+
+    def finish(self) -> None:
+        """Record and report the names. Call this after writing, even if that has failed."""
+        for folder, names in self._records.items():
+            with suppress(OSError), written_whole(Path(folder, RECORD)) as record:
+                record.write(os.fsencode("/".join(names)))
+        if self._changes:
+            console.warn(
+                "this disk refuses some names, or can't tell them from others that differ only in "
+                f"case or spelling. To keep every file, they are changed: {listed(self._changes)}"
+            )
+
+    def _choose_below(self, folder: str, names: list[str], host: str) -> dict[str, str]:
+        """Return the new path for each of the paths `names` in `folder` that must change.
+
+        `host` is the nearest existing folder, whose rules a new folder inherits. The names have not
+        been checked yet, so they never lead a trial out of the destination.
+        """
+        if os.path.isdir(folder) and lies_within(os.path.realpath(folder), self._into):
+            host = folder
+        entries = set()
+        subfolders: dict[str, list[str]] = {}
+        for name in names:
+            entry, _, rest = name.partition("/")
+            if entry not in ("", ".", "..") and "\0" not in entry:
+                entries.add(entry)
+            if rest:
+                subfolders.setdefault(entry, []).append(rest)
+        changed = {}
+        if self._needs_trial(host) or any(len(_bytes(each)) > NAME_BYTES_MAX for each in entries):
+            with TemporaryDirectory(prefix=STAGING_PREFIX, dir=host) as trial:
+                changed = self._try(folder, entries, trial)
+        for entry, rests in subfolders.items():
+            local = changed.get(entry, entry)
+            below = self._choose_below(os.path.join(folder, local), rests, host)
+            for rest in below if local == entry else rests:
+                changed[f"{entry}/{rest}"] = f"{local}/{below.get(rest, rest)}"
+        return changed
+
+    def _try(self, folder: str, entries: set[str], trial: str) -> dict[str, str]:
+        """Try out `entries` in the empty folder `trial`, and return the substitutes they need."""
+        present, recorded, taken = set(), set(), set()
+        with suppress(OSError):
+            present = set(os.listdir(folder))
+            for name in os.fsdecode(Path(folder, RECORD).read_bytes()).split("/"):
+                if os.path.lexists(f"{folder}/{name}") and _create(trial, name):
+                    recorded.add(name)
+
+        def take(name: str) -> bool:
+            is_free = name in present or not os.path.lexists(f"{folder}/{name}")
+            if name not in taken and (name in recorded or (is_free and _create(trial, name))):
+                taken.add(name)
+                return True
+            return False
+
+        changed = {}
+        # All original names go first, so that no substitute displaces one.
+        for name in [name for name in sorted(entries) if not take(name)]:
+            shown = os.path.relpath(f"{folder}/{name}", self._into)
+            changed[name] = next(filter(take, _substitutes(name)), "")
+            if not changed[name]:
+                raise OSError(errno.EINVAL, "the disk is full, or accepts no name for it", shown)
+            self._changes.append(clean(f"{shown} to {changed[name]}"))
+        respelled = taken.difference(os.listdir(trial))
+        if respelled and lies_within(os.path.realpath(folder), self._into):
+            self._records[folder] = recorded | respelled
+        return changed
+
+
+def _needs_trial(folder: str) -> bool:
+    """Return whether `folder` can be written to, and has other rules for names than Linux."""
+    with suppress(OSError), TemporaryDirectory(prefix=STAGING_PREFIX, dir=folder) as trial:
+        for name in SAMPLES:
+            _create(trial, name)
+        return set(os.listdir(trial)) != set(SAMPLES)
+    return False
+
+
+def _create(folder: str, name: str) -> bool:
+    """Create an empty file. Return False if the name is refused or in use."""
+    with suppress(OSError, ValueError), open(f"{folder}/{name}", "xb", buffering=0):
+        return True
+    return False
+
+
+def _substitutes(name: str) -> Iterable[str]:
+    """Yield names such as `Tp53~1f0c9a2b77.txt`. Only the first keeps letters beyond ASCII."""
+    stem, extension = PARTS.findall(name)[0]
+    for attempt in range(SUBSTITUTES_MAX):
+        stem = re.sub(r"[^\w-]", "_", stem[:STEM_CHARS_MAX], flags=re.ASCII if attempt else 0)
+        yield f"{stem}~{blake3(_bytes(name)).hexdigest(5, seek=attempt)}{extension}"
+
+
+def _bytes(name: str) -> bytes:
+    return name.encode(errors="surrogatepass")
