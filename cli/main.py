@@ -31,6 +31,10 @@ def main(arguments: list[str] | None = None) -> int:
     argv = (sys.argv[1:] if arguments is None else arguments) or ["--help"]
     first_word = next((word for word in argv if not word.startswith("-")), "")
     name = "" if COMPLETING in os.environ else first_word
+    # In an ASCII locale, Python can't open files with other letters in their names, unless it was
+    # started in UTF-8 mode. `grid run` must leave the user's script as plain Python would run it.
+    if arguments is None and name != "run" and sys.getfilesystemencoding() == "ascii":
+        os.execv(sys.executable, [sys.executable, "-Xutf8", "-Xpeergrid", "-Pm", "cli", *argv])
     try:
         try:
             return _run(name, argv, owns_process=arguments is None)

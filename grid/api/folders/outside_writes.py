@@ -38,7 +38,7 @@ FOLDERS_MAX: Final = 5
 new.
 """
 WARNINGS_MAX: Final = 100
-"""The maximum number of warnings of all kinds that one process reports."""
+"""The maximum number of warnings about machines, and of other warnings, from one process."""
 REMOVED_MAX: Final = 10_000
 """The maximum number of removed paths that a process remembers. Forgetting one is harmless: at
 worst, an error about that path gets a needless hint that the sandbox hides it.
@@ -57,6 +57,7 @@ class Outside:
         self.has_left_files = False
         """True once a task of this worker has changed a file in a private folder."""
         self._known: set[Notice] = set()
+        self._about_machines: set[Notice] = set()
         self._setup: wire.Setup | None = None
         self._private: Private | None = None
         self._journal: Journal | None = None
@@ -299,9 +300,11 @@ class Outside:
         if notice == DROPPED:
             self.note_loss(notice.text)
         limit = FOLDERS_MAX if notice.machine else WARNINGS_MAX
-        if notice in self._known or len(self._known) >= limit:
+        # Every machine may give a warning that begins "on NAME". Those must not crowd out others.
+        known = self._about_machines if notice.text.startswith("on ") else self._known
+        if notice in known or len(known) >= limit:
             return
-        self._known.add(notice)
+        known.add(notice)
         if self._is_worker:
             self.unsent().notices.append(notice)
         else:

@@ -79,7 +79,9 @@ def lines(data: bytes, source: str, *, null: bool = False) -> list[str]:
     found = data.split(b"\0")
     if not null:
         text = data.removeprefix(b"\xef\xbb\xbf")
-        found = [line.removesuffix(b"\r") for line in text.split(b"\n") if line.strip()]
+        # Among lines that end in LF, a CR may be part of a name or a command.
+        ending = b"\r?\n|\r\\Z" if b"\n" in text.strip() else b"[\r\n]"
+        found = [line for line in re.split(ending, text) if line.strip()]
     if not any(found):
         raise PackError(f"{source} has no lines", "write one item on each line")
     return [as_argument(os.fsdecode(line)) for line in found if line]

@@ -241,8 +241,8 @@ def look(_=0):
 print(look() == grid.submit(look).result(), *look()[1:])
 """
     peer = three[0]
-    done = peer("submit", peer.script(script), LANG="de_DE.UTF-8", TZ="Asia/Tokyo", LC_TIME="C")
-    runs(done, "True True 9 de_DE.UTF-8 Asia/Tokyo C\n")
+    done = peer("submit", peer.script(script), LANG="POSIX", TZ="Asia/Tokyo", LC_TIME="C")
+    runs(done, "True True 9 POSIX Asia/Tokyo C\n")
 
 
 THREADS = """
