@@ -41,6 +41,16 @@ KERNEL_NEEDS = {
     (6, 12): "a job with --network can reach abstract sockets, such as those of X11",
 }
 """Each key is a version of Linux, and its value describes a limitation of all earlier versions."""
+SANDBOX_LOSSES = (
+    "jobs aren't isolated from your files, your processes or the network",
+    "a job that uses your files, or the network without --network, can't move to other machines",
+    "the limits on a whole job's memory, disk and processes don't apply",
+    "jobs fetch all their inputs first, and workers don't share one copy of the folder",
+    "other programs can't change large inputs in place, and their appends go unseen",
+    "files that tasks leave in /tmp or ~ are not returned",
+    "the post-link scripts of conda packages are skipped",
+)
+"""The things that a machine without a sandbox loses. The manual's install page lists them too."""
 
 
 def doctor(json: bool = JSON) -> None:
@@ -95,7 +105,11 @@ def _checks() -> Iterator[Check]:
         yield Check("data", None, f"{item.path} is kept but not used: {item.reason}", item.hint)
     yield _disk(home)
     yield _clock()
-    yield from _peer(home)
+    for check in _peer(home):
+        yield check
+        if check.name == "sandbox" and not check.ok:
+            for loss in SANDBOX_LOSSES:
+                yield Check("jobs", None, f"without a sandbox, {loss}")
 
 
 def _kernel() -> Iterator[Check]:

@@ -32,7 +32,6 @@ replaced goes to `lost+found` too.
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final, TypeAlias
@@ -46,6 +45,7 @@ from grid.filesystem.events import (
     Collected,
     Confirmed,
     Content,
+    Errno,
     Event,
     Merge,
     Outcome,
@@ -173,10 +173,10 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             if fault := self._obstacle(path, write.overwrite):
                 return Outcome(fault, path)
             if blob not in self.contents or any(parent in files for parent in _parents(path)):
-                return Outcome(errno.EINVAL, path)
+                return Outcome(Errno.EINVAL, path)
         growth = sum(cost(path) for path in files if self.table.get(path) is None)
         if self.table.bytes + growth > BYTES_MAX:
-            return Outcome(errno.ENFILE)
+            return Outcome(Errno.ENFILE)
         for path, blob in files.items():
             self.table.link(
                 path,
@@ -189,57 +189,57 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
     def _obstacle(self, path: str, overwrite: bool) -> int:
         """Return the errno that prevents writing a file at `path`, or 0 if nothing does."""
         if self.table.is_folder(path):
-            return errno.EISDIR
+            return Errno.EISDIR
         if "\0" in path or any(part in ("", ".", "..") for part in path.split("/")):
-            return errno.EINVAL
+            return Errno.EINVAL
         if len(path.encode()) > PATH_BYTES_MAX:
-            return errno.ENAMETOOLONG
+            return Errno.ENAMETOOLONG
         if any(map(self.table.get, _parents(path))):
-            return errno.ENOTDIR
+            return Errno.ENOTDIR
         if overwrite:
             return 0
         if self.table.get(path):
-            return errno.EEXIST
+            return Errno.EEXIST
         # An unconfirmed history cannot guarantee that a path is unused, because a rival history may
         # have a file there. The writer must try again later.
-        return errno.EAGAIN if self.awaited else 0
+        return Errno.EAGAIN if self.awaited else 0
 
     def _remove(self, remove: Remove) -> Outcome:
         for path in remove.paths:
             is_folder = self.table.is_folder(path)
             if self.table.get(path) is None and not (remove.recursive and is_folder):
-                return Outcome(errno.EISDIR if is_folder else errno.ENOENT, path)
+                return Outcome(Errno.EISDIR if is_folder else Errno.ENOENT, path)
         return Outcome(files=sum(map(self.table.unlink, remove.paths)))
 
     def _rename(self, rename: Rename, dot: Dot) -> Outcome:
         source, target, table = rename.source, rename.target, self.table
         of_file, moved = table.get(source) is not None, table.moved(source, target, dot)
         if not moved:
-            return Outcome(errno.ENOENT, source)
+            return Outcome(Errno.ENOENT, source)
         if source == target:
             return Outcome()
         if not source or not target or target.startswith(source + "/"):
-            return Outcome(errno.EINVAL, target)
+            return Outcome(Errno.EINVAL, target)
         fault = self._obstacle(target, rename.overwrite)
-        is_onto_folder = not of_file and fault == errno.EISDIR
+        is_onto_folder = not of_file and fault == Errno.EISDIR
         if is_onto_folder and not rename.overwrite:
-            fault = errno.EEXIST
+            fault = Errno.EEXIST
         elif is_onto_folder:
-            fault = 0 if rename.replace else errno.ENOTEMPTY
+            fault = 0 if rename.replace else Errno.ENOTEMPTY
         elif not of_file and table.get(target):
-            fault = errno.ENOTDIR
+            fault = Errno.ENOTDIR
         if fault or any(
             (entry.longest if isinstance(entry, Block) else len(key.encode())) > PATH_BYTES_MAX
             for key, entry in moved.items()
         ):
-            return Outcome(fault or errno.ENAMETOOLONG, target)
+            return Outcome(fault or Errno.ENAMETOOLONG, target)
         growth = (
             sum(map(cost, moved, moved.values()))
             if rename.copy
             else len(moved) * (cost(target) - cost(source))
         )
         if table.bytes + growth > BYTES_MAX:
-            return Outcome(errno.ENFILE)
+            return Outcome(Errno.ENFILE)
         if not rename.copy:
             table.unlink(source)
         table.unlink(target)
@@ -275,7 +275,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             self.merging = piece.digest, bytearray()
         digest, data = self.merging
         if digest != piece.digest or piece.offset > len(data) or piece.total > SNAPSHOT_BYTES_MAX:
-            return Outcome(errno.EBUSY)
+            return Outcome(Errno.EBUSY)
         data[piece.offset : piece.offset + len(piece.data)] = piece.data
         if len(data) < piece.total:
             return Outcome()
@@ -283,10 +283,10 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         try:
             other = decode(data)
         except codec.CodecError:
-            return Outcome(errno.EINVAL)
+            return Outcome(Errno.EINVAL)
         # The pieces may have come from several senders, so the whole is checked against its hash.
         if blob_id(data) != digest or any(blob not in other.contents for blob in other.links):
-            return Outcome(errno.EINVAL)
+            return Outcome(Errno.EINVAL)
         self.has_packs |= bool(other.blocks)
         if _claims_future_entries(other.clock, dot):
             return self._quarantine(other, dot)
@@ -304,7 +304,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         new = dict(islice(unseen, BYTES_MAX // FILE_BYTES))
         # An untrusted catalogue must not use up the space that other writers need.
         if self.table.bytes + sum(map(cost, new)) > BYTES_MAX // 2:
-            return Outcome(errno.ENFILE)
+            return Outcome(Errno.ENFILE)
         for path, file in new.items():
             self.contents.setdefault(file.blob, other.contents[file.blob])
             self._set_aside(path, file, dot)

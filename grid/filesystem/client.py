@@ -31,7 +31,7 @@ from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from grid.filesystem import witnesses
-from grid.filesystem.events import Content, Operation, Outcome, WritePacked
+from grid.filesystem.events import Content, Errno, Operation, Outcome, WritePacked
 from grid.filesystem.group import Group
 from grid.filesystem.messages import VOTERS, Commit, Count, Found, List, Locate, Statuses
 from grid.filesystem.peers import NoAnswer, Peers
@@ -89,7 +89,7 @@ class CatalogueClient:
         Raises OSError if no leader answers in time. The operation may have taken effect even so.
         """
         outcome: Outcome | None = await self.ask(Commit(self._group.event(operation), job), Outcome)
-        return outcome or Outcome(errno.ENOENT)
+        return outcome or Outcome(Errno.ENOENT)
 
     async def holders(self, blob: bytes) -> list[PeerId]:
         """Return the peers that hold the content with the hash `blob`, connected peers first.
@@ -168,7 +168,7 @@ class CatalogueClient:
                 replica = self._group.replica
             leader = (replica.standing.leader if replica is not None else None) or self.leader
             if leader is not None and self._is_too_old(leader, request):
-                return Outcome(errno.ENOTSUP, self._peers.names([leader]))
+                return Outcome(Errno.ENOTSUP, self._peers.names([leader]))
             try:
                 if leader is not None:
                     return await self._peers.ask(leader, request, kind)

@@ -157,11 +157,31 @@ class Event(_Value, frozen=True):
     operation: Operation
 
 
+class Errno(enum.IntEnum):
+    """The errors of operations. Systems number them differently, so all peers use Linux's numbers
+    in messages and snapshots.
+    """
+
+    ENOENT = 2
+    E2BIG = 7
+    EAGAIN = 11
+    EACCES = 13
+    EBUSY = 16
+    EEXIST = 17
+    ENOTDIR = 20
+    EISDIR = 21
+    EINVAL = 22
+    ENFILE = 23
+    ENAMETOOLONG = 36
+    ENOTEMPTY = 39
+    ENOTSUP = 95
+
+
 class Outcome(_Value, frozen=True):
     """The result of an operation.
 
     On success, `errno` is 0 and `files` is the number of affected files. Otherwise no file was
-    changed, and `path` is the path that caused the error.
+    changed, `errno` is an `Errno`, and `path` is the path that caused the error.
     """
 
     errno: Annotated[int, msgspec.Meta(ge=0, le=4_095)] = 0

@@ -13,7 +13,6 @@ unreachable.
 
 from __future__ import annotations
 
-import errno
 import logging
 import random
 from collections.abc import Callable
@@ -31,7 +30,7 @@ from grid.filesystem import access, answers, repair
 from grid.filesystem import messages as asked
 from grid.filesystem.catalogue import CONFLICTS, PACKED, covers
 from grid.filesystem.client import CatalogueClient, GrantsOf
-from grid.filesystem.events import Event, Merge, Outcome, WritePacked
+from grid.filesystem.events import Errno, Event, Merge, Outcome, WritePacked
 from grid.filesystem.group import CHANGING_S, Group
 from grid.filesystem.holdings import Holdings
 from grid.filesystem.keepers import Keepers
@@ -135,7 +134,7 @@ class FileNode:
     async def _answer(self, peer: PeerId, request: asked.Request) -> Any:
         if not await self._access.allows(peer, request):
             if isinstance(request, asked.Commit):
-                return Outcome(errno.EACCES)
+                return Outcome(Errno.EACCES)
             raise NoAnswer("the requesting peer's role doesn't allow this request")
         try:
             match request:
@@ -216,13 +215,13 @@ class FileNode:
             isinstance(operation, Merge) and not operation.offset and operation.data[:1] == PACKED
         )
         if brings_packs and (unfit := self._unfit_for_packs(replica)):
-            return Outcome(errno.ENOTSUP, self.peers.names(unfit))
+            return Outcome(Errno.ENOTSUP, self.peers.names(unfit))
         if isinstance(operation, Merge):
             event = Event(event.id, replace(operation, source=self._access.source(peer, replica)))
         try:
             outcome = await replica.commit(event)
         except ValueError:
-            return Outcome(errno.E2BIG)
+            return Outcome(Errno.E2BIG)
         if isinstance(operation, Merge) and outcome.files:
             log.warning(
                 "%s changed files during a network split: see grid ls grid://%s",

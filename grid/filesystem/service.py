@@ -26,7 +26,7 @@ from dht.core.membership import Membership
 from grid.filesystem import views
 from grid.filesystem.client import IF_LOST
 from grid.filesystem.contents import Contents
-from grid.filesystem.events import Confirmed, Operation, Outcome, Remove, Rename
+from grid.filesystem.events import Confirmed, Errno, Operation, Outcome, Remove, Rename
 from grid.filesystem.messages import Check, Count, Health, List, Page, Row, peers_of
 from grid.filesystem.node import FileNode
 from grid.filesystem.peers import each
@@ -165,18 +165,20 @@ class FileService:
         """Return the number of files that an operation affected, or raise OSError if it failed."""
         if not outcome.errno:
             return outcome.files
-        text = REASONS.get(outcome.errno) or os.strerror(outcome.errno)
-        if outcome.errno == errno.EAGAIN:
+        local: dict[int, int] = {code: getattr(errno, code.name) for code in Errno}
+        number = local.get(outcome.errno, outcome.errno)
+        text = REASONS.get(number) or os.strerror(number)
+        if number == errno.EAGAIN:
             text = "an unreachable machine may have a file of this name. "
             text += self.node.peers.explain(IF_LOST)
-        if outcome.errno == errno.ENOTSUP:
+        if number == errno.ENOTSUP:
             text = f"upgrade peergrid on {outcome.path}, or start it there if it is not running"
-            raise OSError(outcome.errno, text)
-        raise OSError(outcome.errno, text, outcome.path)
+            raise OSError(number, text)
+        raise OSError(number, text, outcome.path)
 
     def _check_role(self, job: bytes) -> None:
         if not job and not self.node.peers.may_submit(self.node.peers.me):
-            self._check(Outcome(errno.EACCES))
+            self._check(Outcome(Errno.EACCES))
 
     async def _commit(self, operation: Operation, job: bytes) -> int:
         return self._check(await self.node.catalogue.commit(operation, job))

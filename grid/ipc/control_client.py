@@ -413,4 +413,8 @@ def home_folder(path: StrPath | None = None) -> Path:
         return Path(os.path.abspath(os.path.expanduser(chosen)))
     import platformdirs
 
-    return Path(platformdirs.user_state_dir("peergrid")) / machine_id()
+    usual = Path(platformdirs.user_state_dir("peergrid")) / machine_id()
+    # Jobs run below the home, and the space in macOS's usual folder breaks many shell scripts.
+    if "Application Support" in usual.parts and not usual.exists():
+        return Path.home() / ".local/state/peergrid" / usual.name
+    return usual

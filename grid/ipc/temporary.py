@@ -21,7 +21,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from grid.platform import mount_table
+from grid.platform import host, mount_table
 
 PREFIX: Final = "grid-"
 AMPLE_BYTES: Final = 16 << 30
@@ -71,12 +71,17 @@ class TemporaryFolder:
 
 
 def local_disk(size: int) -> str:
-    """Return the roomiest location on a disk of this machine, or "" if none has `size` bytes."""
+    """Return the roomiest location on a disk of this machine, or "" if none has `size` bytes.
+
+    The location has no space in its path.
+    """
     mounts, unfit = mount_table.read(), (*mount_table.REMOTE, "tmpfs")
+    # In its other temporary folders, macOS deletes files that have been unused for three days.
+    places = ["/var/tmp"] if host.is_macos() else _places()
     rooms = {
         place: _free_bytes(place)
-        for place in _places()
-        if mount_table.holding(os.path.realpath(place), mounts).kind not in unfit
+        for place in map(os.path.realpath, places)
+        if " " not in place and mount_table.holding(place, mounts).kind not in unfit
     }
     best = max(rooms, key=rooms.__getitem__, default="")
     return best if rooms.get(best, 0) >= size else ""

@@ -339,6 +339,10 @@ class Setup(ToChild, tag=1, frozen=True):
     """The number of this machine's slots, and at least 1."""
     watchers_max: int = 64
     """The number of the job's workers here that may have an inotify instance."""
+    foreign_ports: set[tuple[int, int]] | None = None
+    """The socket types and ports of the servers that ran on this machine before the job. They are
+    given only if the child must warn when it uses the network (see `network_use.py`).
+    """
 
 
 class Function(ToChild, tag=2, frozen=True):

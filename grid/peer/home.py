@@ -291,7 +291,7 @@ class Home:
         self.files = path / "files"
         self.jobs = path / "jobs"
         # This folder holds the working folders of running jobs. It is emptied when a peer starts.
-        # A running peer moves it to a local disk if the home is on another machine.
+        # A running peer moves it if the home is on another machine, or has a space in its path.
         self.workspaces = path / "workspaces"
         self.envs = path / "envs"
         self.staging = path / "staging"

@@ -29,7 +29,7 @@ without them. The callers are users' processes, the command line and the peer.
 - `processes.py` inspects this process and controls its children.
 - `progress.py` waits for a start that is slow, but not stuck.
 - `proxies.py` reads the variables that name this machine's proxies and certificates.
-- `resources.py` measures memory use.
+- `resources.py` measures memory use, and lists the ports in use.
 - `signals.py` keeps signals from interrupting a process's own paused calls.
 - `sockets.py` has helpers for Unix sockets.
 

@@ -20,6 +20,8 @@ HAS_PROC: Final = not FORCED and os.access("/proc/self/status", os.R_OK)
 """True if Linux's /proc is mounted. In that case we assume that /sys is mounted too."""
 KERNEL_VERSION: Final = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 """The kernel's major and minor version, such as (6, 14)."""
+O_PATH: Final[int] = getattr(os, "O_PATH", 0)
+"""Linux's flag for a descriptor that only names a file. Use it only where /proc exists."""
 
 
 def variables() -> dict[str, str]:

@@ -22,7 +22,7 @@ from os import close, listdir
 from os import open as os_open
 from typing import Final
 
-from grid.platform.features import HAS_PROC, c_function, optional
+from grid.platform.features import HAS_PROC, O_PATH, c_function, optional
 from grid.platform.signals import open_raw
 
 COPY_BYTES: Final = 1 << 20
@@ -70,7 +70,7 @@ def uncache(path: os.PathLike[str]) -> None:
     """
     if advise := optional(os, "posix_fadvise"):
         with suppress(OSError), FileIO(path) as file:
-            advise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            advise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # type: ignore[attr-defined, unused-ignore]
 
 
 def copy_some(source: int, target: int, offset: int, length: int) -> int:
@@ -119,7 +119,7 @@ def grant_rights(folder: int, name: str, kind: int, rights: int) -> None:
     if not HAS_PROC or optional(os, "O_PATH") is None:
         os.chmod(name, stat.S_IMODE(mode) | rights, dir_fd=folder)
         return
-    handle = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=folder)
+    handle = os.open(name, O_PATH | os.O_NOFOLLOW, dir_fd=folder)
     try:
         if stat.S_IFMT(mode := os.fstat(handle).st_mode) == kind:
             os.chmod(f"/proc/self/fd/{handle}", stat.S_IMODE(mode) | rights)

@@ -1,9 +1,10 @@
-"""Identifies this machine, and selects a clock that keeps running during suspend."""
+"""Identifies this machine, and selects a clock and a signal that suit its system."""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import socket
 import sys
 import time
@@ -15,6 +16,10 @@ from grid.platform.features import HAS_PROC, c_function, optional, read_kernel_f
 BOOT_CLOCK: Final[int] = optional(time, "CLOCK_BOOTTIME") or time.CLOCK_MONOTONIC
 """The id of a monotonic clock that includes time spent in suspend. On macOS, `CLOCK_MONOTONIC` is
 such a clock.
+"""
+FATAL_SIGNAL: Final[int] = optional(signal, "SIGPOLL") or signal.SIGXCPU
+"""A signal that hardly any program uses, and that ends a process without a core dump. On Linux it
+is SIGIO, whose other name is SIGPOLL. macOS lacks that name, and ignores SIGIO by default.
 """
 
 
@@ -65,6 +70,11 @@ def network_cards() -> list[str]:
     )
 
 
+def is_macos() -> bool:
+    """Return True on macOS, for the differences that no test for a facility reveals."""
+    return sys.platform == "darwin"
+
+
 def has_screen() -> bool:
     """Return whether this process can open a window."""
-    return sys.platform == "darwin" or any(map(os.getenv, ("DISPLAY", "WAYLAND_DISPLAY")))
+    return is_macos() or any(map(os.getenv, ("DISPLAY", "WAYLAND_DISPLAY")))

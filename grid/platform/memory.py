@@ -15,7 +15,7 @@ import os
 import re
 from typing import Final
 
-from grid.platform.features import HAS_PROC, c_function
+from grid.platform.features import HAS_PROC, O_PATH, c_function
 
 # Portable builds of Python lack these constants, so we define them. Linux uses the same values on
 # every architecture.
@@ -84,7 +84,7 @@ def open_shared(path: str, bytes_max: int, pid: int | None = None) -> int:
     """
     named = re.fullmatch(r"/proc/[0-9]+/fd/([0-9]+)", path)
     if named is not None and has_memfd():
-        handle = os.open(path if pid is None else f"/proc/{pid}/fd/{named[1]}", os.O_PATH)
+        handle = os.open(path if pid is None else f"/proc/{pid}/fd/{named[1]}", O_PATH)
         try:
             if (
                 os.readlink(f"/proc/self/fd/{handle}").startswith("/memfd:")

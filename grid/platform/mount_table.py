@@ -1,21 +1,23 @@
-"""Reads the list of this process's mounts. Without /proc, the list is empty.
+"""Reads the list of this process's mounts. Without /proc, it asks the program `mount`.
 
-None of this touches a file system, so a dead file server can't block it.
+None of this touches the listed file systems, so a dead file server can't block it.
 """
 
 from __future__ import annotations
 
+import functools
 import os
 import re
 from typing import Final, NamedTuple
 
-from grid.platform.features import read_kernel_file
+from grid.platform.features import HAS_PROC, read_kernel_file
 
 NFS: Final = "nfs", "nfs4"
 REMOTE: Final = (
     *NFS,
     "cifs",
     "smb3",
+    "smbfs",
     "ceph",
     "lustre",
     "gpfs",
@@ -25,6 +27,10 @@ REMOTE: Final = (
     "fuse.sshfs",
 )
 """The types of the file systems that lie on other machines."""
+MOUNT: Final = "/sbin/mount"
+"""On macOS and the BSDs, this prints lines such as `nas:/lab on /Volumes/lab (nfs, nodev)`."""
+DATA_VOLUME: Final = "/System/Volumes/Data"
+"""On macOS, a user's folder has two paths without links, of which one has this prefix."""
 
 
 class Mounted(NamedTuple):
@@ -39,11 +45,29 @@ class Mounted(NamedTuple):
 
 def read(process: int | str = "self") -> list[Mounted]:
     """Return all mounts that a process sees. One that covers another comes after it."""
+    if not HAS_PROC:
+        return _ask_mount()
     found = []
     for line in read_kernel_file(f"/proc/{process}/mountinfo").splitlines():
         row = [*map(_unescape, line.split(b" "))]
         found.append(Mounted(row[4], row[-3], row[2], f"{row[5]},{row[-1]}".split(",")))
     return found
+
+
+@functools.cache
+def _ask_mount() -> list[Mounted]:
+    """Return the mounts, without devices and options, or [] if there is no such program.
+
+    The answer is kept, so that a job's process starts no child once the user's code runs.
+    """
+    import subprocess
+
+    try:
+        text = os.fsdecode(subprocess.run(MOUNT, capture_output=True, check=False).stdout)
+    except OSError:
+        return []
+    rows = re.findall(rf" on (?:{DATA_VOLUME})?(/.*) \((\w+)", text)
+    return [Mounted(path, kind, "", ["rw"]) for path, kind in rows]
 
 
 def _unescape(word: bytes) -> str:
@@ -54,6 +78,7 @@ def _unescape(word: bytes) -> str:
 
 def holding(path: str, mounts: list[Mounted]) -> Mounted:
     """Return the mount on which an absolute path without symbolic links lies."""
+    path = path.removeprefix(DATA_VOLUME)
     above = [each for each in mounts if f"{path}/".startswith(each.path.rstrip("/") + "/")]
     unknown = Mounted("/", "", "", ["rw"])
     return max(reversed(above), key=lambda each: len(each.path), default=unknown)

@@ -5,7 +5,8 @@ As nfs(5) explains, a client remembers the attributes of files and folders for u
 believes that the folder is unchanged. Only opening a file is sure to ask the server. Without
 privileges, these caches can't be emptied, and nothing tells which files another machine has
 changed. There are thus two ways to be up to date, and `refresh` takes the one that ends sooner:
-asking the server about every file, and waiting until all that is cached has expired.
+asking the server about every file, and waiting until all that is cached has expired. Only
+Linux can ask, so other systems always wait.
 """
 
 from __future__ import annotations

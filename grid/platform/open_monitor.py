@@ -30,7 +30,7 @@ from collections.abc import Callable, Container, Iterator
 from typing import Final
 
 from grid.platform import open_filter, open_log, paused_call, processes, stubs
-from grid.platform.features import read_kernel_file
+from grid.platform.features import O_PATH, read_kernel_file
 from grid.platform.open_filter import CHECK_FLAGS, WIDE, Watched
 from grid.platform.open_log import Entry
 from grid.platform.paused_call import LINK, OPEN, PATH_BYTES_MAX, REMOVE, RENAME, USE, PausedCall
@@ -310,7 +310,7 @@ class _Process:
         if shared in self._shared and not _only_reads(call):
             call.outdates = shared
         self._table.adopt(file)
-        if call.flags & os.O_TRUNC and not call.flags & os.O_PATH:
+        if call.flags & os.O_TRUNC and not call.flags & O_PATH:
             # The old content is not needed.
             os.truncate(own, 0)
             self._table.unmark(file)
@@ -378,7 +378,7 @@ def _descriptors(pid: int, path: str) -> list[int]:
 
 
 def _only_reads(call: PausedCall) -> bool:
-    return call.purpose == OPEN and not call.flags & (_WRITING | os.O_PATH)
+    return call.purpose == OPEN and not call.flags & (_WRITING | O_PATH)
 
 
 def _lend(call: PausedCall, path: str) -> None:

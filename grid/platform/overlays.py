@@ -67,7 +67,7 @@ class Overlays:
         """Return True unless the lower file at `path` was replaced. It may have been changed."""
         with contextlib.suppress(OSError):
             lower = os.fsencode(self._lower(path))
-            return self.is_lower(path) or os.getxattr(self.upper(path), _ADOPTED) == lower
+            return self.is_lower(path) or os.getxattr(self.upper(path), _ADOPTED) == lower  # type: ignore[attr-defined, unused-ignore]
         return False
 
     def adopt(self, path: str) -> None:
@@ -79,7 +79,7 @@ class Overlays:
             # Only a writable file can get an attribute.
             mode = os.stat(upper).st_mode
             os.chmod(upper, mode | 0o200)
-            os.setxattr(upper, _ADOPTED, os.fsencode(self._lower(path)))
+            os.setxattr(upper, _ADOPTED, os.fsencode(self._lower(path)))  # type: ignore[attr-defined, unused-ignore]
             os.chmod(upper, mode)
 
     def copy_entries_up(self, folder: str) -> None:
@@ -133,7 +133,7 @@ class Overlays:
 
 def is_unadopted(upper: str) -> bool:
     """Return True if a file in an upper layer still stands for the lower one. Raises OSError."""
-    names = os.listxattr(upper, follow_symlinks=False)
+    names = os.listxattr(upper, follow_symlinks=False)  # type: ignore[attr-defined, unused-ignore]
     return _ORIGIN in names and _ADOPTED not in names
 
 

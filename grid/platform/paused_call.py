@@ -19,6 +19,8 @@ import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from grid.platform.features import O_PATH
+
 PATH_BYTES_MAX: Final = 4096
 LINKS_MAX: Final = 40
 """The number of symbolic links that the kernel follows in one path."""
@@ -134,13 +136,13 @@ class PausedCall:
         Raises OSError for any other failure.
         """
         left, links = self.path.split("/")[::-1], 0
-        here = os.open(self._start(), os.O_PATH)
+        here = os.open(self._start(), O_PATH)
         try:
             while left:
                 if (name := left.pop()) in ("", "."):
                     continue
                 try:
-                    found = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=here)
+                    found = os.open(name, O_PATH | os.O_NOFOLLOW, dir_fd=here)
                 except FileNotFoundError:
                     return os.dup(here), "/".join([name, *reversed(left)])
                 if stat.S_ISLNK(os.fstat(found).st_mode) and (left or self._follows_last):
@@ -185,10 +187,10 @@ class PausedCall:
         if os.fstat(folder).st_dev == _proc_device():
             # The other links in /proc lead straight to a file, whatever their text says.
             name = str(self.pid) if link in ("self", "thread-self") else link
-            return os.open(name, os.O_PATH, dir_fd=folder), []
+            return os.open(name, O_PATH, dir_fd=folder), []
         target = os.readlink(link, dir_fd=folder)
         start = "/" if target.startswith("/") else "."
-        return os.open(start, os.O_PATH, dir_fd=folder), target.split("/")
+        return os.open(start, O_PATH, dir_fd=folder), target.split("/")
 
     def check(self) -> None:
         """Raise OSError unless the call is still waiting."""

@@ -31,9 +31,9 @@ class Pipes:
     def __init__(self, stack: contextlib.ExitStack, *, is_ordered: bool) -> None:
         epoll = features.optional(select, "epoll") if is_ordered else None
         self._poll = stack.enter_context(epoll()) if epoll else select.poll()
-        self._events = select.POLLIN | (select.EPOLLET if epoll else 0)
+        self._events = select.POLLIN | (select.EPOLLET if epoll else 0)  # type: ignore[attr-defined, unused-ignore]
         self._ticks_per_s = 1 if epoll else 1000
-        pairs = [os.pipe2(os.O_DIRECT | os.O_CLOEXEC) if epoll else os.pipe() for _ in range(2)]
+        pairs = [os.pipe2(os.O_DIRECT | os.O_CLOEXEC) if epoll else os.pipe() for _ in range(2)]  # type: ignore[attr-defined, unused-ignore]
         self.writers = [stack.enter_context(FileIO(end, "w")) for _, end in pairs]
         """The child's ends. The caller closes them once it has started the child."""
         self.open = {end: stream for stream, (end, _) in enumerate(pairs)}
@@ -42,7 +42,7 @@ class Pipes:
             stack.enter_context(FileIO(end))
             self._poll.register(end, self._events)
             if epoll:
-                fcntl.fcntl(end, fcntl.F_SETPIPE_SZ, 1)
+                fcntl.fcntl(end, fcntl.F_SETPIPE_SZ, 1)  # type: ignore[attr-defined, unused-ignore]
 
     def read(self, timeout_s: float) -> Iterator[tuple[int, bytes]]:
         """Wait up to `timeout_s` for output, and yield each piece with its stream's number."""

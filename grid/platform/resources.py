@@ -1,5 +1,7 @@
 """Measures the machine's memory and processor time, and the memory of individual processes.
 
+It also lists the ports that are in use.
+
 The peer checks the memory of every worker process up to four times a second. This module reads
 /proc directly where it can, because psutil has two drawbacks. It finds the children of a process by
 reading the state of every process on the machine, and it does not distinguish shared memory from
@@ -12,6 +14,7 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
@@ -28,6 +31,8 @@ ANCESTRIES_MAX: Final = 16_384
 """The number of processes for which it is remembered whether they descend from this one."""
 _NUMBER: Final = re.compile(rb"^(\w+):\s+(\d+)", re.MULTILINE)
 _RESIDENT: Final = re.compile(rb"\nRss(?:Anon|Shmem):\s+(\d+)")
+_LISTENING: Final = re.compile(rb":(\w{4}) 0+:0000 ")
+"""Matches the local port of a socket without a remote address, in a table of /proc/net."""
 
 
 def machine_bytes() -> tuple[int, int]:
@@ -137,8 +142,10 @@ def proportional_bytes(pids: Iterable[int]) -> tuple[int, int]:
     map.
 
     A page that several of the processes share, for example after a fork, counts once. On a system
-    without /proc, such pages are left out rather than counted twice. The result is thus never too
-    high. The measurement takes about 10 ms per GB.
+    without /proc, such pages are left out rather than counted twice. But if the system refuses to
+    tell them apart, as macOS may, all of a process's resident memory counts.
+
+    The measurement takes about 10 ms per GB.
     """
     if not HAS_PROC:
         return sum(map(_unique_bytes, pids)), 0
@@ -186,4 +193,23 @@ def _threads(pid: int) -> list[int]:
 def _unique_bytes(pid: int) -> int:
     with suppress(psutil.Error):
         return int(psutil.Process(pid).memory_full_info().uss)
-    return 0
+    return own_bytes(pid)
+
+
+def listening_ports() -> set[tuple[int, int]]:
+    """Return the socket type and the port of each TCP or UDP server on this machine.
+
+    Without /proc, only the servers of this user are found.
+    """
+    if HAS_PROC:
+        return {
+            (kind, int(port, 16))
+            for name, kind in (("tcp", socket.SOCK_STREAM), ("udp", socket.SOCK_DGRAM))
+            for version in ("", "6")
+            for port in _LISTENING.findall(read_kernel_file(f"/proc/net/{name}{version}"))
+        }
+    found = []
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, OSError):
+            found += process.net_connections()
+    return {(each.type, each.laddr.port) for each in found if each.laddr and not each.raddr}

@@ -30,7 +30,7 @@ import trio
 from dht.core.identity import short_id
 from grid.ipc import patterns, wire
 from grid.ipc.reuse import book
-from grid.platform import executables, notifications, open_filter
+from grid.platform import executables, notifications, open_filter, resources
 from grid.platform.stubs import Table, can_exist_in
 from grid.protocol import features
 from grid.protocol.errors import PeerError, RefusedError, in_one_line
@@ -269,6 +269,9 @@ class _Builder:
         unsent = ""
         if spec.unsent:
             unsent = str(await data.lend(await data.path(spec.unsent.id, spec.unsent.size)))
+        ports = None
+        if self._sandbox_spec is None and self._kind is JobKind.SCRIPT and not spec.options.network:
+            ports = await trio.to_thread.run_sync(resources.listening_ports)
         return wire.Setup(
             role="worker",
             job=self._job.hex(),
@@ -310,6 +313,7 @@ class _Builder:
             kind=self._kind,
             keeps_records=features.RECORDS in spec.needs,
             stdin_path=spec.stdin_path,
+            foreign_ports=ports,
         )
 
     def _copy_bytes(self) -> int:

@@ -17,7 +17,7 @@ from grid.api.commands import plan, process, slurm, task
 from grid.api.commands.own_files import OwnFiles
 from grid.api.commands.stage import CommandStage
 from grid.api.errors import TaskTimeout, tell
-from grid.api.folders import folder
+from grid.api.folders import folder, outside_writes
 from grid.api.session.current import current
 from grid.api.stages import input_reads
 from grid.ipc.patterns import plain_name
@@ -74,6 +74,12 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
             tell(why)
     if removed:
         tell(f"{removed:,} of the input files were removed, but only from the job's copies")
+    if 0 < (on_macos := outside_writes.current.macos_results) < stage.returned:
+        tell(
+            f"{on_macos:,} of the commands ran on macOS and the others on Linux, where programs "
+            "such as sed, sort and date behave differently. To use one system, choose its "
+            "machines with --tag"
+        )
     if failures:
         tell("\n".join([f"{len(failures):,} of {len(lines):,} commands failed:", *failures]))
     if unfinished:

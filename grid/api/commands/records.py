@@ -56,7 +56,9 @@ def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
         _create(path, b"")
     except FileExistsError:
         with FileIO(path) as file, suppress(ValueError):
-            return task.Result(_DECODER.decode(file.readall()))
+            ended = _DECODER.decode(file.readall())
+            task.report_system()
+            return task.Result(ended)
         is_in_doubt = True
     if is_serial:
         nfs.refresh(folder, patterns.MARKER_PREFIX)

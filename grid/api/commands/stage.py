@@ -46,7 +46,7 @@ class CommandStage(MapStage):
     def __init__(self, settings: plan.Settings, pace: plan.Pace, lines: list[str]) -> None:
         self._fails_fast = pace.fails_fast
         self._total = len(lines)
-        self._failures = self._returned = 0
+        self._failures = self.returned = 0
         self._is_stopped = False
         self._permits = threading.Semaphore(pace.limit)
         self._held: dict[int, Arrived] = {}
@@ -91,7 +91,7 @@ class CommandStage(MapStage):
 
     def _report(self) -> None:
         """Tell the leader the counts that users see, since it takes every result for a success."""
-        done_max = (self._returned if self._is_stopped else self._total) - self._failures
+        done_max = (self.returned if self._is_stopped else self._total) - self._failures
         if current().setup.counts_commands:
             current().send(wire.CommandCounts(self._total, self._failures, done_max))
 
@@ -119,7 +119,7 @@ class CommandStage(MapStage):
             # The leader has counted this failure itself.
             self.add_failures(0)
         else:
-            self._returned += arrived.tasks
+            self.returned += arrived.tasks
             data = serialize.map_file(arrived.path) if arrived.path else arrived.body
             results = serialize.load_results(data, arrived.skip, arrived.skip + arrived.tasks)
             if failed := sum(result.ended.status != 0 for result in results):

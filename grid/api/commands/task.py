@@ -24,11 +24,12 @@ from typing import Final, NamedTuple
 
 from grid.api.commands import plan, process
 from grid.api.errors import GridError
-from grid.api.folders import large_files, observer, opens
+from grid.api.folders import large_files, observer, opens, outside_writes
 from grid.api.patches import exists
 from grid.api.session.current import current
 from grid.ipc import wire
 from grid.platform.files import copy_range
+from grid.platform.host import is_macos
 
 FETCH_PAUSES_S: Final = (2.0, 8.0, 30.0)
 """The pauses between attempts to fetch an input. While a job moves to another machine, its inputs
@@ -100,7 +101,19 @@ def run(settings: plan.Settings, line: str) -> Result:
         if current().task[2] < settings.retries:
             raise GridError(why)
         current().trace_failure(why)
+    report_system()
     return Result(ended, removed)
+
+
+def report_system() -> None:
+    """Mark the running task's result if it comes from a Mac."""
+    if not is_macos():
+        return
+    if current().setup.verify:
+        # The results of all machines must be equal, so the notice is printed instead.
+        outside_writes.current.warn(outside_writes.ON_MACOS.text)
+    else:
+        outside_writes.current.unsent().notices.append(outside_writes.ON_MACOS)
 
 
 def fetch(name: str) -> str:

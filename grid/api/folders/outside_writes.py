@@ -45,6 +45,10 @@ worst, an error about that path gets a needless hint that the sandbox hides it.
 """
 DROPPED: Final = Notice("the files that a failed task wrote are lost: catch its error in the task")
 """A worker sends this notice in a job with --as-is, which then fails."""
+ON_MACOS: Final = Notice("commands ran on macOS, whose programs may differ from those of Linux")
+"""A Mac sends this notice with each command's result, and the script counts them. Earlier releases
+print it once. They could not read a new field of the result.
+"""
 _SYSTEM: Final = ("/dev/", "/proc/", "/sys/")
 
 
@@ -56,6 +60,8 @@ class Outside:
         """The notices and leftovers that a worker has yet to send to the caller of its tasks."""
         self.has_left_files = False
         """True once a task of this worker has changed a file in a private folder."""
+        self.macos_results = 0
+        """The number of results that have arrived with `ON_MACOS`."""
         self._known: set[Notice] = set()
         self._setup: wire.Setup | None = None
         self._private: Private | None = None
@@ -276,7 +282,10 @@ class Outside:
         it forwards them to its own caller.
         """
         for notice in effects.notices:
-            self._add(notice)
+            if notice == ON_MACOS:
+                self.macos_results += 1
+            else:
+                self._add(notice)
         if self._is_worker and effects.temporaries:
             self.unsent().temporaries += effects.temporaries
         for leftover in effects.leftovers:

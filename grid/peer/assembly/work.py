@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
@@ -31,15 +32,20 @@ LOCAL_BYTES_MIN: Final = 2 << 30
 
 @contextmanager
 def local_workspaces(home: Home, scratch_bytes: int) -> Iterator[None]:
-    """Keep the workspaces of a home that lies on another machine on a local disk, if one has room.
+    """Keep the workspaces on a local disk that has room, if the home doesn't suit them.
 
     Programs expect more of their temporary folder than NFS gives. For example, they remove folders
     whose files are still open. They also rename temporary files into their working folder, so the
     whole workspace has to move.
+
+    A space in the home's path breaks scripts with an unquoted `cd $SLURM_SUBMIT_DIR`. Such a home
+    may have been chosen for its large disk, so the workspaces don't move to a much smaller one.
     """
-    mounts = mount_table.read()
-    is_remote = mount_table.holding(os.path.realpath(home.path), mounts).kind in mount_table.REMOTE
-    place = temporary.local_disk(max(scratch_bytes, LOCAL_BYTES_MIN)) if is_remote else ""
+    path, place = os.path.realpath(home.path), ""
+    if mount_table.holding(path, mount_table.read()).kind in mount_table.REMOTE:
+        place = temporary.local_disk(max(scratch_bytes, LOCAL_BYTES_MIN))
+    elif " " in f"{path}{home.path}":
+        place = temporary.local_disk(shutil.disk_usage(path).free // 2)
     if not place:
         yield
         return

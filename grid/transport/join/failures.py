@@ -15,6 +15,7 @@ from typing import Final
 
 from dht.address import format_address
 from dht.network import Address, Network
+from grid.platform.host import is_macos
 from grid.transport.dialling import brief
 from grid.transport.errors import (
     HandshakeError,
@@ -90,6 +91,11 @@ def _cause(host: str, error: Exception, network: Network) -> str:
     if isinstance(error, TimeoutError) or number == errno.EHOSTUNREACH:
         if not network.is_near(host):
             return "is silent (the machine is off, or a router or firewall lets nothing in)"
+        if number == errno.EHOSTUNREACH and is_macos():
+            return (
+                "can't be reached (the machine is off, or this Mac's Local Network Privacy blocks "
+                "it: allow your terminal in System Settings > Privacy & Security > Local Network)"
+            )
         elsewhere = ", or it is on another network with the same addresses" if is_private else ""
         return f"is silent (the machine is off, or its firewall lets nothing in{elsewhere})"
     return _symptom(error)

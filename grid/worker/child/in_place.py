@@ -96,5 +96,5 @@ class InPlaceChannel(Channel):
             tell(
                 f"results wait {took_s:.0f} s until this machine sees their files, because NFS is "
                 f"asked about every file in {self._folder}. To save that time, move large data out "
-                "of the folder, and share it read-only"
+                "of the folder, and share it read-only. Only Linux can ask, so a Mac always waits"
             )

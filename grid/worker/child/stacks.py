@@ -9,7 +9,7 @@ it. There are three ways to ask:
 - `DUMP_SIGNAL` works even while C code holds the GIL. It is only the second choice, because any
   signal ends `signal.pause()` and some sleeps in C. Also, `faulthandler` reads the frames without a
   lock, which is safe only while no thread runs Python code.
-- `LAST_SIGNAL` ends the process right after the dump. A task that is woken by the signal therefore
+- `FATAL_SIGNAL` ends the process right after the dump. A task that is woken by the signal therefore
   can't go on to return a result.
 
 Nothing here costs time until the peer asks. If the user's code installs its own handler for one
@@ -28,10 +28,10 @@ from itertools import islice
 from traceback import walk_stack
 from typing import Final
 
+from grid.platform.host import FATAL_SIGNAL
+
 DUMP_SIGNAL: Final = signal.SIGURG
 """Hardly any program uses this signal, and a process without a handler ignores it."""
-LAST_SIGNAL: Final = signal.SIGIO
-"""Hardly any program uses this signal, and on Linux it ends a process without a core dump."""
 FRAMES_MAX: Final = 100
 """The number of most recent frames that are written for each thread, as in `faulthandler`."""
 END: Final = "End of the dump\n"
@@ -44,7 +44,7 @@ def install(stack_file: int) -> None:
     global _file
     _file = stack_file
     faulthandler.register(DUMP_SIGNAL, stack_file)
-    faulthandler.register(LAST_SIGNAL, stack_file, chain=True)
+    faulthandler.register(FATAL_SIGNAL, stack_file, chain=True)
 
 
 def dump() -> None:

@@ -24,7 +24,7 @@ from grid.api.settings.modules import OWN_BUILTINS
 from grid.ipc import umask, wire
 from grid.ipc.channel import Channel
 from grid.platform import proxies, signals
-from grid.worker.child import import_path
+from grid.worker.child import import_path, network_use
 
 
 def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
@@ -87,5 +87,7 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     outside_writes.current.begin(setup, private, journal)
     for warning in setup.sandbox.warnings if setup.sandbox else ():
         outside_writes.current.warn(f"on {setup.name}, {warning}")
+    if setup.foreign_ports is not None:
+        network_use.watch(setup, setup.foreign_ports)
     channel.send(wire.Ready(os.getpid(), platform.python_version()))
     return channel, setup

@@ -6,6 +6,8 @@ in the time of a fork and shares the zygote's memory. The peer's side is
 `processes/fork_server.py`, and the messages are in `orders.py`.
 
 - The zygote has one thread and never runs the user's script or tasks, so it is always safe to fork.
+- It must load none of Apple's frameworks, which may crash in a forked child. For example,
+  `urllib.request` and psutil load some on macOS.
 - Each child gets its own session and process group, and inherits only the descriptors meant for it.
 - A child's tasks and GPUs go to another one as soon as its exit is reported. The report therefore
   waits until all its descendants are dead, even those that have left its session. On other systems

@@ -20,8 +20,9 @@ import trio
 from grid.ipc.phrases import format_limit, format_size
 from grid.ipc.wire import RESERVED_BYTES, DumpStack, LimitMemory
 from grid.platform import processes, resources
+from grid.platform.host import FATAL_SIGNAL
 from grid.protocol.reports.stacks import Thread
-from grid.worker.child.stacks import DUMP_SIGNAL, LAST_SIGNAL
+from grid.worker.child.stacks import DUMP_SIGNAL
 from grid.worker.processes.channel import ChildChannel, ChildGone
 from grid.worker.processes.stacks import StackFile
 
@@ -168,7 +169,7 @@ class Child(ChildChannel):
         """
         if self.stack_file is not None:
             self.stack_file.clear()
-            self._signal(LAST_SIGNAL)
+            self._signal(FATAL_SIGNAL)
 
     def last_stack(self) -> list[Thread]:
         """Return where the process's threads were at `abort`, or [] if that is unknown."""

@@ -161,7 +161,7 @@ class Handles:
             self._charged_bytes += received + max(sent, queued) + options
             self._unread_bytes += unread[0]
             self.unix_sockets += (
-                end.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN) == socket.AF_UNIX
+                end.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN) == socket.AF_UNIX  # type: ignore[attr-defined, unused-ignore]
             )
             if found := re.search(
                 rb"scm_fds: ([1-9]\d*)", Path(f"/proc/self/fdinfo/{fd}").read_bytes()
@@ -239,7 +239,7 @@ def _borrowed(pid: int, number: int) -> Iterator[int]:
 
 def _waiting(end: socket.socket) -> Iterator[int]:
     """Yield copies of the descriptors that were sent to a socket and not yet received."""
-    flags = socket.MSG_PEEK | socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
+    flags = socket.MSG_PEEK | socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC  # type: ignore[attr-defined, unused-ignore]
     with suppress(OSError), ExitStack() as restoring:
         restoring.callback(
             end.setsockopt,

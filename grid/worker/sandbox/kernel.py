@@ -51,7 +51,7 @@ def take_cgroup(folder: Path | None) -> Path | None:
         # An ordinary user owns a cgroup only if it was delegated to that user. Root owns cgroups by
         # default, so a peer that runs as root needs one of these extended attributes as proof of
         # delegation.
-        marked = not {"trusted.delegate", "user.delegate"}.isdisjoint(os.listxattr(folder))
+        marked = not {"trusted.delegate", "user.delegate"}.isdisjoint(os.listxattr(folder))  # type: ignore[attr-defined, unused-ignore]
         if wanted and (marked or folder.stat().st_uid == os.getuid() != 0):
             # If a cgroup enables controllers for its children, it can't contain processes itself.
             # The peer therefore first moves into a child cgroup.
@@ -139,9 +139,10 @@ def restrict(pid: int, file_bytes: int, threads: int) -> None:
     for kind, limit in limits.items():
         with suppress(OSError, ValueError):
             soft, hard = (
-                limit if old < 0 else min(old, limit) for old in resource.prlimit(pid, kind)
+                limit if old < 0 else min(old, limit)
+                for old in resource.prlimit(pid, kind)  # type: ignore[attr-defined, unused-ignore]
             )
-            resource.prlimit(pid, kind, (soft, hard))
+            resource.prlimit(pid, kind, (soft, hard))  # type: ignore[attr-defined, unused-ignore]
     _write(Path(f"/proc/{pid}/oom_score_adj"), 1000)
 
 

@@ -169,7 +169,7 @@ class MountGuard:
         The copy includes the sandbox's own mounts below `path`, so that they all appear at once.
         """
         checked(libc.setns(self._outside, CLONE_NEWNS))
-        folder = os.open(path, os.O_PATH)
+        folder = os.open(path, os.O_PATH)  # type: ignore[attr-defined, unused-ignore]
         try:
             # In a writable share, the job could have replaced a part of the path with a link.
             if os.readlink(f"/proc/self/fd/{folder}") != path:

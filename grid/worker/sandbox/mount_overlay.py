@@ -24,7 +24,7 @@ def mount(init: str, snapshot: str, root: str, staging: str) -> None:
     """Create the two folders, and mount the overlay. Raises OSError."""
     os.mkdir(root)
     os.mkdir(staging)
-    descriptors = os.open("/proc/self/fd", os.O_PATH)
+    descriptors = os.open("/proc/self/fd", os.O_PATH)  # type: ignore[attr-defined, unused-ignore]
     inside = os.open(f"/proc/{init}/ns/mnt", os.O_RDONLY)
     guard.checked(guard.libc.setns(guard.libc.ioctl(inside, guard.NS_GET_USERNS), 0))
     guard.checked(guard.libc.setns(inside, 0))
@@ -34,7 +34,7 @@ def mount(init: str, snapshot: str, root: str, staging: str) -> None:
     )
     os.chdir(descriptors)
     # Without extended attributes, the kernel would mount an overlay that works only in part.
-    os.setxattr(work, "user.probe", b"")
+    os.setxattr(work, "user.probe", b"")  # type: ignore[attr-defined, unused-ignore]
     # Without `volatile`, the end of each worker would flush the whole disk.
     options = f"lowerdir={lower},upperdir={upper},workdir={work},userxattr,volatile"
     guard.checked(guard.mount(str(upper), guard.MS_NOSUID | guard.MS_NODEV, "overlay", options))

@@ -23,7 +23,7 @@ LINUX_ONLY = {
     "time": r"CLOCK_(BOOTTIME|TAI)|pthread_getcpuclockid",
     "resource": r"prlimit|RLIMIT_(MSGQUEUE|NICE|RTPRIO|RTTIME|SIGPENDING)|RUSAGE_THREAD",
     "fcntl": r"F_OFD_\w+|F_(ADD|GET)_SEALS|F_SEAL_\w+|F_[GS]ETPIPE_SZ|F_[GS]ETLEASE|F_NOTIFY|FICLONE\w*",
-    "signal": r"pidfd_send_signal|sigtimedwait|sigwaitinfo|SIGRTM(IN|AX)|SIGPWR",
+    "signal": r"pidfd_send_signal|sigtimedwait|sigwaitinfo|SIGRTM(IN|AX)|SIGPWR|SIGPOLL",
     "mmap": r"MAP_(POPULATE|STACK)|MADV_(HUGEPAGE|NOHUGEPAGE|DONTFORK|DONTDUMP|REMOVE)",
 }
 """For each standard module, a pattern of the names that it lacks on macOS."""
