@@ -181,3 +181,6 @@ def test_a_job_says_when_its_commands_ran_on_both_systems(tmp_path):
         mixed = mac("submit", "--array", "1-2", mac.script(meet, "meet.sh"), "{}")
         assert mixed.status == 0, mixed.err
         assert "1 of the commands ran on macOS and the others on Linux" in mixed.err
+        checked = mac("submit", "--verify", "spot:100%", "--array", "1-4", "--", "echo", "{}")
+        assert (checked.status, checked.out) == (0, "1\n2\n3\n4\n"), checked.err
+        assert checked.err.count("ran on macOS") <= 1

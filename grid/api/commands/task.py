@@ -107,12 +107,7 @@ def run(settings: plan.Settings, line: str) -> Result:
 
 def report_system() -> None:
     """Mark the running task's result if it comes from a Mac."""
-    if not is_macos():
-        return
-    if current().setup.verify:
-        # The results of all machines must be equal, so the notice is printed instead.
-        outside_writes.current.warn(outside_writes.ON_MACOS.text)
-    else:
+    if is_macos():
         outside_writes.current.unsent().notices.append(outside_writes.ON_MACOS)
 
 

@@ -61,7 +61,7 @@ class Outside:
         self.has_left_files = False
         """True once a task of this worker has changed a file in a private folder."""
         self.macos_results = 0
-        """The number of results that have arrived with `ON_MACOS`."""
+        """The number of results with `ON_MACOS` that this process has seen."""
         self._known: set[Notice] = set()
         self._setup: wire.Setup | None = None
         self._private: Private | None = None

@@ -83,6 +83,11 @@ class SeparateReporter(Reporter):
         if any(leftover.version for leftover in found.leftovers):
             self._print_error(index, LEFT_BEHIND)
         for notice in found.notices:
+            # Every command on a Mac gives this notice, which is worth printing only once.
+            if notice == outside_writes.ON_MACOS:
+                outside_writes.current.macos_results += 1
+                if outside_writes.current.macos_results > 1:
+                    continue
             # The notice about a write outside the job's folder is normally part of the result. But
             # the notice names the machine, and a worker gives each notice only once, with the first
             # task that causes it. It would therefore make equal results differ, so it is sent as
