@@ -7,6 +7,7 @@ therefore sent with each function, and a worker applies them before it runs the 
 - `process.py` detects changed settings in the calling process, and applies them in a worker.
 - `standard.py` defines `Setting`, and lists the settings of the operating system and of Python.
 - `effects.py` keeps what the functions passed to `grid.setup` have done to these settings.
+- `locales.py` replaces a locale that this machine lacks.
 - `loggers.py` reads, sends and applies the configuration of `logging`.
 - `warning_hooks.py` passes the warnings of tasks to a caller that intercepts them.
 - `libraries.py` covers the options of numpy, matplotlib and pandas.

@@ -34,7 +34,7 @@ from typing import Any, NamedTuple, TypeAlias
 from grid.api.call_types import Function, Reduced
 from grid.api.pickling import paths
 from grid.api.pickling.pickler import cloud_dumps
-from grid.api.settings import warning_hooks
+from grid.api.settings import locales, warning_hooks
 from grid.api.settings.loggers import apply_logging, pack_logging, read_logging
 from grid.api.settings.warning_hooks import FORWARDED
 from grid.platform import processes
@@ -200,7 +200,7 @@ def _unpack_environment(packed: dict[str, Any], base: Environment) -> Environmen
             value.pop(key, None)
         else:
             value[key] = os.fsencode(os.fsdecode(base.get(key, b"")).join(map("".join, pieces)))
-    return value | PINNED
+    return value | locales.usable_variables(value) | PINNED
 
 
 def _read_folder() -> str | None:
@@ -470,6 +470,7 @@ SYSTEM_SETTINGS: dict[str, Setting] = {
         functools.partial(_locale.setlocale, _locale.LC_ALL, None),
         functools.partial(_locale.setlocale, _locale.LC_ALL),
         ("_locale.setlocale",),
+        unpack=locales.usable_setting,
     ),
     "folder": Setting(
         _read_folder,

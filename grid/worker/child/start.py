@@ -19,7 +19,7 @@ import types
 from grid.api.folders import folder, opens, outside_writes, unsent_hooks, watcher
 from grid.api.folders.private import Journal, Private
 from grid.api.pickling import exceptions, paths
-from grid.api.settings import process, standard
+from grid.api.settings import locales, process, standard
 from grid.api.settings.modules import OWN_BUILTINS
 from grid.ipc import umask, wire
 from grid.ipc.channel import Channel
@@ -48,8 +48,12 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     if setup.base_snapshot:
         paths.set_proxies(proxies.proxies(setup.env))
     time.tzset()
-    # Errors are ignored, because this machine may not have the locale of the user who submitted the
-    # job.
+    if setup.code:
+        # The tracker needs to know this process's role before it can pass a warning on.
+        outside_writes.current.begin(setup, None, None)
+        locales.warn = lambda text: outside_writes.current.warn(f"on {setup.name}, {text}")
+        os.environb.update(locales.usable_variables(os.environb))
+    # Under `python job.py`, the locale may be missing, as it is for the script.
     with contextlib.suppress(_locale.Error):  # type: ignore[attr-defined]
         _locale.setlocale(_locale.LC_CTYPE, "")
     OWN_BUILTINS["open"] = signals.undisturbed(OWN_BUILTINS["open"])
