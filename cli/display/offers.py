@@ -25,7 +25,7 @@ def columns(peers: Sequence[Machine], *, models: bool, chars_max: int) -> dict[s
     """
     found = {
         "memory": [_size(peer.memory_bytes or 0) for peer in peers],
-        "gpus": [gpus(peer, models) for peer in peers],
+        "gpus": [_gpus(peer, models) for peer in peers],
         "tags": [",".join(map(quoted_tag, peer.tags or ())) for peer in peers],
     }
     shown = {}
@@ -47,7 +47,7 @@ def _is_unknown(peer: Machine) -> bool:
     return peer.tags is None and peer.state != "gone"
 
 
-def gpus(peer: Machine, models: bool) -> str:
+def _gpus(peer: Machine, models: bool) -> str:
     """Return the busy and the offered GPUs, as in "0.5/2" or "0.5/2 RTX 4090 24G"."""
     if not (devices := peer.gpus):
         return ""

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 from textual.app import ComposeResult
 from textual.binding import Binding
 
 from cli.commands.watching.job_status import state_lines
-from cli.commands.watching.tasks import ask_for_errors, task_name
+from cli.commands.watching.tasks import read_notable, task_name
 from cli.display.machine import machine_lines
 from cli.display.overview import LIVE_STATES, job_label, owner_of
 from cli.display.text import Line, Lines, short
@@ -19,11 +18,10 @@ from cli.top.history import History
 from cli.top.page import JOB_KEYS, NEXT_KEY, Page
 from cli.top.rows import TASKS
 from cli.top.widgets import Graph, Pane, Table
-from cli.trace.advice import notable_tasks
 from cli.ui.readers import TAIL_BYTES, JobReader, Snapshot
 from grid.ipc.answers.jobs import Description, Explanation, JobRow
 from grid.ipc.answers.machines import Machine
-from grid.ipc.control_client import Client, ControlError
+from grid.ipc.control_client import Client
 
 OUTPUT_LINES_MAX: Final = 300
 """The number of lines that are shown of the end of a stream. `grid logs` has all."""
@@ -89,11 +87,7 @@ class JobPage(_Detail):
         job, tasks, output = self._job.id, NotableTasks([], [], []), {}
         shown = client.ask(Description, "show", job=job)
         if shown.state != "pending":
-            # A peer of an earlier release may have no trace.
-            with suppress(ControlError):
-                trace = self._reader.trace(client)
-                ask_for_errors(client, trace)
-                tasks = notable_tasks(trace)
+            tasks = read_notable(client, self._reader)
             output = self._reader.output(client)
         state = state_lines(client, shown, client.ask(Explanation, "explain", job=job), tasks)
         return state, sorted(tasks.tasks, key=lambda task: (task.state, task.key)), output

@@ -93,7 +93,9 @@ class MachineRows:
         status = snapshot.status
         self._running = [job for job in status.jobs if job.state == "running"]
         self._job_names = {job.id: job.name for job in self._running}
-        self._has_gpus = any(peer.gpus for peer in status.peers)
+        offered = offers.columns(status.peers, models=False, chars_max=overview.OFFER_CHARS_MAX)
+        ids = [peer.id for peer in status.peers]
+        self._cards = dict(zip(ids, offered.get("gpus", ()), strict=False))
 
     def columns(self) -> Columns:
         keys = {title: partial(self._largest_first, title) for title in _FIGURES}
@@ -138,8 +140,8 @@ class MachineRows:
         figures = self._figures(peer)
         for title, show in _FIGURES.items():
             cells[title] = show(figures[title]) if title in figures else ""
-        if self._has_gpus:
-            cells["gpus"] = offers.gpus(peer, models=False)
+        if self._cards:
+            cells["gpus"] = self._cards[peer.id].replace(offers.UNKNOWN, "")
         (graph,) = self._history.graph(peer.id, width // HISTORY_SHARE)
         cells["load"] = "".join(text for text, _ in graph), "cyan"
         note, style = overview.remark(peer, self._running)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
 
@@ -14,7 +14,7 @@ from cli.display.text import Lines, cell_len, fit, fit_line, one_line, short
 from cli.errors import UsageError
 from cli.options import JSON, LAST_JOB, open_job
 from cli.parameters import option
-from cli.records import TaskList, TaskRun
+from cli.records import NotableTasks, TaskList, TaskRun
 from cli.trace.reading import JobTrace, TraceReader
 from grid.ipc.control_client import Client, ControlError
 from grid.ipc.phrases import format_duration, format_size, plural
@@ -23,6 +23,9 @@ from grid.protocol.features import COMMANDS
 from grid.protocol.job import FINAL
 from grid.protocol.reports.lane_recorder import FAILURES_MAX, SLOWEST_MAX, TEXT_CHARS_MAX
 from grid.protocol.reports.trace import FAILED, RAISED, RETRIED, RUNNING
+
+if TYPE_CHECKING:
+    from cli.ui.readers import JobReader
 
 TERMINAL_TASKS_MAX: Final = 40
 """The most tasks that are listed on a terminal. A pipe and `--json` get all of them."""
@@ -46,7 +49,7 @@ def tasks(
     with open_job(job) as (_, client, full):
         trace = TraceReader(full).read(client)
         if not running:
-            ask_for_errors(client, trace)
+            _ask_for_errors(client, trace)
     if failed:
         state = FAILED
     elif running:
@@ -79,7 +82,19 @@ def task_name(row: TaskRun) -> str:
     return f"{row.stage}:{row.index}"
 
 
-def ask_for_errors(client: Client, trace: JobTrace) -> None:
+def read_notable(client: Client, reader: JobReader) -> NotableTasks:
+    """Return a job's running and failed tasks, or none if the peer is too old to have a trace."""
+    from cli.trace.advice import notable_tasks
+
+    try:
+        trace = reader.trace(client)
+    except ControlError:
+        return NotableTasks([], [], [])
+    _ask_for_errors(client, trace)
+    return notable_tasks(trace)
+
+
+def _ask_for_errors(client: Client, trace: JobTrace) -> None:
     """Add the tracebacks of the job's failed tasks to its `errors`, if the trace lacks them.
 
     A trace says that a task raised an exception, but only the leader knows whether that was the
