@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import importlib.util
 import inspect
+import re
 import sys
 from collections.abc import Container, Sequence
 from typing import Annotated, Any, cast
@@ -115,6 +116,8 @@ def run(name: str, argv: list[str], loaded: Container[str]) -> int:
     # own copy of click.
     except cast(Any, typer.BadParameter.__mro__[2]) as error:
         message = str(error.format_message()).strip().rstrip(".")
+        # An older typer uses the installed click, whose newer versions have another wording.
+        message = re.sub(r"^No such option '(.+?)'", r"No such option: \1", message)
         hint = f"see: grid {name} --help" if name in COMMANDS else "see: grid --help"
         option = getattr(error, "option_name", "")
         if name == "submit" and (advice := gnu_parallel.advice(option)):

@@ -54,6 +54,9 @@ _HOMES = {
     "home_folder": "grid.ipc.control_client",
     "NoPeer": "grid.ipc.control_client",
     "secrets": "grid.ipc",
+    # SQL needs one version of its parser, and fetches it with peergrid's own interpreter.
+    "sql_parser": "grid.ipc",
+    "own_python": "grid.api.session.launch",
     # DataFusion and joblib's calls must keep within a task's share of the memory and the cores.
     "cpus": "grid.platform.capacity",
     "memory_bytes": "grid.platform.capacity",
@@ -129,9 +132,11 @@ if TYPE_CHECKING:
     from grid.api.session.current import attached as attached
     from grid.api.session.current import current as current
     from grid.api.session.current import is_embedded as is_embedded
+    from grid.api.session.launch import own_python as own_python
     from grid.api.settings.modules import MODULES as MODULES
     from grid.api.settings.threads import overridden as overridden
     from grid.ipc import secrets as secrets
+    from grid.ipc import sql_parser as sql_parser
     from grid.ipc.control_client import NoPeer as NoPeer
     from grid.ipc.control_client import home_folder as home_folder
     from grid.ipc.patterns import has_magic as has_magic

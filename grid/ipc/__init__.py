@@ -32,5 +32,6 @@ Other shared code:
 - `errors.py` has the base class of errors that are reported to users.
 - `phrases.py` formats lists, counts, sizes, durations and progress for a message.
 - `secrets.py` lists the secrets that are stored on this machine.
+- `sql_parser.py` names the tested version of sqlglot.
 - `temporary.py` creates temporary folders, and `umask.py` carries a user's umask into a job.
 """

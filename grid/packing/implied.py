@@ -34,7 +34,8 @@ _CONVERTS = re.compile(r"\.to_(pandas|polars)\(")
 def requirements(modules: Collection[Path]) -> list[str]:
     """Return the packages that these source files need for `grid.sql` and its results.
 
-    Raises PackError if the URL of a table contains a password or another credential.
+    Raises PackError if the URL of a table contains a password or another credential, or if the SQL
+    parser can't be fetched.
     """
     sources = {
         path: path.read_text("utf-8", "replace") for path in modules if path.suffix in (".py", "")
@@ -59,6 +60,11 @@ def _readers(sources: dict[Path, str]) -> list[str]:
     from grid.data.sql.sources import places, urls, views
     from grid.ipc.control_client import ControlError
 
+    # The loop ignores errors in queries, and must not mistake a missing parser for one.
+    try:
+        text.tokens("")
+    except SqlError as error:
+        raise PackError(str(error)) from None
     kinds: set[str] = set()
     for path, code in sources.items():
         for string in _strings(code):

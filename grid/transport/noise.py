@@ -65,7 +65,10 @@ class CipherState:
 
     def encrypt_into(self, ad: Buffer, plaintext: Buffer, out: memoryview) -> None:
         """Encrypt directly into `out`, which must have `len(plaintext) + TAG_BYTES` bytes."""
-        self._aead.encrypt_into(self._nonce(), plaintext, ad, out)
+        if hasattr(self._aead, "encrypt_into"):
+            self._aead.encrypt_into(self._nonce(), plaintext, ad, out)
+        else:  # Before cryptography 47, this takes one more copy.
+            out[:] = self._aead.encrypt(self._nonce(), plaintext, ad)
         self.n += 1
 
     def decrypt(self, ad: Buffer, sealed: Buffer) -> bytes:

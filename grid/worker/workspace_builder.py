@@ -105,6 +105,8 @@ async def open_workspace(
     - PeerError if a file can't be downloaded.
     - OSError if the disk fails.
     """
+    from grid.worker.processes import private_sqlglot
+
     _check_accepted(spec, services, caller)
     is_trial = epoch == 0
     if marker := services.marker(job, spec):
@@ -122,6 +124,9 @@ async def open_workspace(
             if caller
             else await _prepare_environment(spec, services, data, builder.folder)
         )
+        # Without a sandbox, a caller's workers find the copy that the caller fetches for a query.
+        if sandbox_spec or not caller:
+            environment = await private_sqlglot.provide(environment, job, spec, services)
         # The sandbox hides places for private data, such as the user's home folder. It also hides
         # any folder that contains such a place, unless the machine's owner has shared that folder.
         # The caller may import modules from a hidden folder. The workers then use the copies in the

@@ -12,8 +12,9 @@ from contextlib import closing
 import pytest
 
 import grid
-from grid.data.sql import convert, own_sqlglot, readers
+from grid.data.sql import convert, readers
 from grid.data.sql.table import Table
+from grid.ipc import sql_parser
 from tests import PATIENCE_S
 from tests.data.sql.conftest import here as here
 from tests.e2e.gates import GATE, Gate
@@ -187,9 +188,11 @@ def test_script_keeps_its_own_version_of_sqlglot(tmp_path, has_ours):
     if has_ours:
         assert done.stdout == "['a.csv'] 25.20.0\n", done.stderr
     else:
-        assert f"has 25.20. Try: pip install 'sqlglot=={own_sqlglot.VERSION}.*'" in done.stderr
+        assert f"pip install 'sqlglot=={sql_parser.VERSION}.*'" in done.stderr
 
 
-def test_project_requires_the_version_of_sqlglot_that_the_code_accepts():
-    required = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    assert any(each.startswith(f"sqlglot>={own_sqlglot.VERSION},") for each in required)
+def test_fetched_sqlglot_is_the_one_that_the_tests_use():
+    packages = tomllib.loads((ROOT / "uv.lock").read_text())["package"]
+    (locked,) = (each for each in packages if each["name"] == "sqlglot")
+    assert locked["version"].startswith(f"{sql_parser.VERSION}.")
+    assert f"sqlglot=={locked['version']} --hash={locked['wheels'][0]['hash']}\n" == sql_parser.LOCK

@@ -66,7 +66,7 @@ class Embedded(NamedTuple):
 def start() -> Embedded:
     """Start an embedded grid for this process's script. Raises GridError if it doesn't start."""
     ours, theirs = socket.socketpair()
-    command = [_own_python(), "-P", "-X", "peergrid", "-m", "grid.peer.embedded"]
+    command = [own_python(), "-P", "-X", "peergrid", "-m", "grid.peer.embedded"]
     command += ["--fd", str(theirs.fileno())]
     environment = loader.restarting_environment()
     root = os.path.dirname(os.path.abspath(grid.__path__[0]))
@@ -113,8 +113,8 @@ def start() -> Embedded:
     return Embedded(started, channel, setup)
 
 
-def _own_python() -> str:
-    """Return the interpreter for the embedded grid.
+def own_python() -> str:
+    """Return the interpreter for peergrid's own programs, such as the embedded grid.
 
     Under `grid run`, the script's environment may have other versions of our dependencies, so we
     use the interpreter that the file `OWN_PYTHON` names.

@@ -41,7 +41,7 @@ REQUIREMENTS = (
 """The packages that are installed automatically for a job that uses SQL.
 
 The last three are for workbooks and zstd. They are small, and a folder or a computed path doesn't
-show in advance whether they will be needed. sqlglot comes with peergrid itself.
+show in advance whether they will be needed. sqlglot is left out, as a job may have its own.
 """
 PARTITIONS_VARIABLE = "GRID_SQL_PARTITIONS"
 """The environment variable with which a user fixes the number of tasks in each stage."""

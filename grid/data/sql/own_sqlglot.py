@@ -5,6 +5,9 @@ version, and must go on doing so. peergrid's own copy can still be reached in a 
 under `grid run`, behind the script's packages. In this case we import that copy under the name
 `ALIAS`, and make the modules of `grid.data.sql` import it instead.
 
+peergrid may itself be installed beside another version. The peer then gives a job a private copy,
+and a user's own process fetches one into the user's cache when it first parses a query.
+
 sqlglot refers to itself by name, in imports and in strings, so the name is replaced in the source
 text. Such modules have no cached bytecode, which costs each process about a second. None of this
 happens if `import sqlglot` gives a suitable copy.
@@ -12,7 +15,9 @@ happens if `import sqlglot` gives a suitable copy.
 
 from __future__ import annotations
 
+import contextlib
 import re
+import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec, PathFinder, SourceFileLoader
@@ -20,16 +25,19 @@ from importlib.util import spec_from_file_location
 from pathlib import Path
 from types import CodeType, ModuleType
 
-VERSION = "30.41"
-"""The minor version that pyproject.toml requires. Each one may change the syntax trees."""
+from grid.api.extension import sql_parser
+
 ALIAS = "_grid_sqlglot"
+FETCHER = "grid.worker.processes.private_sqlglot"
+CACHED = "*/lib/*/site-packages/sqlglot"
+"""Matches the copies in the cache. An unfinished one lies a level deeper."""
 
 
 def install() -> None:
     """Redirect our imports of sqlglot if they would get an unsuitable copy."""
     first = next(_copies(), None)
     # The package sqlglotc adds compiled modules, whose classes our dialect can't inherit from.
-    if first is None or _version(first) != VERSION or _is_compiled(first):
+    if first is None or not sql_parser.is_tested(first) or _is_compiled(first):
         sys.meta_path.insert(0, _Finder())
 
 
@@ -41,30 +49,35 @@ def _copies() -> Iterator[Path]:
                 yield Path(spec.origin).parent
 
 
-def _version(folder: Path) -> str:
-    try:
-        found = re.search(r"__version__ = .*?(\d+\.\d+)", (folder / "_version.py").read_text())
-    except OSError:
-        found = None
-    return found[1] if found else "an unknown version"
-
-
 def _is_compiled(folder: Path) -> bool:
     return any((folder / f"parser{suffix}").exists() for suffix in EXTENSION_SUFFIXES)
 
 
-def _suitable() -> Path:
-    """Return the folder of a copy with the right version. Raises SqlError if there is none."""
+def _tested(folders: Iterator[Path]) -> Path | None:
+    return next(filter(sql_parser.is_tested, folders), None)
+
+
+def _private_copy() -> Path:
+    """Return the folder of the copy in the user's cache, fetched if need be. Raises SqlError."""
+    from grid.api.extension import own_python
     from grid.data.sql.errors import SqlError
 
-    copies = list(_copies())
-    for folder in copies:
-        if _version(folder) == VERSION:
+    reason = ""
+    # A job's processes may lack platformdirs. They depend on the peer, which has tried already.
+    with contextlib.suppress(ImportError):
+        import platformdirs
+
+        cache = platformdirs.user_cache_path("peergrid") / "sqlglot"
+        if not _tested(cache.glob(CACHED)):
+            command = [own_python(), "-P", "-X", "peergrid", "-m", FETCHER, str(cache)]
+            reason = subprocess.run(command, input="", capture_output=True, text=True).stdout
+        if folder := _tested(cache.glob(CACHED)):
             return folder
     raise SqlError(
-        f"SQL needs sqlglot {VERSION}; {sys.executable} has "
-        f"{_version(copies[0]) if copies else 'none'}. Try: pip install 'sqlglot=={VERSION}.*'. "
-        "A script that needs another version can name it with grid run --with or grid submit --with"
+        f"SQL needs sqlglot {sql_parser.VERSION}, which is not installed and can't be fetched. "
+        "Try again when the package index is reachable, or install it beside peergrid: "
+        f"pip install 'sqlglot=={sql_parser.VERSION}.*'\n"
+        + (reason.strip() or "The peer's log has the reason.")
     )
 
 
@@ -75,7 +88,7 @@ class _Finder:
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         if name == ALIAS:
-            stem = _suitable()
+            stem = _tested(_copies()) or _private_copy()
         elif path and name.startswith((f"{ALIAS}.", "grid.data.sql.")):
             stem = Path(path[0], name.rpartition(".")[2])
         else:
@@ -88,5 +101,6 @@ class _Finder:
 
 class _Loader(SourceFileLoader):
     def get_code(self, fullname: str) -> CodeType:
-        source = re.sub(rb"\bsqlglot\b", ALIAS.encode(), self.get_data(self.path))
+        # sqlglot warns if it can import sqlglotrs, which belongs to the user's older version.
+        source = re.sub(rb"\bsqlglot(?=\b|rs\b)", ALIAS.encode(), self.get_data(self.path))
         return compile(source, self.path, "exec", dont_inherit=True)

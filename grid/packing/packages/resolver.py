@@ -80,8 +80,7 @@ class Request:
     One is in the result only if a requirement rules its version out.
     """
     caches_files: bool = False
-    """True if the result is cached even if there are `files`. It is then reused until they change.
-    """
+    """True if the result is cached even if the `files` are not self-contained."""
 
 
 @dataclass
@@ -125,7 +124,8 @@ class Resolver:
 
     def resolve(self, request: Request) -> Packages:
         """Return the packages that satisfy a request. Raises PackError."""
-        path = None if request.files and not request.caches_files else self._cache_file(request)
+        may_cache = request.caches_files or settings.are_self_contained(request.files)
+        path = self._cache_file(request) if may_cache else None
         with contextlib.suppress(OSError, ValueError):
             if path and is_fresh(path):
                 return pinned.read(path.read_text("utf-8"), self.cache)

@@ -42,6 +42,7 @@ INDEX_SETTINGS: Final = ("index", "index-url", "extra-index-url", "find-links", 
 INCLUDED_MAX: Final = 100
 """The number of requirements files that are searched for an index. Files may include each other."""
 _OPTION: Final = re.compile(r"(?m)^\s*(-i|--index-url|-r|--requirement|-c|--constraint)[\s=]*(\S+)")
+_FURTHER_PLACE: Final = re.compile(r"(?m)^\s*(-f|--find-links|--extra-index-url)")
 _HASHED: Final = re.compile(r"(?m)^(\w[\w.-]*)\S* *==(.*--hash.*)")
 Settings: TypeAlias = Mapping[str, Any]
 """The settings of uv by their names, or those of one of its indexes."""
@@ -156,6 +157,21 @@ def hashes_in(files: Iterable[Path]) -> dict[str, set[str]]:
             for digest in re.findall(r"sha256:(\w+)", rest):
                 found.setdefault(canonicalize_name(name), set()).add(digest)
     return found
+
+
+def are_self_contained(files: Iterable[Path]) -> bool:
+    """Return whether the texts of `with_included` and one index decide what these files yield.
+
+    That is not so for a project's file, whose dependencies may be computed. Nor is it if a file
+    includes a URL, or names a further place in which a private package may appear.
+    """
+    for file, text in with_included(files):
+        if file.suffix in (".toml", ".py", ".cfg") or _FURTHER_PLACE.search(text):
+            return False
+        for option, value in _OPTION.findall(text):
+            if option not in ("-i", "--index-url") and not os.path.isfile(file.parent / value):
+                return False
+    return True
 
 
 def with_included(files: Iterable[Path]) -> Iterator[tuple[Path, str]]:

@@ -27,6 +27,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc import sql_parser
 from grid.peer.wheels import own_package
 from grid.peer.wheels.index import AGAIN_S, Index, Lacking
 from grid.peer.wheels.shelf import Ranks, Shelf, StoredWheel, Wanted, ranks_of, sha256_of
@@ -160,7 +161,7 @@ class Supplier:
         return None if known is None else (known.spec, known.output.outcome is None)
 
     async def _locked(self, job: JobId, spec: JobSpec, peer: PeerId) -> dict[str, Wanted]:
-        """Return the packages in a job's lock, by key. A missing lock comes from `peer`."""
+        """Return the packages in a job's lock and our sqlglot, by key. `peer` has the lock."""
         if spec.lock is None or spec.lock.size > LOCK_BYTES_MAX:
             return {}
         data = JobData(job, self._services.store, self._services.fetcher)
@@ -171,7 +172,7 @@ class Supplier:
             raise RefusedError(f"the job's lock can't be read: {error.strerror}") from None
         finally:
             data.close()
-        return await trio.to_thread.run_sync(_packages_in, text)
+        return await trio.to_thread.run_sync(_packages_in, sql_parser.LOCK + text)
 
     async def _fill(self, key: tuple[Wanted, int], python: str, ranks: Ranks) -> None:
         """Put a fitting wheel on the shelf, or record why that has failed."""

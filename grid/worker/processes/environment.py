@@ -129,6 +129,8 @@ class Environment:
     """The job's conda packages, whose programs come first on PATH."""
     open_files_max: int = 0
     """The soft limit on open files in the job's processes, or 0 if they inherit the peer's."""
+    sqlglot: Environment | None = None
+    """The environment whose sqlglot replaces the peer's (see `private_sqlglot.py`)."""
 
     @property
     def is_conda(self) -> bool:

@@ -62,6 +62,8 @@ def command(environment: Environment, control_fd: int) -> list[str]:
     for name, folder in libraries().items():
         prefix = "" if name == "grid" else "fallback="
         argv.append(f"{prefix}{name}={folder.parent}")
+    if environment.sqlglot:
+        argv.append(f"fallback=sqlglot={environment.sqlglot.sites[0]}")  # The last one counts.
     argv += [f"path={entry}" for entry in environment.path]
     argv += [f"site={folder}" for folder in environment.sites]
     argv.append(f"prefix={environment.prefix}")

@@ -116,6 +116,7 @@ class SandboxSpec:
             ]
             imported = [environment.prefix] if environment.prefix else []
         imported += [environment.conda.path] if environment.conda else []
+        imported += environment.sqlglot.sites if environment.sqlglot else ()
         readable = [path for path in (*imported, *self.readable) if not visible.is_personal(path)]
         protected = [*libraries().values(), *_linked_libraries()]
         home_links = home.links(environment.conda.path) if environment.conda else None

@@ -137,6 +137,32 @@ def test_index_in_a_requirements_file_wins_over_the_machines(desk, company):
     assert "none.txt can't be read" in str(desk.refused("", requirements=["none.txt"]))
 
 
+def test_unchanged_requirements_file_needs_no_request(desk):
+    desk.write("all.txt", "-r base.txt\n")
+    for text, source in ("acme", "public 2.0"), ("acme<2", "public 1.0"):
+        desk.write("base.txt", text)
+        for is_first in (True, False):
+            desk.public.requests.clear()
+            assert desk.packages("import acme", requirements=["all.txt"]) == {"acme": source}
+            assert bool(desk.public.requests) == is_first
+
+
+@pytest.mark.parametrize("line", ["-i {0.url}", "--extra-index-url {0.url}", "-f {0.folder}"])
+def test_requirements_file_gets_a_new_private_version_at_once(desk, company, line):
+    desk.write("all.txt", f"{line.format(company)}\nacme\n")
+    desk.packages("import acme", requirements=["all.txt"])
+    wheel(company.folder, "acme", "newer", "3.0")
+    assert desk.packages("import acme", requirements=["all.txt"]) == {"acme": "newer"}
+
+
+def test_requirements_file_that_includes_a_url_is_resolved_again(desk, company):
+    desk.write("all.txt", f"-r {company.url.partition('/simple')[0]}/files/base.txt\n")
+    for version in ("1.0", "2.0"):
+        (company.folder / "base.txt").write_text(f"acme=={version}")
+        found = desk.packages("import acme", requirements=["all.txt"])
+        assert found == {"acme": f"public {version}"}
+
+
 @pytest.mark.parametrize("form", ["./{name}", "{name}", "acme @ file://{folder}/{name}"])
 def test_local_wheel_travels_unchanged(desk, form):
     file = wheel(desk.folder, "acme", "local")

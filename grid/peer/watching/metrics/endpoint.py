@@ -18,7 +18,6 @@ from typing import Final
 
 import h11
 import trio
-from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 from trio.abc import Stream
 
 from dht.address import format_address
@@ -98,7 +97,7 @@ class Endpoint:
             await trio.sleep(REST_S)
             body = self._render() if status is HTTPStatus.OK else b"Send GET /metrics\n"
         headers = [
-            ("Content-Type", CONTENT_TYPE_PLAIN_0_0_4),
+            ("Content-Type", "text/plain; version=0.0.4; charset=utf-8"),
             ("Content-Length", str(len(body))),
             ("Allow", "GET, HEAD"),
             ("Connection", "close"),
