@@ -10,8 +10,8 @@ from grid.data.sql import REQUIREMENTS
 from grid.worker.processes.tools import uv_program
 from tests.e2e.grids import Grid, runs
 from tests.examples.harness import INSTALL_S
-from tests.program import ENV, ROOT, shell
-from tests.upgrade.releases import Machine
+from tests.program import ROOT, shell
+from tests.upgrade.releases import ENV, Machine
 
 pytestmark = pytest.mark.slow
 

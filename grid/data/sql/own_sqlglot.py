@@ -9,8 +9,8 @@ peergrid may itself be installed beside another version. The peer then gives a j
 and a user's own process fetches one into the user's cache when it first parses a query.
 
 sqlglot refers to itself by name, in imports and in strings, so the name is replaced in the source
-text. Such modules have no cached bytecode, which costs each process about a second. None of this
-happens if `import sqlglot` gives a suitable copy.
+text. A sandbox can't cache the bytecode of such modules, which costs each process about a second.
+None of this happens if `import sqlglot` gives a suitable copy.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec, PathFinder, Sour
 from importlib.util import spec_from_file_location
 from pathlib import Path
 from types import CodeType, ModuleType
+from typing import Any
 
 from grid.api.extension import sql_parser
 
@@ -100,7 +101,19 @@ class _Finder:
 
 
 class _Loader(SourceFileLoader):
-    def get_code(self, fullname: str) -> CodeType:
+    """Renames sqlglot in a module's source, and caches the bytecode apart from the original's."""
+
+    def source_to_code(self, data: bytes, *_: object) -> CodeType:  # type: ignore[override]
         # sqlglot warns if it can import sqlglotrs, which belongs to the user's older version.
-        source = re.sub(rb"\bsqlglot(?=\b|rs\b)", ALIAS.encode(), self.get_data(self.path))
+        source = re.sub(rb"\bsqlglot(?=\b|rs\b)", ALIAS.encode(), data)
         return compile(source, self.path, "exec", dont_inherit=True)
+
+    def get_data(self, path: str) -> bytes:
+        return super().get_data(_renamed_if_bytecode(path))
+
+    def set_data(self, path: str, data: Any, **options: Any) -> None:
+        super().set_data(_renamed_if_bytecode(path), data, **options)
+
+
+def _renamed_if_bytecode(path: str) -> str:
+    return re.sub(r"\.pyc$", f".{ALIAS}.pyc", path)
