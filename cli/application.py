@@ -116,8 +116,10 @@ def run(name: str, argv: list[str], loaded: Container[str]) -> int:
     # own copy of click.
     except cast(Any, typer.BadParameter.__mro__[2]) as error:
         message = str(error.format_message()).strip().rstrip(".")
-        # An older typer uses the installed click, whose newer versions have another wording.
+        # An older typer uses the installed click, whose newer versions have another wording, and
+        # repeat typer's suggestion.
         message = re.sub(r"^No such option '(.+?)'", r"No such option: \1", message)
+        message = re.sub(r"(Did you mean .*?\?).*Did you mean .*", r"\1", message)
         hint = f"see: grid {name} --help" if name in COMMANDS else "see: grid --help"
         option = getattr(error, "option_name", "")
         if name == "submit" and (advice := gnu_parallel.advice(option)):

@@ -2,7 +2,7 @@
 
 Each minor version may change the syntax trees, so our SQL code works with only one. peergrid can
 be installed beside any version, because packages such as sqlmesh pin their own. If necessary,
-`grid.worker.processes.private_sqlglot` fetches the tested one.
+`grid.worker.private_sqlglot` fetches the tested one.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ A job's *leader* is the peer that runs its script. A *stage* is the set of tasks
 the submitted calls of one function. A *blob* is a file that is named by the hash of its content.
 
 - `workspace.py` holds a job's folder, packages and processes, and `workspace_builder.py` prepares
-  them. `tarball.py` unpacks the job's code.
+  them. `tarball.py` unpacks the job's code, and `private_sqlglot.py` fetches the SQL parser.
 - `tenancy.py` lets a workspace outlive the leader's run that has opened it.
 - `in_place/` lets a job work in the user's own folder, which the machines share.
 - `model_cache.py` presents the job's models as a Hugging Face cache.

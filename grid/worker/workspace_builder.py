@@ -105,7 +105,7 @@ async def open_workspace(
     - PeerError if a file can't be downloaded.
     - OSError if the disk fails.
     """
-    from grid.worker.processes import private_sqlglot
+    from grid.worker import private_sqlglot
 
     _check_accepted(spec, services, caller)
     is_trial = epoch == 0

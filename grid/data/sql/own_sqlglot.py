@@ -29,7 +29,7 @@ from typing import Any
 from grid.api.extension import sql_parser
 
 ALIAS = "_grid_sqlglot"
-FETCHER = "grid.worker.processes.private_sqlglot"
+FETCHER = "grid.worker.private_sqlglot"
 CACHED = "*/lib/*/site-packages/sqlglot"
 """Matches the copies in the cache. An unfinished one lies a level deeper."""
 

@@ -14,7 +14,6 @@ which runs the script. The code inside them is in `grid.worker.child`. Start rea
 - `wheels.py` decides which packages come from wheels that travel with the job, and `indexes.py`
   finds this machine's package indexes. `uv_settings.py` selects the settings that apply to uv.
 - `conda/` adds a job's conda packages to its environment.
-- `private_sqlglot.py` fetches the SQL parser if another version of it is installed.
 - `members.py` defines how packages come from other members if the index fails.
 - `low_priority.py` makes workers and installers yield to the user of the machine.
 - `bytecode.py` precompiles the modules that every job imports, and `package_bytecode.py` a job's

@@ -130,7 +130,7 @@ class Environment:
     open_files_max: int = 0
     """The soft limit on open files in the job's processes, or 0 if they inherit the peer's."""
     sqlglot: Environment | None = None
-    """The environment whose sqlglot replaces the peer's (see `private_sqlglot.py`)."""
+    """The environment whose sqlglot replaces the peer's (see `grid.worker.private_sqlglot`)."""
 
     @property
     def is_conda(self) -> bool:
