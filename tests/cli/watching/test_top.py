@@ -53,7 +53,7 @@ def test_mouse_sorts_selects_and_scrolls(view):
     view.click("queued #2", "jobs 5/30")
     view.press("\x1b[<65;5;5M", "jobs 8/30")
     view.click("c cancel", "Cancel fit.py")
-    view.click("n no", "enter open")
+    view.press("n", "enter open")
 
 
 def test_only_a_confirmed_action_runs_and_only_on_the_chosen_jobs(view):
