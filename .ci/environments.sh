@@ -2,15 +2,17 @@
 
 # These tests meet other packages and other Pythons.
 telling=(-m "not full" tests/api/test_embedded.py tests/worker/test_process.py tests/e2e/test_tasks.py tests/platform/test_fallbacks.py)
+# These tests meet Python's bytecode, frames, futures and new syntax. Every run has them, so they must stay within a minute.
+newest_python=("${telling[@]}" tests/e2e/scripts/test_python_315.py tests/api/analysis/test_{reports,purity,captures}.py)
 supported=$(python3 -c 'import tomllib; print(tomllib.load(open("pyproject.toml", "rb"))["project"]["requires-python"])')
 
-# Run the telling tests on the Python $1, with the newest packages that pyproject.toml allows.
+# Run the tests from $2 on with the Python $1, with the newest packages that pyproject.toml allows.
 # A user gets those, and not the ones in uv.lock.
 test_newest() {
     "$1" -V
     "$uv" venv --quiet --clear --python "$1" .uv/newest
     "$uv" pip install --quiet --python .uv/newest --upgrade --group test .
-    .uv/newest/bin/python -m pytest "${options[@]}" -p no:cacheprovider -n 3 "${telling[@]}"
+    .uv/newest/bin/python -m pytest "${options[@]}" -p no:cacheprovider -n 3 "${@:2}"
 }
 
 # Run the journeys on the Python $1, with the users' clocks and the oldest packages that pyproject.toml allows.
@@ -33,13 +35,13 @@ test_training() {
         tests/api/pickling/test_views.py
 }
 
-# Run the telling tests on conda-forge's Python, which is built without some of Linux's calls.
+# Run the tests from $2 on with conda-forge's build $1 of Python 3.15, which lacks some of Linux's calls.
 test_conda() {
-    command -v micromamba >/dev/null || { echo "the part conda: micromamba is not installed" >>"$omissions"; return; }
+    command -v micromamba >/dev/null || { echo "conda-forge's $1: micromamba is not installed" >>"$omissions"; return; }
     rm -rf .uv/conda
     micromamba create --quiet --yes --root-prefix "$PWD/.uv/mamba" --prefix "$PWD/.uv/conda" \
-        --override-channels --channel conda-forge "python$supported"
-    test_newest .uv/conda/bin/python
+        --override-channels --channel conda-forge python=3.15 "$1"
+    test_newest .uv/conda/bin/python "${@:2}"
 }
 
 # Print the path of each supported CPython that is installed, from the lowest version to the highest.

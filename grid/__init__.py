@@ -178,9 +178,15 @@ def _imported(module: Any) -> None:
 atexit.register(_finish)
 # The program `grid` runs no script in its own process, and starts sooner without the import hook.
 if not hasattr(sys, "is_grid_program"):
+    # The hook must not import anything while it runs, even under `-X lazy_imports=all`.
+    if sys.version_info >= (3, 15):
+        _mode = sys.get_lazy_imports()
+        sys.set_lazy_imports("normal")
     from grid.api.settings.modules import watch
 
     watch(_imported)
+    if sys.version_info >= (3, 15):
+        sys.set_lazy_imports(_mode)
 
 
 def __dir__() -> list[str]:

@@ -1,4 +1,4 @@
-# All checks are in .ci/run, so that they are the same here and on a contributor's machine.
+# All checks for Linux are in .ci/run, so that they are the same here and on a contributor's machine.
 # Together these jobs run every test but those on guests, which need root on Debian.
 # Shared runners are too noisy for the benchmarks.
 name: CI
@@ -26,7 +26,7 @@ jobs:
           - checks readme
           - oldest fallbacks slots
           - training
-          - lowest highest conda
+          - lowest highest conda threads
           - tests:1/6
           - tests:2/6
           - tests:3/6
@@ -47,3 +47,20 @@ jobs:
       - name: Allow the user namespaces that the sandbox needs
         run: sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run ${{ matrix.parts }}
+
+  # .ci/run needs Linux, so this job runs the README's example and the tests of tasks by itself.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.14"
+      - run: python -m pip install uv
+      - run: uv run --locked --no-dev python examples/wordcount.py
+      - run: >-
+          uv run --locked --no-dev --group test
+          pytest -m "not full" tests/api/test_embedded.py tests/e2e/test_tasks.py

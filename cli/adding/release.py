@@ -101,7 +101,7 @@ def tarball(abi: str, python: str, machine: str, glibc: str) -> bytes:
         if fits:
             files["bin/uv"] = Path(uv_program())
         else:
-            files |= _download(Path(folder), python, _target(abi, machine, glibc))
+            files |= _download(Path(folder), python, _target(abi, machine, glibc), "t-" in abi)
         with tarfile.open(fileobj=packed, mode="w:gz", compresslevel=1) as tar:
             for name, path in (files | _source()).items():
                 entry, content = tarfile.TarInfo(name), path.read_bytes()
@@ -134,13 +134,17 @@ def _target(abi: str, machine: str, glibc: str) -> str:
     return f"{processor}-manylinux_2_{supported}"
 
 
-def _download(folder: Path, python: str, target: str) -> dict[str, Path]:
+def _download(folder: Path, python: str, target: str, is_free_threaded: bool) -> dict[str, Path]:
     """Install the dependencies for another platform below `folder`, and return their files."""
     (folder / "pins.txt").write_text("\n".join(_distributions()))
     # We ask for peergrid's requirements, since a package "peergrid" in an index may be anybody's.
     needed = [text for text in metadata.requires("peergrid") or () if "extra ==" not in text]
     words = [uv_program(), "pip", "install", "--only-binary", ":all:", "--no-progress", "--quiet"]
-    words += ["--python", sys.executable, "--python-version", python, "--python-platform", target]
+    # uv chooses wheels for the kind of build of its interpreter, so it may have to find another.
+    interpreter = sys.executable
+    if is_free_threaded != ("t" in sys.abiflags):
+        interpreter = "3t" if is_free_threaded else "3+gil"
+    words += ["--python", interpreter, "--python-version", python, "--python-platform", target]
     words += ["--project", "/", "--target", "site", "--constraint", "pins.txt", *needed]
     done = subprocess.run(words, cwd=folder, capture_output=True, text=True, timeout=FETCH_S_MAX)
     if done.returncode:

@@ -41,7 +41,7 @@ OPTIONS: Final = (
     "RemoteCommand=none",
     "ClearAllForwardings=yes",
 )
-VERSIONS: Final = "3.14", "3.13", "3.12", "3.11"
+VERSIONS: Final = "3.15", "3.14", "3.13", "3.12", "3.11"
 PYTHONS: Final = " ".join(
     (
         *(f"python{version}" for version in VERSIONS),

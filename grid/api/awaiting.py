@@ -25,6 +25,16 @@ class AwaitableFuture(Future[Any]):
         """Accept the request of `asyncio.wait`, whose callback does no harm after its end."""
         return 0
 
+    def _get_snapshot(self) -> tuple[bool, bool, Any, BaseException | None]:
+        """Return (done, cancelled, result, exception) to Python 3.15's `asyncio.wrap_future`.
+
+        The inherited method reads private attributes, in which our futures keep no outcome.
+        """
+        if self.cancelled():
+            return True, True, None, None
+        error = self.exception()
+        return True, False, self.result() if error is None else None, error
+
 
 def in_own_thread(callback: Callable[[Any], object]) -> Callable[[Any], object]:
     """Return a done callback in a form that any thread may call.

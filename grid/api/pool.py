@@ -35,6 +35,7 @@ from grid.api.calls import Options, slots, submit
 from grid.api.errors import tell, warn
 from grid.api.executor import PREPARED_MAX, Executor
 from grid.api.pickling.definitions import SCALARS
+from grid.api.pickling.lazy_imports import LazyImport
 from grid.api.pool_results import AsyncResult, Callback, IMapIterator, as_in_a_pool
 from grid.api.session.current import current, is_embedded, is_forked
 from grid.api.session.function_table import Fixed, function_name
@@ -113,7 +114,11 @@ class Pool:
         self._used: dict[Any, list[str]] = {}
         """The names of the script's globals that each function reads."""
         self._iterators: weakref.WeakSet[IMapIterator] = weakref.WeakSet()
-        self._globals = {name: id(value) for name, value in vars(sys.modules["__main__"]).items()}
+        self._globals = {
+            name: id(value)
+            for name, value in vars(sys.modules["__main__"]).items()
+            if type(value) is not LazyImport
+        }
         """The addresses of the script's globals, as forked processes would have got them."""
         _executors.add(self._executor)
 

@@ -165,7 +165,7 @@ def _environment(prefix: Path) -> PythonEnvironment | None:
         if config.get("include-system-site-packages") == "true":
             base = Path(config.get("home", "")).parent
             for folder in (Path.home() / ".local", base / "local", base):
-                sites += sorted(folder.glob(f"lib/python{version}/*-packages"))
+                sites += sorted(folder.glob(f"lib/{sites[0].parent.name}/*-packages"))
             sites += base.glob("lib/python3/dist-packages")
     return PythonEnvironment(prefix, prefix / "bin/python", version, tuple(map(str, sites)))
 

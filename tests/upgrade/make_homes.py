@@ -13,7 +13,7 @@ the date or the Python version:
 - A release with volumes writes one after `SEAL_EVENTS` events, which keeps its home small.
 - The running job is submitted once for each of PYTHONS, and the peer treats each of these versions
   as its own. Until the peer stops, the job only calls a built-in function, so its log holds no
-  bytecode. When the project supports another Python, add it to PYTHONS and run this again.
+  bytecode. PYTHONS has the versions that these releases supported.
   The step that waits for the running job is also submitted once for each version.
 """
 

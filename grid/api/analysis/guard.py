@@ -26,6 +26,7 @@ from grid.api.analysis.ways import WHOLE
 from grid.api.errors import GridError, type_name
 from grid.api.folders import outside_writes
 from grid.api.pickling.functions import States
+from grid.api.pickling.lazy_imports import LazyImport
 from grid.api.pickling.unsendable import SHARING_ADVICE
 
 _LOST: Final = (
@@ -82,7 +83,7 @@ class Guard:
         possible, sure, arguments, named = states.get(lost_updates.PATHS, (whole, {}, {}, ()))
         self._plan = library_updates.GuardPlan(*states.get(library_updates.NAME, ({}, {}, {})))
         self._name = getattr(function, "__name__", type(function).__name__)
-        uses = uses_of(function)
+        uses = uses_of(function, states.get(lost_updates.LOADED, ()))
         self._codes = uses.codes
         self._named = {self._name} | mentioned(uses.codes)
         self._has_warned = False
@@ -90,7 +91,7 @@ class Guard:
         self._generators = [
             (uses.variables[name], _state_hash(uses.variables[name]()))
             for name in generators
-            if name in uses.variables
+            if name in uses.variables and type(uses.variables[name]()) is not LazyImport
         ]
         self._variables: dict[str, list[_Check]] = {}
         for name, get in uses.values.items():
@@ -103,7 +104,7 @@ class Guard:
                 if ways := self._plan.variables.get(name):
                     for thing in library_updates.objects_in(get(), attributes=False):
                         checks += self._visible(thing, ways)
-                if checks:
+                if checks and type(get()) is not LazyImport:
                     self._variables[name] = checks
 
     def seeding(self, call: _Task, seed_of: Callable[[int], int]) -> _Task:

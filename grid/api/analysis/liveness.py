@@ -150,7 +150,8 @@ def _user_frames() -> Iterator[_Frame]:
             if is_user_code(frame.f_globals.get("__name__")):
                 first, last, _, column = position_of(code, frame.f_lasti)
                 place = last or frame.f_lineno, column or 0
-                names = locals_of(frame) if code.co_flags & OPTIMIZED else {}
+                # From Python 3.12 on, a module's frame holds the variables of its comprehensions.
+                names = locals_of(frame) if code.co_flags & OPTIMIZED or code.co_nlocals else {}
                 if inner and inner[0] == code.co_filename and (first or 0, 0) < inner[1] <= place:
                     place, names = inner[1], names | inner[2]
                 inner = (

@@ -74,6 +74,8 @@ from grid.api.call_types import Args
 from grid.api.errors import tell
 from grid.api.pickling import own_variables
 from grid.api.pickling.definitions import SCALARS
+from grid.api.pickling.lazy_imports import LazyImport
+from grid.api.settings.modules import MODULES
 
 if TYPE_CHECKING:
     from grid.api.analysis.liveness import Later
@@ -90,6 +92,10 @@ PATHS: Final = "watched parts"
 """The key of the entry with the access paths to watch. It holds those that the script may read, by
 variable, those that it is sure to read, those of the arguments, by their `sort_of`, and
 `View`'s `named`. Earlier releases ignore it, and it is not part of the keys of `--reuse`.
+"""
+LOADED: Final = "watched modules"
+"""The key of the entry with the job's own modules that the script has imported. A worker must
+follow lazy imports into these to find the same variables. It is not part of the keys of `--reuse`.
 """
 SETTING: Final = "GRID_CHECK_CHANGES"
 DEPTH_MAX: Final = 3
@@ -129,7 +135,8 @@ def watched(
     """
     uses = uses or uses_of(function)
     with warning_on_failure():
-        return _watched(function, given, may_refuse, expects_copies, uses)
+        found = _watched(function, given, may_refuse, expects_copies, uses)
+        return found | {LOADED: sorted(MODULES.names())} if found and LazyImport else found
     return {NAME: ((), _generators(uses))}
 
 

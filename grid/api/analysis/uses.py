@@ -12,8 +12,9 @@ without running any code, so the result may include things that no call really u
 from __future__ import annotations
 
 import itertools
+import sys
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -24,6 +25,7 @@ from grid.api.analysis import unknown
 from grid.api.analysis.bytecode import operands
 from grid.api.call_types import Args, Kwargs
 from grid.api.pickling.definitions import SCALARS, nested
+from grid.api.pickling.lazy_imports import peek
 from grid.api.pickling.module_origin import is_user_code
 
 OBJECT: Final = "its object"
@@ -63,9 +65,12 @@ class Uses(NamedTuple):
     """False if an object could not be inspected, so that the calls may use anything."""
 
 
-def uses_of(function: Any) -> Uses:
-    """Return the parts of the script that calls of `function` may use."""
-    search, is_complete = _Search(function), True
+def uses_of(function: Any, loaded: Container[str] = sys.modules) -> Uses:
+    """Return the parts of the script that calls of `function` may use.
+
+    Lazy imports are followed only into the modules in `loaded`.
+    """
+    search, is_complete = _Search(function, loaded), True
     while search.pending:
         try:
             search.visit(search.unwrapped(search.pending.pop()))
@@ -99,7 +104,8 @@ def texts_in(uses: Uses) -> list[str]:
 class _Search:
     """The state of `uses_of`. `Uses` describes the attributes that hold the findings."""
 
-    def __init__(self, function: Any) -> None:
+    def __init__(self, function: Any, loaded: Container[str]) -> None:
+        self._loaded = loaded
         self.codes: list[types.CodeType] = []
         self.variables: Variables = {}
         self.others: Variables = {}
@@ -158,7 +164,7 @@ class _Search:
                     if name in values:
                         self._add(
                             (name,) if values.get("__name__") == "__main__" else (name, f".{name}"),
-                            partial(values.get, name),
+                            partial(self._global, values, name),
                         )
             self.pending += [
                 _definition(owner, name) for name in code.co_names for owner in self.owners
@@ -166,6 +172,9 @@ class _Search:
             self.bound.update(operands(code, "STORE_GLOBAL", "STORE_ATTR"))
             if code.co_freevars:
                 self.bound.update(set(operands(code, "STORE_DEREF")) & set(code.co_freevars))
+
+    def _global(self, values: Any, name: str) -> Any:
+        return peek(values.get(name), self._loaded)
 
     def _add_arguments(self, args: Args | None, keywords: Kwargs | None) -> None:
         if SCALARS.issuperset(map(type, [*(args or ()), *(keywords or {}).values()])):

@@ -43,11 +43,11 @@ def run_locally(call: tuple[Any, Args, Kwargs]) -> Any:
     return function(*args, **kwargs)
 
 
-def describe(call: Any) -> inherited.Checksums:
-    """Return what a call would take from this process."""
+def describe(loaded: set[str], call: Any) -> inherited.Checksums:
+    """Return what a call would take from this process. `loaded` names the script's modules."""
     scan = inherited.Scan()
     scan.collect((_postponed, call))
-    return inherited.checksums(scan.code.values())
+    return inherited.checksums(scan.code.values(), loaded)
 
 
 def generator_states(call: Any) -> dict[str, bytes]:

@@ -18,7 +18,7 @@ import io
 import os
 import sys
 import types
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from pickle import PickleBuffer
 from typing import Any, Final, TypeAlias
 
@@ -30,6 +30,7 @@ from grid.api.analysis.kinds import is_cache_name
 from grid.api.errors import type_name, warn
 from grid.api.pickling import fingerprint, paths, reducers
 from grid.api.pickling.definitions import mentioned
+from grid.api.pickling.lazy_imports import LazyImport, peek
 from grid.api.pickling.module_origin import is_user_code
 
 Checksums: TypeAlias = dict[tuple[str, str], bytes]
@@ -122,8 +123,11 @@ def _is_shared_array(part: Any) -> bool:
     return is_borrowed or _writes_through(part) or _is_shared_array(base)
 
 
-def checksums(code: Iterable[Any]) -> Checksums:
+def checksums(code: Iterable[Any], loaded: Container[str] = sys.modules) -> Checksums:
     """Return the checksums of all that these functions and classes take from this process.
+
+    Lazy imports are followed only into `loaded`, the modules that the script has imported. It can't
+    have changed any other.
 
     Raises StaysLocal, and whatever pickling one of the user's variables raises.
     """
@@ -133,8 +137,8 @@ def checksums(code: Iterable[Any]) -> Checksums:
     seen = set(map(id, left))
     for thing in left:
         scan = Scan()
-        for module, name, value in _variables(thing):
-            if (module, name) in found:
+        for module, name, value in _variables(thing, loaded):
+            if (module, name) in found or type(value) is LazyImport:
                 continue
             if is_user_code(module):
                 found[module, name] = scan.checksum(value)
@@ -172,7 +176,7 @@ def _of_library(value: Any) -> bytes:
         return type(value).__name__.encode()
 
 
-def _variables(thing: Any) -> Iterator[tuple[str, str, Any]]:
+def _variables(thing: Any, loaded: Container[str]) -> Iterator[tuple[str, str, Any]]:
     """Yield the module, the name and the value of each variable that a function or class uses."""
     if isinstance(thing, type):
         for name, value in {**vars(thing), "its bases": thing.__bases__}.items():
@@ -189,7 +193,11 @@ def _variables(thing: Any) -> Iterator[tuple[str, str, Any]]:
         local.add("globals()")
     if local:
         raise StaysLocal(f"the function {thing.__name__} uses {min(local)}")
-    used = {name: values[name] for name in _extract_code_globals(thing.__code__) if name in values}
+    used = {
+        name: peek(values[name], loaded)
+        for name in _extract_code_globals(thing.__code__)
+        if name in values
+    }
     yield from ((home, name, value) for name, value in used.items() if name[:2] != "__")
     if not is_user_code(home):
         return
@@ -197,7 +205,7 @@ def _variables(thing: Any) -> Iterator[tuple[str, str, Any]]:
     modules = [each for each in (*used.values(), *imported) if isinstance(each, types.ModuleType)]
     for module in modules:
         for name in () if _is_standard(module.__name__) else sorted(names & vars(module).keys()):
-            value = vars(module)[name]
+            value = peek(vars(module)[name], loaded)
             if isinstance(value, types.ModuleType):
                 modules += [value] if value not in modules else []
             elif name[:2] != "__":

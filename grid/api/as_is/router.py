@@ -176,7 +176,7 @@ class Router:
         things = [*code.values()]
         if self._states is None:
             self._states = self._initial_states(call, ask_pool)
-        expected = expected | ask_pool(in_workers.describe, call)()
+        expected = expected | ask_pool(partial(in_workers.describe, set(sys.modules)), call)()
         assigned = {variable for each in things for variable in uses_of(each).bound}
         if lost := {variable for _, variable in expected} & self._assigned - assigned:
             raise LostStateError(

@@ -31,7 +31,9 @@ from cloudpickle import cloudpickle
 from grid.api.bounded_buffer import BoundedBuffer
 from grid.api.errors import warn
 from grid.api.pickling import main_module, paths
+from grid.api.pickling.lazy_imports import LazyImport
 from grid.api.pickling.main_module import Missing, Namespace, Rest, Script
+from grid.api.pickling.main_module import mentioned as mentioned
 from grid.api.pickling.main_module import nested as nested
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.pickling.reducers import ImportName
@@ -87,7 +89,8 @@ class _Snapshot:
         self.data = {
             name: value
             for name, value in others.items()
-            if name not in imported and (looks_names_up or name in used)
+            if name not in imported
+            and (looks_names_up or name in used or type(value) is LazyImport)
         }
         self._watched = {**self.definitions, **self.data}
         # A value that failed to pickle is not tried again until its name is rebound.
@@ -293,14 +296,6 @@ def _codes(value: Any, depth: int) -> Iterator[types.CodeType]:
             )
             if part is not None:
                 yield from _codes(part, depth + 1)
-
-
-def mentioned(codes: Iterable[types.CodeType]) -> set[str]:
-    """Return the globals, attributes and modules that the code and its nested code name.
-
-    Telling the globals apart from the attributes would make this a thousand times slower.
-    """
-    return {name for code in codes for part in nested(code) for name in part.co_names}
 
 
 def _submodules(packages: Iterable[ImportName], used: set[str]) -> tuple[str, ...]:

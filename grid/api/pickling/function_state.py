@@ -13,8 +13,15 @@ from typing import Any
 
 from cloudpickle import cloudpickle
 
-from grid.api.pickling import paths
-from grid.api.pickling.main_module import LOOKUPS, NEEDS_ALL_GLOBALS, SUBCLASSES, Namespace, nested
+from grid.api.pickling import lazy_imports, paths
+from grid.api.pickling.main_module import (
+    LOOKUPS,
+    NEEDS_ALL_GLOBALS,
+    SUBCLASSES,
+    Namespace,
+    mentioned,
+    nested,
+)
 
 _WORD = r"[^\W\d]\w*"
 
@@ -23,8 +30,16 @@ def annotations_of(thing: Any) -> Namespace:
     """Return the annotations of a function or class.
 
     Python 3.14 allows undefined names in annotations. In that case, return the annotations as
-    strings.
+    strings. Do the same if evaluating them would carry out a lazy import.
     """
+    annotate = getattr(thing, "__annotate__", None)
+    if type(annotate) is types.FunctionType:
+        named = map(annotate.__globals__.get, annotate.__code__.co_names)
+        if lazy_imports.LazyImport in map(type, named):
+            # annotationlib evaluates annotations even to get strings, so it gets no globals.
+            blind = types.FunctionType(annotate.__code__, {}, closure=annotate.__closure__)
+            thing = types.ModuleType("annotated")
+            thing.__annotate__ = blind
     try:
         return thing.__annotations__  # type: ignore[no-any-return]
     except NameError:
@@ -41,6 +56,10 @@ def state_of(function: types.FunctionType, used: Namespace) -> tuple[Namespace, 
     cells = function.__closure__ or ()
     captured = [*used.values(), *map(cloudpickle._get_cell_contents, cells)]
     submodules = cloudpickle._find_imported_submodules(function.__code__, captured) if used else []
+    submodules.sort(key=lambda module: str(module.__name__))
+    if lazy_imports.LazyImport:
+        names = mentioned([function.__code__])
+        submodules += lazy_imports.submodules(map(function.__globals__.get, names), names)
     slots = {
         # Pickle writes a back reference when it meets the same string object twice. Copying the
         # names makes the bytes independent of which strings happen to be shared.
@@ -52,7 +71,7 @@ def state_of(function: types.FunctionType, used: Namespace) -> tuple[Namespace, 
         "__module__": function.__module__,
         "__doc__": function.__doc__,
         "__closure__": function.__closure__,
-        "_cloudpickle_submodules": sorted(submodules, key=lambda module: str(module.__name__)),
+        "_cloudpickle_submodules": submodules,
         "__globals__": {name: paths.portable(value) for name, value in used.items()},
     }
     if getattr(function, "__type_params__", ()):  # Python 3.12
@@ -93,5 +112,5 @@ def add_named_in_text(
         # statsmodels evaluates a formula such as "y ~ np.log(x)" in its caller's globals.
         if isinstance(text, str) and "~" in text:
             for name in re.findall(rf"\b({_WORD})\.\w+\(", text):
-                if isinstance(values.get(name), types.ModuleType):
+                if isinstance(values.get(name), (types.ModuleType, lazy_imports.LazyImport or ())):
                     used.setdefault(name, values[name])

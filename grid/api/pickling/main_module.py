@@ -29,14 +29,14 @@ import sys
 import types
 import typing
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from importlib.machinery import ModuleSpec
 from typing import Any, TypeAlias
 
 from cloudpickle import cloudpickle
 
 from grid.api.call_types import Args, Function, Reduced
-from grid.api.pickling.reducers import CACHE, ImportName, constant_name, is_bare
+from grid.api.pickling.reducers import CACHE, SENTINEL, ImportName, constant_name, is_bare
 
 Namespace: TypeAlias = dict[str, Any]
 """Variables or attributes, by name."""
@@ -49,6 +49,7 @@ _DEFAULT_REDUCE: Any = object.__reduce__
 _NAMED_TYPES = (
     types.FunctionType,
     CACHE,
+    SENTINEL,
     typing.NewType,
     typing.TypeVar,
     typing.ParamSpec,
@@ -449,6 +450,14 @@ def nested(code: types.CodeType) -> Iterator[types.CodeType]:
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
             yield from nested(constant)
+
+
+def mentioned(codes: Iterable[types.CodeType]) -> set[str]:
+    """Return the globals, attributes and modules that the code and its nested code name.
+
+    Telling the globals apart from the attributes would make this a thousand times slower.
+    """
+    return {name for code in codes for part in nested(code) for name in part.co_names}
 
 
 def prepare_subclasses(pickled: memoryview) -> None:

@@ -16,6 +16,7 @@ does. `pickler.py` finds most reducers through `TABLE` at the end of the file.
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import contextvars
 import copyreg
@@ -309,11 +310,13 @@ def _cursor(names: tuple[str, ...]) -> Any:
     import sqlite3
 
     quoted = (name.replace('"', '""') for name in names)
-    base = sqlite3.connect(":memory:", check_same_thread=False)
-    return base.execute("select " + ", ".join(f'0 as "{name}"' for name in quoted))
+    with contextlib.closing(sqlite3.connect(":memory:")) as base:
+        return base.execute("select " + ", ".join(f'0 as "{name}"' for name in quoted))
 
 
 # ---- constants ----
+
+SENTINEL: Any = getattr(builtins, "sentinel", None)  # Python 3.15
 
 
 def reduce(value: Any, table: Mapping[type, _Reducer]) -> Reduced:
@@ -323,6 +326,9 @@ def reduce(value: Any, table: Mapping[type, _Reducer]) -> Reduced:
     of the global variable that holds them. The receiver does not have that variable yet, so such an
     object is rebuilt from its class and attributes instead.
     """
+    if type(value) is SENTINEL:
+        make = functools.partial(SENTINEL, repr=repr(value))
+        return make, (value.__name__,), (None, {"__module__": "__main__"})
     found = table.get(type(value))
     reduced: Reduced = found(value) if found is not None else value.__reduce_ex__(5)
     return (

@@ -30,6 +30,7 @@ from operator import is_
 from typing import Any, Final
 
 from grid.api import patches
+from grid.api.pickling.lazy_imports import LazyImport, peek
 from grid.api.pickling.module_origin import is_own
 from grid.api.settings import compiled
 from grid.api.settings.prototypes import PROTOTYPES
@@ -57,6 +58,7 @@ _CONSTANT = frozenset(
         type(None),
         types.FunctionType,
         types.BuiltinFunctionType,
+        LazyImport,
     }
 )
 _CONSTANTS_OF = frozenset(
@@ -118,13 +120,14 @@ class _Imported:
 
         The small mutable values are compared together, so if one has changed, all of them are
         returned. Submodules are left out, because importing a submodule adds it to its package.
+        The first use of a lazy import is no change either.
         """
         now = vars(self.holder)
         changed = set() if _dump(self.data) == self.pickled else set(map(id, self.data))
         changed |= {id(value) for value, pickled in self.large if _dump(value) != pickled}
         found = dict.fromkeys([name for name in self.values if name not in now], _Missing)
         for name, value in now.items():
-            other = self.values.get(name, _Missing) is not value or id(value) in changed
+            other = peek(self.values.get(name, _Missing)) is not peek(value) or id(value) in changed
             if (
                 other
                 and name[:2] != "__"
@@ -251,6 +254,12 @@ class Modules:
                 changes.update(
                     {(name, key): value for key, value in imported.differences().items()}
                 )
+        # A worker may have resolved `lazy from a import b` already, so it needs the new `b` too.
+        sent = set(map(id, changes.values()))
+        for name, imported in list(self._imported.items()) if sent and LazyImport else ():
+            for key, value in imported.values.items():
+                if type(value) is LazyImport and id(found := peek(value)) in sent:
+                    changes.setdefault((name, key), found)
         self.changes_compiled |= any(
             compiled.is_compiled(sys.modules.get(owner.partition(":")[0])) for owner, _ in changes
         )

@@ -37,8 +37,8 @@ from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed
 COMMON_PLATFORM: Final = "linux-64"
 USUAL_CHANNEL: Final = "conda-forge"
 """The channel that is used if neither the file nor the user's settings name one."""
-SCRIPTS_PYTHON: Final = ">=3.11,<3.15"
-"""The versions of Python on which peergrid runs. It doesn't run on their free-threaded builds."""
+SCRIPTS_PYTHON: Final = ">=3.11,<3.16"
+"""The versions of Python that conda may supply for a script, except free-threaded builds."""
 PYPI_NAMES: Final = {
     "dask-core": "dask",
     "matplotlib-base": "matplotlib",
@@ -181,7 +181,7 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
                     suffix = "t" if _is_free_threaded(records) else ""
                     raise PackError(
                         f"{declared.names} has Python {_python(records)}{suffix}, "
-                        "but a script needs 3.11 to 3.14",
+                        "but a script needs 3.11 to 3.15",
                         "a script that doesn't import grid can run as a command: "
                         "grid submit -r FILE -- python SCRIPT",
                     ) from None

@@ -430,8 +430,9 @@ def _open(cache_dir: Path, key: str, python: str) -> Environment | None:
     if not (folder / "bin" / "python").exists():
         return None
     os.utime(fd)
-    site = folder / "lib" / f"python{python}" / "site-packages"
-    return Environment(str(folder / "bin" / "python"), (), (str(site),), str(folder), lease)
+    # A free-threaded build has a folder such as "python3.14t".
+    sites = sorted(map(str, folder.glob(f"lib/python{python}*/site-packages")))
+    return Environment(str(folder / "bin" / "python"), (), tuple(sites), str(folder), lease)
 
 
 async def _locked(path: Path) -> IO[bytes]:

@@ -155,12 +155,15 @@ def test_what_cannot_be_sent_is_left_behind_and_the_rest_arrives() -> None:
         assert repr(copy.lock) == repr(lock)  # type: ignore[attr-defined]
 
 
+# From Python 3.14 on, each copy of a response warns if nobody closes it.
+@pytest.mark.filterwarnings("ignore:Implicitly cleaning up:ResourceWarning")
 def test_http_error_with_an_open_response() -> None:
     error = urllib.error.HTTPError("http://x", 404, "gone", {}, io.BytesIO(b"body"))  # type: ignore[arg-type]
     copy = serialize.load_exception(serialize.dump_exception(error))
     assert isinstance(copy, urllib.error.HTTPError)
     assert (copy.code, str(copy)) == (404, str(error))
     error.close()
+    copy.close()
 
 
 def test_exception_with_a_long_part_keeps_the_others() -> None:

@@ -197,6 +197,7 @@ def test_function_of_the_script_and_its_captures(script: types.ModuleType) -> No
     said = r"report can't be sent to workers: it uses query .* database .*\['open'\]\[0\], a sqlite3.Connection, which can't"
     with pytest.raises(TypeError, match=said):
         dump_function(report)
+    database["open"][0].close()
 
 
 def test_class_of_the_script_stays_as_its_process_made_it(script: types.ModuleType) -> None:

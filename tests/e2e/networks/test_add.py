@@ -177,7 +177,7 @@ def test_one_command_enrols_five_machines_and_names_two_that_fail(site: Site) ->
     off, bare, walled = (line for line in done.err.splitlines() if line.startswith("error: "))
     assert done.status == 1
     assert off.startswith("error: off: ssh: connect to host")
-    assert bare.startswith("error: bare: it has no Python 3.11 to 3.14. Install one")
+    assert bare.startswith("error: bare: it has no Python 3.11 to 3.15. Install one")
     assert walled.startswith("error: walled: no peer of the grid answers")
     assert all(f"\n{host}: joined the grid\n" in done.err for host in HOSTS), done.err
     job = site.begin_job_on_all()

@@ -1,0 +1,155 @@
+"""Tests the new features of Python 3.15 in scripts: lazy imports, sentinels and frozendict."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from tests.e2e.grids import Peer, Run, runs
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.version_info < (3, 15), reason="it needs Python 3.15"),
+]
+
+MODULES = {
+    "broken.py": "raise SystemExit('broken was imported')",
+    "listed.py": "N = 5",
+    "kit/__init__.py": "lazy from . import a\nlazy from .b import N as B",
+    "kit/a.py": "N = 1",
+    "kit/b.py": "N = 2",
+    "kit/deep/__init__.py": "",
+    "kit/deep/c.py": "N = 3",
+    "shared.py": "import random\nrate, rows, rng = 1, [], random.Random(1)",
+    "uses_shared.py": """
+lazy import broken, shared
+lazy from shared import rng, rows
+def scaled(n): return n * shared.rate if n >= 0 else broken.N
+def is_same(): return rows is shared.rows
+def count(_): return len(rows)
+def draw(_): return rng.random()
+""",
+}
+
+
+@pytest.fixture(autouse=True)
+def modules(one: Peer) -> None:
+    (one.folder / "kit/deep").mkdir(parents=True, exist_ok=True)
+    for name, text in MODULES.items():
+        one.script(text, name)
+
+
+FORMS = """
+__lazy_modules__ = ["listed"]
+import listed, sys, typing
+lazy import grid, broken, kit.deep.c, kit.a
+lazy import kit.deep.c as c, colorsys as colours
+lazy from broken import Table
+lazy from kit import B, a as first, absent
+lazy from fractions import Fraction
+
+def forms(n: Table) -> broken.Row:
+    if n < 0:
+        return broken.N, Table
+    return first.N, B, c.N, colours.ONE_THIRD * 3, listed.N
+def sibling():
+    return (lambda: kit.deep.c.N)()
+def half(n: Fraction): ...
+class Box:
+    table: Table
+    def get(self, table: Table = None):
+        return B
+def missing():
+    try:
+        return absent
+    except ImportError:
+        return "absent"
+
+print(grid.submit(sibling).result(), *grid.map(forms, [0]), *grid.map(Box.get, [Box()]))
+print(*grid.map(lambda text: eval(text), ["first.N"]), grid.submit(missing).result())
+print(*grid.map(lambda n: grid.submit(forms, n).result()[0], [0]), grid.actor(Box).get().result())
+print(grid.submit(lambda: typing.get_type_hints(half)["n"].__name__).result())
+print({"kit", "listed", "broken"} & sys.modules.keys())
+"""
+
+
+def test_every_form_is_imported_only_where_it_is_used(run_on_one: Run) -> None:
+    runs(run_on_one(FORMS), "3 (1, 2, 3, 1.0, 5) 2\n1 absent\n1 2\nFraction\nset()\n")
+
+
+def test_submodule_is_still_lazy_after_its_package_was_used(run_on_one: Run) -> None:
+    script = "import grid\nlazy import kit.deep.c\nprint(kit.B, grid.submit(lambda: kit.deep.c.N).result())"
+    runs(run_on_one(script), "2 3\n")
+
+
+FIRST_USE = """
+import grid, uses_shared, shared
+lazy import math
+def root(n): return math.isqrt(n)
+shared.rate = 3
+uses_shared.is_same(), uses_shared.draw(0)
+print(*grid.map(uses_shared.count, [0]), len(shared.rows))
+shared.rows.append(1)
+print(*grid.map(uses_shared.count, [0]), grid.submit(uses_shared.is_same).result(), *grid.map(uses_shared.scaled, [2]))
+print(len({*grid.map(uses_shared.draw, range(9))}))
+with grid.Pool() as pool:
+    print(root(4), pool.map(root, [9]))
+"""
+
+
+def test_first_use_does_not_count_as_a_change(run_on_one: Run) -> None:
+    done = run_on_one(FIRST_USE)
+    runs(done, "0 0\n1 True 6\n9\n2 [3]\n")
+    assert "draws from rng" in done.err
+    assert "warning" not in done.err.lower()
+
+
+def test_lost_update_through_a_lazy_name_is_reported(run_on_one: Run) -> None:
+    script = "lazy from shared import rows\nimport grid, shared\nlist(grid.map(lambda n: rows.append(n), [1]))\nprint(rows)"
+    assert "changes 'rows'" in run_on_one(script).err
+
+
+POOLS = """
+import multiprocessing as mp
+lazy import broken, kit.a, shared
+lazy from uses_shared import scaled
+def work(n):
+    return scaled(n) + kit.a.N if n else broken.N, mp.process._parent_process is None
+if __name__ == "__main__":
+    for method in "fork", "forkserver", "spawn":
+        with mp.get_context(method).Pool(2) as pool:
+            print(*pool.map(work, [2]))
+        work(1)
+        shared.rate += method == "forkserver"
+"""
+
+
+def test_standard_pool_moves_unless_a_lazily_imported_module_was_changed(one: Peer) -> None:
+    runs(one.job(POOLS, "--as-is"), "(3, True)\n(3, True)\n(3, False)\n")
+
+
+def test_reuse_notices_an_edit_of_a_lazily_imported_module(one: Peer) -> None:
+    script = "import grid\nlazy from kit.b import N\nprint(*grid.map(lambda n: n * N, [1]))"
+    runs(one.job(script), "2\n")
+    one.script("N = 70", "kit/b.py")
+    runs(one.job(script, "--reuse", "job.py"), "70\n")
+
+
+def test_all_imports_may_be_lazy(run_on_one: Run) -> None:
+    script = "import sys\nsys.set_lazy_imports('all')\nimport broken, grid, listed\nprint(*grid.map(lambda n: n * listed.N, [2]))"
+    runs(run_on_one(script), "10\n")
+
+
+BUILTINS = """
+import grid
+UNSET, table = sentinel("UNSET", repr="<unset>"), frozendict(a=1)
+def look(value, default=UNSET):
+    return value is UNSET is default, repr(value), table["a"], UNSET
+*seen, returned = grid.submit(look, UNSET).result()
+print(*seen, returned is UNSET)
+"""
+
+
+def test_sentinel_keeps_its_identity(run_on_one: Run) -> None:
+    runs(run_on_one(BUILTINS), "True <unset> 1 True\n")
