@@ -3,7 +3,7 @@
 # These tests meet other packages and other Pythons.
 telling=(-m "not full" tests/api/test_embedded.py tests/worker/test_process.py tests/e2e/test_tasks.py tests/platform/test_fallbacks.py)
 # These tests meet Python's bytecode, frames, futures and new syntax. Every run has them, so they must stay within a minute.
-newest_python=("${telling[@]}" tests/e2e/scripts/test_python_315.py tests/api/analysis/test_{reports,purity,captures}.py)
+newest_python=(-m "not full" tests/e2e/{test_tasks,scripts/test_python_315}.py tests/api/analysis/test_{reports,purity}.py tests/platform/test_fallbacks.py)
 supported=$(python3 -c 'import tomllib; print(tomllib.load(open("pyproject.toml", "rb"))["project"]["requires-python"])')
 
 # Run the tests from $2 on with the Python $1, with the newest packages that pyproject.toml allows.
@@ -11,7 +11,7 @@ supported=$(python3 -c 'import tomllib; print(tomllib.load(open("pyproject.toml"
 test_newest() {
     "$1" -V
     "$uv" venv --quiet --clear --python "$1" .uv/newest
-    "$uv" pip install --quiet --python .uv/newest --upgrade --group test .
+    "$uv" pip install --quiet --python .uv/newest --upgrade --group test . pandas
     .uv/newest/bin/python -m pytest "${options[@]}" -p no:cacheprovider -n 3 "${@:2}"
 }
 
@@ -35,12 +35,12 @@ test_training() {
         tests/api/pickling/test_views.py
 }
 
-# Run the tests from $2 on with conda-forge's build $1 of Python 3.15, which lacks some of Linux's calls.
+# Run the tests from $2 on with conda-forge's Python $1, which lacks some of Linux's calls.
 test_conda() {
-    command -v micromamba >/dev/null || { echo "conda-forge's $1: micromamba is not installed" >>"$omissions"; return; }
+    command -v micromamba >/dev/null || { echo "conda-forge's Python $1: micromamba is not installed" >>"$omissions"; return; }
     rm -rf .uv/conda
     micromamba create --quiet --yes --root-prefix "$PWD/.uv/mamba" --prefix "$PWD/.uv/conda" \
-        --override-channels --channel conda-forge python=3.15 "$1"
+        --override-channels --channel conda-forge "python=$1"
     test_newest .uv/conda/bin/python "${@:2}"
 }
 

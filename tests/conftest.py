@@ -117,5 +117,7 @@ def pytest_collection_finish() -> None:
 
     Scanning them would triple the duration of tests that collect garbage often.
     """
+    # Hypothesis makes its generator at first use, and warns if that has only a hidden owner.
+    hypothesis.find(hypothesis.strategies.none(), lambda _: True)
     gc.collect()
     gc.freeze()

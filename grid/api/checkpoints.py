@@ -55,6 +55,7 @@ from grid.api.folders.saved import SavedFiles
 from grid.api.pickling import serialize, values
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.definitions import DEFINITIONS
+from grid.api.pickling.lazy_imports import LazyImport
 from grid.api.refs import Ref, unload_unused
 from grid.api.session import task_output
 from grid.api.session.attempts import TASK_GENERATORS, Attempt, generator_states, restore_generators
@@ -428,6 +429,8 @@ def _advice(variable: Forgotten) -> str:
             f"a restart; move `{name} = ...` below grid.resume and use what that returns, or add "
             f"`{name}` to the state"
         )
+    if kind is LazyImport:
+        return f"the loop imports `{name}` and may change it unnoticed; import it without `lazy`"
     if hasattr(kind, "load_state_dict"):
         fix = (
             f"put `{name}.state_dict()` into the state, and call `{name}.load_state_dict(...)` "

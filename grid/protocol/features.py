@@ -81,6 +81,9 @@ DORMANT: Final = "dormant"
 QUEUE: Final = "queue"
 """The peer answers `Reserve`, and obeys a job's `Placement`. See `grid.peer.queue`."""
 
+PYTHON_315: Final = "python-3.15"
+"""The peer can run scripts and tasks on Python 3.15."""
+
 FLOOR: Final = KEEPING
 """Every job needs this feature, which stands for release 0.10.0. That release was the first to have
 it, and attaches no meaning to it among a job's needs. It would not announce a name of today's.
@@ -142,6 +145,7 @@ NOTEBOOKS: Final = "notebooks"
 SUPPORTED: Final = (
     *(PREPARE, NEEDS, FORGET, FORMAT_1, PATHS, DESCRIBE, REST, USAGE, SUPPLY, TRACE, PACKS, HUBS),
     *(TASK_CHECKPOINTS, LONE_FAILURES, KEEPING, SILENT_SHARES, DORMANT, SEALS, QUEUE, AS_IS),
+    PYTHON_315,
     *(COMMANDS, TABLES, MODELS, GPUS, ACTORS, FUTURES, OUTPUTS, HISTORY, RECORDS, LATE_INPUTS),
     NOTEBOOKS,
     # The jobs and the peers of earlier releases still ask for these.

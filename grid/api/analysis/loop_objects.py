@@ -33,6 +33,7 @@ from grid.api.analysis.snapshots import attributes_of, snapshot
 from grid.api.analysis.uses import is_own
 from grid.api.analysis.visible_changes import Original, View
 from grid.api.pickling.definitions import SCALARS
+from grid.api.pickling.lazy_imports import LazyImport
 from grid.api.pickling.module_origin import is_user_code
 
 LARGE_ITEMS: Final = 1000
@@ -210,6 +211,7 @@ class Watch:
     """
 
     def __init__(self, value: Any, walker: Walker, restored: set[int]) -> None:
+        self.is_lazy = type(value) is LazyImport
         self._walker = walker
         parts = walker.parts(value, lambda part: not is_among(part, restored))
         self._restored = {id(part): part for part in parts if is_among(part, restored)}

@@ -64,6 +64,7 @@ from grid.api.analysis.loop_source import LoopSource, Path, Use, named, uses, wo
 from grid.api.analysis.snapshots import attributes_of
 from grid.api.analysis.uses import is_own
 from grid.api.pickling.definitions import CODE_TYPES, SCALARS
+from grid.api.pickling.lazy_imports import LazyImport, peek
 from grid.api.pickling.module_origin import is_user_code
 
 _UNBOUND: Final = object()
@@ -91,7 +92,8 @@ class _Variable(NamedTuple):
 
     def value(self, local: Mapping[str, Any]) -> Any:
         owner = local if self.owner is None else self.owner
-        return (owner if type(owner) is dict else attributes_of(owner)).get(self.key, _UNBOUND)
+        values = owner if type(owner) is dict else attributes_of(owner)
+        return peek(values.get(self.key, _UNBOUND))
 
 
 class LoopState:
@@ -178,7 +180,10 @@ class LoopState:
             local = locals_of(frame) if self._code.co_flags & OPTIMIZED else {}
             for variable, watch in self._watches:
                 if variable.name not in found and watch.changed(value := variable.value(local)):
-                    found[variable.name] = Forgotten(variable.name, type(value))
+                    if not watch.is_lazy:
+                        found[variable.name] = Forgotten(variable.name, type(value))
+                    elif _may_hold_state(value):
+                        found[variable.name] = Forgotten(variable.name, LazyImport)
         return list(found.values())
 
 
@@ -418,6 +423,15 @@ def _is_mutable(part: Any) -> bool:
     kind: Any = type(part)
     is_shared = issubclass(kind, CODE_TYPES) or kind in (object, types.NoneType) or is_service(kind)
     return (kind.__hash__ in (None, object.__hash__) or is_array(kind)) and not is_shared
+
+
+def _may_hold_state(value: Any) -> bool:
+    """Judge a value that the loop has imported lazily, so that its first state is unknown."""
+    if isinstance(value, types.ModuleType):
+        return is_user_code(value.__name__)
+    if callable(value):
+        return is_user_code(getattr(value, "__module__", None))
+    return type(value) not in SCALARS
 
 
 def _is_parameter(part: Any) -> bool:

@@ -38,14 +38,25 @@ def annotations_of(thing: Any) -> Namespace:
         if lazy_imports.LazyImport in map(type, named):
             # annotationlib evaluates annotations even to get strings, so it gets no globals.
             blind = types.FunctionType(annotate.__code__, {}, closure=annotate.__closure__)
-            thing = types.ModuleType("annotated")
-            thing.__annotate__ = blind
+            return evaluate(blind)
     try:
         return thing.__annotations__  # type: ignore[no-any-return]
     except NameError:
         import annotationlib  # type: ignore[import-not-found]
 
         return annotationlib.get_annotations(thing, format=annotationlib.Format.STRING)  # type: ignore[no-any-return]
+
+
+def evaluate(annotate: Any) -> Namespace:
+    """Return the annotations that an `__annotate__` function computes, as `annotations_of` does."""
+    holder: Any = types.ModuleType("annotated")
+    holder.__annotate__ = annotate
+    return annotations_of(holder)
+
+
+def make_annotate(annotations: Namespace) -> Any:
+    """Return an `__annotate__` function. Pickles call this function by name."""
+    return lambda _format: annotations
 
 
 def state_of(function: types.FunctionType, used: Namespace) -> tuple[Namespace, Namespace]:

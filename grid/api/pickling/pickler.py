@@ -346,6 +346,10 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         """Reduce a function by value. This overrides cloudpickle's method of the same name."""
         if reducers.is_dispatcher(func):
             return reducers.reduce_dispatcher(func)
+        # A method's wrapper, such as a cache, has this function. Its closure holds the internal
+        # dictionary of the class, which can't be unpickled.
+        if func.__name__ == "__annotate__" and "__classdict__" in func.__code__.co_freevars:
+            return function_state.make_annotate, (function_state.evaluate(func),)
         self.by_value.append(func)
         is_main = self._table is None and func.__globals__ is main_module.namespace()
         used: main_module.Namespace = {}

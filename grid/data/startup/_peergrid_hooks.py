@@ -15,6 +15,9 @@ names too. Each program must get its own:
 **joblib and Dask.** A program may choose "grid" as joblib's backend or Dask's scheduler without
 importing `grid`. When it imports joblib or Dask, the hook runs `grid/data/hooks.py`, which it loads
 by path.
+
+**`lazy import grid`.** Tasks see a script's changes to its modules only if `grid` has watched their
+import. The hook therefore carries that lazy import out before any module that may be the user's.
 """
 
 import os
@@ -50,6 +53,11 @@ class _Finder:
     """An import hook that leaves each search to the other finders, and adjusts their answers."""
 
     def find_spec(self, name, path=None, target=None):
+        is_lazy = "grid" in getattr(sys, "lazy_modules", ()) and "grid" not in sys.modules
+        is_due = is_lazy and path is None and name not in ("grid", *sys.stdlib_module_names)
+        # The program may have an unrelated module named `grid`.
+        if is_due and self._find_outside_peergrid("grid") is None:
+            __import__("grid")
         if name in ("cli", "dht") and not hasattr(sys, "is_grid_program"):
             return self._find_outside_peergrid(name)
         if name in ("joblib.parallel", "dask.base"):

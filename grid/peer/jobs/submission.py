@@ -313,6 +313,9 @@ class Submissions:
         options = submission.get("options") or {}
         gpus, priority = _checked_demands(options)
         needs = {features.FLOOR, *msgspec.convert(submission.get("needs") or (), features.Names)}
+        # Earlier releases would use Python 3.15 if it is installed, and give wrong results on it.
+        if submission["python"] == "3.15" and features.COMMANDS not in needs:
+            needs.add(features.PYTHON_315)
         can_record = submission.get("in_place") and features.COMMANDS in needs
         if can_record and (features.LATE_INPUTS in needs or self._all_keep_records()):
             needs.add(features.RECORDS)

@@ -54,7 +54,7 @@ def test_other_platform_gets_the_same_versions_and_peergrid_is_never_asked_for(m
     ],
 )
 def test_host_never_gets_binaries_for_another_processor(abi, machine, glibc, target, monkeypatch):
-    def download(folder, python, target):
+    def download(folder, python, target, is_free_threaded):
         raise LookupError(target)
 
     # This machine is a Mac with an ARM processor.
@@ -64,3 +64,15 @@ def test_host_never_gets_binaries_for_another_processor(abi, machine, glibc, tar
     monkeypatch.setattr(release, "_download", download)
     with pytest.raises(LookupError, match=f"^{target}$"):
         release.tarball(f"cpython-312-{abi}", "3.12", machine, glibc)
+
+
+@pytest.mark.parametrize(("own", "hosts", "wanted"), [("", "t", "3t"), ("t", "", "3+gil")])
+def test_host_gets_wheels_for_its_own_kind_of_build(own, hosts, wanted, monkeypatch):
+    def run(words, **options):
+        raise LookupError(words[words.index("--python") + 1])
+
+    monkeypatch.setattr(release.sys, "abiflags", own)
+    monkeypatch.setattr(release.subprocess, "run", run)
+    with pytest.raises(LookupError) as raised:
+        release.tarball(f"cpython-314{hosts}-s390x-linux-gnu", "3.14", "s390x", "2.36")
+    assert raised.value.args == (wanted,)

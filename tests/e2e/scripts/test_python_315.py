@@ -153,3 +153,36 @@ print(*seen, returned is UNSET)
 
 def test_sentinel_keeps_its_identity(run_on_one: Run) -> None:
     runs(run_on_one(BUILTINS), "True <unset> 1 True\n")
+
+
+def test_module_that_is_changed_before_the_first_use_of_a_lazy_grid(run_on_one: Run) -> None:
+    script = "lazy import grid\nimport shared\nshared.rows.append(1)\nprint(grid.submit(lambda: shared.rows).result())"
+    runs(run_on_one(script), "[1]\n")
+
+
+LOOP = """
+import grid
+lazy import graphlib
+lazy from kit.b import N
+def walk():
+    first, total = grid.resume((0, 0))
+    for step in range(first, 4):
+        if step == 2 and grid.context().attempt == 0:
+            raise OSError
+        total += len(graphlib.__name__) + N
+        grid.checkpoint((step + 1, total))
+    return first, total
+print(*grid.options(retries=1).submit(walk).result())
+"""
+
+
+def test_first_use_in_a_loop_does_not_prevent_its_checkpoints(run_on_one: Run) -> None:
+    runs(run_on_one(LOOP), "2 40\n")
+
+
+def test_loop_that_changes_a_lazily_imported_list_starts_over(run_on_one: Run) -> None:
+    script = LOOP.replace("kit.b import N", "shared import rows").replace(
+        "+ N", "+ (rows.append(1) or 2)"
+    )
+    runs(done := run_on_one(script), "0 40\n")
+    assert "import it without `lazy`" in done.err
