@@ -77,8 +77,10 @@ def submodules(values: Iterable[Any], names: set[str]) -> list[Statement]:
         for value in values
         if type(value) in (LazyImport, types.ModuleType)
     )
+    if not prefixes:
+        return []
     # A name moves from one collection to the other when it is imported.
-    known = {*sys.lazy_modules, *sys.modules} if prefixes else ()  # type: ignore[attr-defined]
+    known = {*sys.lazy_modules, *sys.modules}  # type: ignore[attr-defined]
     return sorted(
         Statement(f"import {name}")
         for name in known
