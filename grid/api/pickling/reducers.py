@@ -326,8 +326,8 @@ def reduce(value: Any, table: Mapping[type, _Reducer]) -> Reduced:
     of the global variable that holds them. The receiver does not have that variable yet, so such an
     object is rebuilt from its class and attributes instead.
     """
-    if type(value) is SENTINEL:
-        make = functools.partial(type(value), repr=repr(value))
+    if SENTINEL and isinstance(value, SENTINEL):
+        make = functools.partial(SENTINEL, repr=repr(value))
         return make, (value.__name__,), (None, {"__module__": "__main__"})
     found = table.get(type(value))
     reduced: Reduced = found(value) if found is not None else value.__reduce_ex__(5)
