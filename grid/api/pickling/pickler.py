@@ -39,6 +39,7 @@ from grid.api.pickling import (
     exceptions,
     foreign,
     function_state,
+    lazy_imports,
     libraries,
     main_module,
     own_variables,
@@ -182,6 +183,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             typing.TypeVarTuple: _reduce_type_parameter,
             typing.NewType: _reduce_type_parameter,
             pathlib.PosixPath: _reduce_path,
+            lazy_imports.LazyImport: lambda each: lazy_imports.describe(each)[1].__reduce__(),
         },
         reducers.TABLE,
         *cloudpickle.Pickler.dispatch_table.maps,
@@ -344,6 +346,10 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         """Reduce a function by value. This overrides cloudpickle's method of the same name."""
         if reducers.is_dispatcher(func):
             return reducers.reduce_dispatcher(func)
+        # A method's wrapper, such as a cache, has this function. Its closure holds the internal
+        # dictionary of the class, which can't be unpickled.
+        if func.__name__ == "__annotate__" and "__classdict__" in func.__code__.co_freevars:
+            return function_state.make_annotate, (function_state.evaluate(func),)
         self.by_value.append(func)
         is_main = self._table is None and func.__globals__ is main_module.namespace()
         used: main_module.Namespace = {}
