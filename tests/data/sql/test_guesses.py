@@ -87,6 +87,8 @@ def test_only_columns_of_the_same_file_settle_its_order_of_day_and_month() -> No
         ("24/01/15", {"dateformat": "%d/%m/%y"}, date(2015, 1, 24)),
         ("3/25/2024|3/4/2024", {"dateformat": "%m/%d/%Y"}, date(2024, 3, 4)),
         ("10.2020", {"types": {"v": "VARCHAR"}}, "10.2020"),
+        ("09.2020 10.2020", {"dateformat": "%m.%Y"}, date(2020, 10, 1)),
+        ("2020.10", {"dateformat": "%Y.%m"}, date(2020, 10, 1)),
         ("19.5|45.000", {"decimal_separator": "."}, 45),
         ("3,5|1.250", {"thousands": "."}, 1250),
         ("250.1 250.10", {"types": {"v": "VARCHAR"}}, "250.10"),

@@ -164,7 +164,7 @@ def _merged(
         cell = max(known.cells, key=lambda each: each.endswith("0"))
         yield Remark(
             f"the column {column} of {table} may hold months, but '{cell}' is read as the number "
-            f"{float(cell)}. {_keep(column, function)}, and otherwise the type DOUBLE",
+            f"{float(cell)}. {_as_months(cell, function)}. {_keep(column, function)}",
             "used",
             column,
         )
@@ -175,6 +175,11 @@ def _merged(
             "identified",
             column,
         )
+
+
+def _as_months(cell: str, function: str) -> str:
+    pattern = "%Y.%m" if cell.index(".") == 4 else "%m.%Y"
+    return f"If all cells are months, write {function}(…, dateformat = '{pattern}')"
 
 
 def _keep(column: str, function: str) -> str:
@@ -302,6 +307,8 @@ def _reason(column: str, known: Evidence, function: str) -> str:
     has = f"it has {_quoted(culprit)}"
     if example != culprit:
         has += f" beside {_quoted(example)}"
+    if _MONTH.fullmatch(example.text):
+        return f"{has}. {_as_months(example.text, function)}"
     if re.fullmatch(r"[-+]?\d+", culprit.text) and not times.resembles(example.text):
         return f"{has}, which a number would not keep as it is. For numbers, write {typed}"
     if times.resembles(culprit.text):
