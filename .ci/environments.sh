@@ -15,13 +15,13 @@ test_newest() {
     .uv/newest/bin/python -m pytest "${options[@]}" -p no:cacheprovider -n 3 "${@:2}"
 }
 
-# Run the journeys on the Python $1, with the users' clocks and the oldest packages that pyproject.toml allows.
+# Run the smoke tests on the Python $1, with the users' clocks and the oldest packages that pyproject.toml allows.
 # The packages that those need are the newest, as for a user who has one old package installed already.
 test_oldest() {
     "$uv" venv --quiet --clear --python "$1" .uv/oldest
-    "$uv" pip install --quiet --python .uv/oldest --resolution lowest-direct --group journeys --editable .
-    PATH=$PWD/.uv/oldest/bin:$PATH pytest "${options[@]}" -m journey --users-clocks
-    # No journey mistypes a command, and that is where the versions of typer differ.
+    "$uv" pip install --quiet --python .uv/oldest --resolution lowest-direct --group smoke --editable .
+    PATH=$PWD/.uv/oldest/bin:$PATH pytest "${options[@]}" -m smoke --users-clocks
+    # No smoke test mistypes a command, and that is where the versions of typer differ.
     .uv/oldest/bin/pytest "${options[@]}" tests/cli/test_commands.py -k wrong_use
 }
 

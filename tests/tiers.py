@@ -63,13 +63,13 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Don't import a file that has no test for this run.
 
-    Importing all files would take a third of the default run's time. This also lets the journeys
+    Importing all files would take a third of the default run's time. This also lets the smoke tests
     run without the packages that only other tests need.
     """
     if not collection_path.match("test_*.py") or collection_path.resolve() in _named_paths(config):
         return None
     text = collection_path.read_text("utf-8")
-    if config.option.markexpr == "journey" and "mark.journey" not in text:
+    if config.option.markexpr == "smoke" and "mark.smoke" not in text:
         return True
     return True if _omits_slow_tests(config) and SLOW_FILE.search(text) else None
 

@@ -1,7 +1,7 @@
 """Fixtures that provide real grids for the end-to-end tests.
 
 The grids `one` and `three` are shared, so a test must leave them as it found them. Each test module
-gets its own, except among the journeys (see `_lifetime`).
+gets its own, except among the smoke tests (see `_lifetime`).
 """
 
 from __future__ import annotations
@@ -51,10 +51,10 @@ def _lifetime(fixture_name: str, config: pytest.Config) -> Literal["session", "m
 
     Chance decides which modules run in the same test process, so a grid that outlived its module
     could fail another module by chance. In a long run, it would also use more processor time while
-    idle than a new grid needs to start. Only the journeys, which are a test or two from each of
+    idle than a new grid needs to start. Only the smoke tests, which are a test or two from each of
     many modules, keep their grids, so that the README's command stays quick.
     """
-    is_short = is_default_run(config) or config.option.markexpr == "journey"
+    is_short = is_default_run(config) or config.option.markexpr == "smoke"
     return "session" if is_short else "module"
 
 

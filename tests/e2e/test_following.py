@@ -70,7 +70,7 @@ def state(peer: Peer, job: str) -> str:
 # ---- from submission to result ----
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_detached_job_is_followed_from_another_machine(three: list[Peer]) -> None:
     first, second, third = three
     job = first.detached(steps(status=3), "--name", "nightly")
@@ -142,7 +142,7 @@ def test_job_cancelled_from_another_machine(three: list[Peer], gate: Gate) -> No
         assert other("leave").status == 0
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_job_of_another_owner_is_not_cancelled(three: list[Peer], endless: str) -> None:
     refused = three[1]("cancel", endless)
     assert refused.status == 1
@@ -160,7 +160,7 @@ def test_wait_gives_up_and_the_job_goes_on(three: list[Peer], endless: str) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_interrupted_submit_detaches(one: Peer, gate: Gate) -> None:
     command = one.begin("submit", *gate.options, one.script(steps(), "long.py"))
     job = command.lines_until("stderr", "job ").split()[1]
@@ -210,7 +210,7 @@ def test_two_jobs_share_the_grid(three: list[Peer]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_explain_says_why_tasks_wait(three: list[Peer]) -> None:
     script = "import grid\nprint(grid.options(tags=('gpu',)).submit(abs, -1).result())\n"
     job = three[0].detached(script)
@@ -291,7 +291,7 @@ def test_last_is_the_newest_of_this_home(three: list[Peer]) -> None:
 
 
 @pytest.mark.clocks("failures")
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_job_is_followed_past_its_leaders_death(grid: Grid, gate: Gate) -> None:
     """Another machine keeps following a job whose leader dies in mid-run.
 

@@ -125,7 +125,7 @@ def test_wall_is_told_of_though_its_error_is_caught(one: Peer) -> None:
     assert "probed" not in done.err
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_job_sees_only_its_own_blobs_and_changes_none(one: Peer) -> None:
     script = """
 import os, subprocess, sys

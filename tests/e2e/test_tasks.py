@@ -67,7 +67,7 @@ try:
 except Mine as error:
     print(error, error.a, "in work" in str(error.__cause__))
 """)
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_exception_arrives_as_itself_with_the_remote_traceback(done: Done) -> None:
     runs(done, "1-2 1 True\n")
 
@@ -149,7 +149,7 @@ def middle(n): return sum(grid.map(leaf, range(n)))
 def top(n): return sum(grid.map(middle, range(n)))
 print(sum(grid.map(top, range(6))), grid.submit(top, 5).result())
 """)
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_nested_maps(done: Done) -> None:
     expected = sum(sum(sum(x * x for x in range(m)) for m in range(n)) for n in range(6))
     runs(done, f"{expected} {sum(sum(x * x for x in range(m)) for m in range(5))}\n")
@@ -166,7 +166,7 @@ def through(i):
 refs = list(grid.map(make, range(45)))
 print(sum(grid.map(sum, refs)), refs[7].get()[-1], sum(grid.map(through, range(9))))
 """)
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_refs_made_by_tasks_are_read_on_other_peers(done: Done) -> None:
     runs(done, f"{sum(range(45)) * 50_000} 7 {sum(range(9)) * 1000}\n")
 
@@ -182,7 +182,7 @@ async def main():
 print(asyncio.run(main()))
 print(sorted(grid.map_unordered(abs, range(-3, 3))))
 """)
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_executor_and_futures(done: Done) -> None:
     runs(done, "2470 [0, 1, 4, 9]\n[0, 1, 2, 3, 4]\n[0, 1, 1, 2, 2, 3]\n")
 
@@ -236,7 +236,7 @@ def test_task_that_uses_up_memory(one: Peer) -> None:
     assert told.startswith("MemoryE"), told
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_other_tasks_survive_one_that_kills_its_worker(peer: Peer) -> None:
     script = """
 import grid, os
@@ -315,7 +315,7 @@ print(sum(grid.options(pure=False).map(work, range(5))))
     assert peer("logs", "last", "--task", "0:3").out == "working on 3\n"
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_connect_makes_this_process_the_driver(peer: Peer) -> None:
     script = """
 import grid

@@ -57,7 +57,7 @@ def work(gate: Gate, *peers: Peer) -> None:
         until(lambda peer=peer: gate.seen(peer.id), f"{peer.home.name} works")  # type: ignore[misc]
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_every_peer_takes_part(three: list[Peer], gate: Gate) -> None:
     job = three[1].detached(SQUARES, *gate.options)
     work(gate, *three)
@@ -184,7 +184,7 @@ def write_corpus(folder: Path, files: int, words: int) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_word_count_over_shipped_files(three: list[Peer], gate: Gate) -> None:
     # The third peer is needed only if the files outnumber the slots.
     expected = write_corpus(three[0].folder, files=36 + 4 * grids.default_slots, words=1_000)
@@ -198,7 +198,7 @@ def test_word_count_over_shipped_files(three: list[Peer], gate: Gate) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_plain_python_and_submit_print_the_same(three: list[Peer]) -> None:
     peer = three[2]
     expected = write_corpus(peer.folder, files=10, words=1_000)

@@ -14,7 +14,7 @@ def after(*events):
 
 
 def test_job_passes_through_its_phases():
-    journey = {
+    path = {
         Event.DEPENDENCY_PENDING: Phase.AWAITING_DEPENDENCIES,
         Event.DEPENDENCIES_ENDED: Phase.STARTING,
         Event.NO_MACHINE_FITS: Phase.AWAITING_MACHINE,
@@ -25,8 +25,8 @@ def test_job_passes_through_its_phases():
         Event.START_FAILED: Phase.INTERRUPTED,
         Event.OUTCOME_STORED: Phase.ENDED,
     }
-    for count, phase in enumerate(journey.values(), 1):
-        assert after(*list(journey)[:count]).phase is phase
+    for count, phase in enumerate(path.values(), 1):
+        assert after(*list(path)[:count]).phase is phase
 
 
 def test_every_event_has_a_transition():

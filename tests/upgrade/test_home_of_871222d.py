@@ -7,7 +7,7 @@ from tests.upgrade import old_homes
 from tests.upgrade.releases import SECOND
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_identity_jobs_and_files_survive_and_the_running_job_finishes(tmp_path):
     with Grid(tmp_path) as grid:
         peer = grid.home()

@@ -53,7 +53,7 @@ def three_peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ThreePeers
         yield ThreePeers(grid)
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_command_on_a_grid(three_peers: ThreePeers) -> None:
     peer = three_peers.whole()[0]
     for year in (2023, 2024):

@@ -104,7 +104,7 @@ print(polling.result())
     runs(python(one, COUNTER + script), "3\n")
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_crashed_actor_is_rebuilt_with_or_without_snapshots(one: Peer, tmp_path: Path) -> None:
     script = f"""
 for is_picklable in (True, False):

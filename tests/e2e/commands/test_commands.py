@@ -24,7 +24,7 @@ def peer(one: Peer, tmp_path: Path) -> Peer:
 
 
 @pytest.mark.slow
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_shell_script_gets_its_arguments_stdin_and_files(peer: Peer) -> None:
     (peer.folder / "out").mkdir()
     (peer.folder / "in put").write_text("input\n")
@@ -54,7 +54,7 @@ def test_program_for_another_processor_is_not_started(peer: Peer) -> None:
     assert f"the program is compiled for Linux {name}" in " ".join(done.err.split())
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_failures_do_not_stop_the_other_items(peer: Peer) -> None:
     script = 'echo "out $1"; echo "err $1" >&2; case $1 in b*) exit 3;; c) kill 0;; esac'
     done = peer(

@@ -256,7 +256,7 @@ def test_a_job_leaves_the_files_that_python_does(
     assert outcome([*PROGRAM, "submit"], three[0], tmp_path / "submit", scripts) == here
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_files_count_in_the_order_of_the_calls_and_are_there_in_time(three: list[Peer]) -> None:
     script = """
 import os, time

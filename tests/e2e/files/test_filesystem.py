@@ -51,7 +51,7 @@ def python(peer: Peer, text: str, **environment: str) -> Done:
     return Done(done.returncode, done.stdout, done.stderr)
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_a_folder_is_listed_and_fetched_elsewhere(peers: tuple[Peer, Peer]) -> None:
     _, worker = peers
     runs(
@@ -126,7 +126,7 @@ def test_a_file_is_written_once_renamed_and_removed(peers: tuple[Peer, Peer]) ->
 
 
 @pytest.mark.slow
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_uploads_at_the_same_time_keep_their_own_contents(peers: tuple[Peer, Peer]) -> None:
     script = """
 from concurrent.futures import ThreadPoolExecutor

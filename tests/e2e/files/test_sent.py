@@ -175,7 +175,7 @@ print(*grid.map(lambda year: os.path.isdir(f"logs-{year}") and os.listdir(f"logs
 """
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_folder_of_a_composed_name_goes_along(peer: Peer) -> None:
     (peer.folder / "logs-2/empty").mkdir(parents=True)
     runs(peer.job(COMPOSED), "False ['empty']\n")

@@ -161,7 +161,7 @@ def test_expired_invite(three: list[Peer], grid: Grid) -> None:
     assert "expired" in fails(grid.home(), "join", "--listen", "127.0.0.1:0", invite, status=1)
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_invite_is_for_one_use(grid: Grid) -> None:
     founder = grid.found()
     invite = founder.invite

@@ -200,7 +200,7 @@ while large_files():
     runs(command.finish(), "hello\n3000005 True\n")
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_seeds_do_not_depend_on_the_order_of_completion(one: Peer) -> None:
     script = """
 import random, sys

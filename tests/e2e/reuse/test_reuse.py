@@ -45,7 +45,7 @@ main()
 """
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_after_a_typo_the_offered_command_runs_no_task_again(peer: Peer) -> None:
     job = peer.detached(TYPO, "--env", "MODE=fast")
     commands = ["wait"], ["logs", "-f"], ["status"]

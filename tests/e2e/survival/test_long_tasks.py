@@ -347,7 +347,7 @@ print(sqlite3.connect("data.db").execute("select * from steps").fetchall())
 """
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_resumed_task_has_its_log_database_folders_and_temporary_files(one: Peer) -> None:
     if probe().why:
         pytest.skip("the task needs a /tmp of its own")

@@ -115,7 +115,7 @@ def test_slow_link(lab: Lab) -> None:
     assert "third" in found["text"]
 
 
-@pytest.mark.journey
+@pytest.mark.smoke
 def test_tasks_lists_running_and_failed_tasks(one: Peer, tmp_path: Path) -> None:
     gate = Gate(tmp_path / "gate")
     task = "gate() if i == 2 else 1 / (i * grid.context().attempt)"
