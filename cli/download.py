@@ -451,7 +451,7 @@ class Packs:
 
     def bodies(self, file: File) -> Iterable[bytes]:
         """Return the file's content as an iterable of chunks."""
-        # A peer of release 19180a6 tells only the file's name and size.
+        # A peer of the early 0.1.0 tells only the file's name and size.
         if not file.blob:
             return self._fetch(name=file.name)
         blob, start, size, whole = file.blob, file.start, file.size, file.whole

@@ -120,7 +120,7 @@ def show_notes(stream: Stream) -> None:
 def job_rows(rows: Iterable[dict[str, Any]]) -> list[JobRow]:
     """Return the rows of a list of jobs as structs. Raises as `typed`.
 
-    A peer of release 19180a6 doesn't limit the length of a job's name, so the name is cut here.
+    A peer of the early 0.1.0 doesn't limit the length of a job's name, so the name is cut here.
     """
     return [typed(JobRow, row | {"name": row["name"][:NAME_CHARS_MAX]}) for row in rows]
 

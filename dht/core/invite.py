@@ -60,7 +60,7 @@ characters.
 USES_MAX = 256
 """The maximum number of machines that can join with one invite.
 
-This limit cannot be raised while any peer might still run the release of commit 871222d. Peers
+This limit cannot be raised while any peer might still run release 0.1.0. Peers
 exchange their signed admissions and revocations of members in batches. If one admission contains a
 grant that exceeds this limit, that release discards the whole batch, including the revocations.
 """

@@ -178,7 +178,7 @@ class File(pathlib.PosixPath):
         If a large file is on another machine, only the bytes that you read are fetched. Stored
         files and parts are read-only, and raise `PermissionError` for a mode that writes.
         """
-        # An earlier release of peergrid (commit 871222d) took the encoding as the second argument.
+        # An earlier release of peergrid (0.1.0) took the encoding as the second argument.
         # Scripts that pass it there must keep working.
         if args and not isinstance(args[0], int):
             args = (-1, *args)

@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 SOCKET_NAME = "control.sock"
 POINTER_NAME = "control.path"
-"""The file in which a peer of an old release (commit 19180a6) stores the socket's path. That
+"""The file in which a peer of an old release (early 0.1.0) stores the socket's path. That
 release writes the file if the home's path is too long for a socket address.
 """
 INTERRUPTS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)

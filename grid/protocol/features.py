@@ -33,7 +33,7 @@ ended jobs. See `grid.peer.kept.owner_requests`.
 """
 
 FORMAT_1: Final = "format-1"
-"""The peer can read job descriptions that were signed by the first release (Git commit 19180a6).
+"""The peer can read job descriptions that were signed by the first release (early 0.1.0).
 See `JobSpec.from_earlier_layout`.
 """
 

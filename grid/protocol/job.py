@@ -241,14 +241,14 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:
-        """Decode a spec that the first release (commit 19180a6) signed. Return None for any other
+        """Decode a spec that the first release (early 0.1.0) signed. Return None for any other
         data.
 
         That release had an unused text option in the position of `JobOptions.alone_after_s`. Apart
         from that, its spec consists of the first `FORMAT_1_FIELDS` fields of `JobSpec`.
         `codec.decode` calls this method when normal decoding fails.
 
-        Peers of the next release (commit 871222d) cannot read such a spec. To keep them out of the
+        Peers of the next release (0.1.0) cannot read such a spec. To keep them out of the
         job, the returned spec lists the feature `FORMAT_1` in its `needs`.
         """
         try:
@@ -283,7 +283,7 @@ def _implied_kind(spec: JobSpec) -> JobKind:
 
 
 def is_format_1(payload: bytes) -> bool:
-    """Return whether the first release (commit 19180a6) wrote this spec."""
+    """Return whether the first release (early 0.1.0) wrote this spec."""
     return JobSpec.from_earlier_layout(payload) is not None
 
 

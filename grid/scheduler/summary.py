@@ -107,7 +107,7 @@ def pack_shown(shown: Description) -> bytes:
     stored = to_builtins(
         replace(shown, uncopied_bytes=UNSET, phase=UNSET, arguments=UNSET, left_s=UNSET)
     )
-    # The log of a job without needs must stay as release 871222d writes it.
+    # The log of a job without needs must stay as release 0.1.0 writes it.
     if not shown.needs:
         del stored["needs"]
     return zlib.compress(json.dumps(stored).encode())

@@ -27,7 +27,7 @@ from grid.data.sql.files import drift
 from grid.data.sql.readers import Chunk, CutInQuotes
 from grid.data.sql.reading import blocks, columns, csv_files, findings, json_files, schemas
 from grid.data.sql.reading.columns import Evidence, Reading, TableEvidence
-from grid.data.sql.reading.options import OF_871222D, checked
+from grid.data.sql.reading.options import OPTIONS_0_1_0, checked
 from grid.data.sql.reading.share import Share, read_share
 from grid.data.sql.table import Partitions, Table
 
@@ -269,7 +269,7 @@ def _shares(chunks: list[Chunk]) -> Iterator[list[Chunk]]:
 
 
 def read_files(chunks: list[Chunk], schema: Any = None) -> Converted:
-    """Convert a share for a leader of release 871222d, which sends this function as a task.
+    """Convert a share for a leader of release 0.1.0, which sends this function as a task.
 
     The file has the given `schema`, or by default the schema that the share's rows need.
     """
@@ -278,7 +278,7 @@ def read_files(chunks: list[Chunk], schema: Any = None) -> Converted:
         return Converted(schema, read_share(chunks, decided, schema).file)
     share = read_share(chunks)
     kinds = {
-        name: known.reading(columns.rules_of(name, OF_871222D)).kind
+        name: known.reading(columns.rules_of(name, OPTIONS_0_1_0)).kind
         for name, known in share.evidence.items()
     }
     return Converted(pa.schema(kinds), share.file)

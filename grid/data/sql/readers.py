@@ -45,7 +45,7 @@ class Chunk(NamedTuple):
     options: dict[str, Any] | None = None
     """The options of a call such as `read_csv(...)`.
 
-    None means that a leader of release 871222d sent the chunk. It must then be read by that
+    None means that a leader of release 0.1.0 sent the chunk. It must then be read by that
     release's rules, because its other chunks may be read by peers of that release.
     """
     layout: Any = None

@@ -12,7 +12,7 @@ the files.
 Lines are grouped into partitions, and are in order within each partition. If the source is a single
 file, all its generations form one partition. Otherwise each generation is a partition.
 
-The script, this task and the next one may each run on another release. Release 871222d knows only
+The script, this task and the next one may each run on another release. Release 0.1.0 knows only
 one `Mark` for each inode, and can't unpickle other classes or more fields. A position therefore has
 such marks, and carries the generations as bytes in one more mark, which that release drops. If they
 are missing, they are rebuilt from the marks.
@@ -53,7 +53,7 @@ _TAGS_HINT: Final = "if only some machines have it, tag them and pass tags=[...]
 
 
 class Mark(NamedTuple):
-    """The record of how far one file has been read, as release 871222d understands it."""
+    """The record of how far one file has been read, as release 0.1.0 understands it."""
 
     path: str
     offset: int
@@ -282,7 +282,7 @@ class _Poll:
     def _predates_stream(self, file: File, began_ns: float) -> bool:
         """Return whether a new generation was rotated out of the source before the stream began.
 
-        Release 871222d listed a single file's plain rotated versions, and no others. All others
+        Release 0.1.0 listed a single file's plain rotated versions, and no others. All others
         seem new after one of its polls, and only their age tells whether they are.
         """
         was_listed = self._before is not None and self._single and not file.compressed
@@ -342,7 +342,7 @@ class _Poll:
 
 
 def _state_of(position: Position) -> _State:
-    """Return the state in `position`, or rebuild it from the marks of release 871222d."""
+    """Return the state in `position`, or rebuild it from the marks of release 0.1.0."""
     if STATE_KEY in position.marks:
         return msgspec.msgpack.decode(position.marks[STATE_KEY].fingerprint, type=_State)
     return _State(

@@ -26,7 +26,7 @@ class Accepted(Struct):
     """The names of the other machines that have the job."""
     notes: list[str] | UnsetType = UNSET
     can_close: bool | UnsetType = UNSET
-    """True if this machine may be switched off. A peer of release 871222d doesn't tell."""
+    """True if this machine may be switched off. A peer of release 0.1.0 doesn't tell."""
     failure: str | UnsetType = UNSET
     """The job's error if it has already failed, or ""."""
     state: str | UnsetType = UNSET
@@ -148,7 +148,7 @@ class File(Struct, kw_only=True):
     whole: Count = 0
 
     def __post_init__(self) -> None:
-        # Release 19180a6 stores each file in a blob of its own, and may not say where.
+        # The early 0.1.0 stores each file in a blob of its own, and may not say where.
         self.whole = self.whole or self.size
 
 

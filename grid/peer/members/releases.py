@@ -9,7 +9,7 @@
 - A connection to a machine with another protocol version fails, and the failure includes that
   version's number.
 
-One old release needs special treatment. Release 19180a6 (named by its commit) uses protocol 1, so
+One old release needs special treatment. The early 0.1.0 (named by its commit) uses protocol 1, so
 we can't connect to it, but it still exchanges DHT messages with us. Its rows of `grid status` have
 eight fields, and it shows a machine as "silent" if the machine's row has any other number of
 fields. This peer therefore answers that release with a row of eight fields. The row's state field
@@ -62,7 +62,7 @@ connection, and could otherwise flood the log.
 
 
 def read_any_info(info: bytes, peer: bytes = b"") -> Machine:
-    """Decode a machine's row of `grid status`, in our format or in that of release 19180a6.
+    """Decode a machine's row of `grid status`, in our format or in that of the early 0.1.0.
 
     Raises CodecError if it has neither format.
     """
@@ -105,7 +105,7 @@ class Releases:
     """The time at which an incompatible connection from each address was last logged."""
 
     def declare(self, wiring: Wiring) -> None:
-        """Register the callbacks for failed handshakes, and for answering release 19180a6."""
+        """Register the callbacks for failed handshakes, and for answering the early 0.1.0."""
         self.mesh.on_incompatible = self._dial_failed
         self.mesh.on_incompatible_caller = self._call_failed
         self.node.info_for = self._info_for
@@ -187,7 +187,7 @@ class Releases:
             self.presence.tell(_cannot_talk(f"a machine at {host}", protocol))
 
     def _info_for(self, peer: PeerId) -> bytes | None:
-        """Return this machine's row in the old format if `peer` runs release 19180a6, else None."""
+        """Return this machine's row in the old format if `peer` runs the early 0.1.0, else None."""
         if self.mesh.incompatible().get(peer) != FIRST_PROTOCOL:
             return None
         own = read_info(self.profile.info())

@@ -1,4 +1,4 @@
-"""The migration step that converts the data of release 19180a6 (format 1) to format 2.
+"""The migration step that converts the data of the early 0.1.0 (format 1) to format 2.
 
 Releases are named by their commits. Much of a peer's home (data folder) is the same in both
 formats. That includes the peer's identity, membership and contacts, its blobs, and the output of
@@ -37,7 +37,7 @@ from grid.storage import trees
 from grid.storage.blobs.disk import Disk, RealDisk
 
 FAILED_MARK: Final = "failed"
-"""The file that release 871222d left in the folder of a job that it could not read."""
+"""The file that release 0.1.0 left in the folder of a job that it could not read."""
 ALONE_MARK: Final = "alone"
 """The file that marks a `grid.connect()` job. Such a job's script ran in the user's own process, so
 the peer can't restart the job.

@@ -67,7 +67,7 @@ truncated BLAKE3 hash of the rest of the file.
 class _OldReplica(msgspec.Struct, array_like=True, frozen=True):
     """The content of the file `replica` in an old journal.
 
-    An earlier release (commit 871222d) deleted the file `log` of old journals, but left the file
+    An earlier release (0.1.0) deleted the file `log` of old journals, but left the file
     `replica`.
     """
 

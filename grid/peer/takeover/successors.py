@@ -9,7 +9,7 @@ A *voter* is a voting member of the job's Raft group. Only a voter can become th
 voters are asked first. If none of them can run the job, the other connected peers (the *outsiders*)
 are asked too. An outsider that is ready is then recruited as a voter.
 
-A peer of release 871222d lacks the feature `PREPARE`, so it can't be asked about a job of its own
+A peer of release 0.1.0 lacks the feature `PREPARE`, so it can't be asked about a job of its own
 release. It counts as ready if it has run tasks of the job, and as *untested* otherwise.
 """
 

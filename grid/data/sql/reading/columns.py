@@ -259,7 +259,7 @@ class Evidence:
             return Reading(pa.string())
         if self.is_text and any(map(pa.types.is_nested, self.kinds.values())):
             return Reading(pa.string())
-        # Release 871222d left JSON's times as text if they had fractions of a second.
+        # Release 0.1.0 left JSON's times as text if they had fractions of a second.
         has_fraction = not self.has_unquoted and self.example and "." in self.example.text
         if rules.is_used_as_text and has_fraction and self.best == PLAIN:
             return Reading(pa.string())

@@ -18,7 +18,7 @@ from grid.data.sql.readers import Chunk, Note, opened
 from grid.data.sql.reading import columns, csv_layout, csv_text
 from grid.data.sql.reading.csv_layout import Layout
 from grid.data.sql.reading.csv_text import Tell, shown
-from grid.data.sql.reading.options import OF_871222D, Options, literal
+from grid.data.sql.reading.options import OPTIONS_0_1_0, Options, literal
 from grid.data.sql.reading.schemas import folded
 
 WARNINGS = {
@@ -53,7 +53,7 @@ def layout_of(chunk: Chunk) -> tuple[Layout, bool]:
 
 def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     """Yield the rows of `chunk` as tables of text, followed by notes."""
-    options = OF_871222D if chunk.options is None else chunk.options
+    options = OPTIONS_0_1_0 if chunk.options is None else chunk.options
     verbatim, told = options.get("verbatim", False), dict[str, bytes]()
     tell: Tell = told.setdefault  # type: ignore[assignment]
     encoding = options.get("encoding") or csv_text.encoding_of(data.peek(200))

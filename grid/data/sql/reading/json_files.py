@@ -60,7 +60,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     have been cut within a row, and because only the whole file tells the number of a line.
     """
     if chunk.options is None:
-        yield from _blocks_of_871222d(chunk, data, schema)
+        yield from _blocks_as_in_0_1_0(chunk, data, schema)
         return
     told: dict[str, Any] = {}
     encoding = chunk.options.get("encoding") or csv_text.encoding_of(data.peek(200)[:200])
@@ -254,7 +254,7 @@ def _with_times(values: Any, kind: Any, notation: notations.Calendar) -> Any:
     return notations.parsed(values, [notation], kind).get(notation, values)
 
 
-def _blocks_of_871222d(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
+def _blocks_as_in_0_1_0(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     """Read a chunk exactly as that release does, since its peers read the table's other chunks."""
     import pyarrow.json
 

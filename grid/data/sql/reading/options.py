@@ -24,14 +24,14 @@ ALIASES = {
     "date_format": "dateformat",
     "timestamp_format": "timestampformat",
 }
-OF_871222D: dict[str, Any] = {
+OPTIONS_0_1_0: dict[str, Any] = {
     "header": True,
     "skip": 0,
     "encoding": "utf-8",
     "quote": '"',
     "verbatim": True,
 }
-"""The options that give the reading of release 871222d. `verbatim`, which users can't give, turns
+"""The options that give the reading of release 0.1.0. `verbatim`, which users can't give, turns
 off all repairs and all notations but the plain one.
 """
 RANGE = re.compile(r"([A-Z]{1,3})?([1-9][0-9]*)?(?::([A-Z]{1,3})?([1-9][0-9]*)?)?")

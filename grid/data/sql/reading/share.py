@@ -17,7 +17,7 @@ from grid.data.sql.files import drift
 from grid.data.sql.readers import Chunk, Note
 from grid.data.sql.reading import blocks, columns, schemas
 from grid.data.sql.reading.columns import Evidence, Readings, TableEvidence
-from grid.data.sql.reading.options import OF_871222D
+from grid.data.sql.reading.options import OPTIONS_0_1_0
 
 DICTIONARY_BYTES_MAX = 128 << 10
 """The size at which Parquet's writer gives up a column's dictionary. With its default of 1 MiB, it
@@ -111,8 +111,8 @@ class _Reader:
         first = chunks[0]
         self.file = first.file.name
         self._chunks, self._given, self._is_final = chunks, given, decided is not None
-        options = OF_871222D if first.options is None else first.options
-        # Release 871222d keeps the keys `id` and `ID` of JSON apart.
+        options = OPTIONS_0_1_0 if first.options is None else first.options
+        # Release 0.1.0 keeps the keys `id` and `ID` of JSON apart.
         self._matches_names = first.options is not None or first.kind != "json"
         self._rules = functools.cache(functools.partial(columns.rules_of, options=options))
 

@@ -7,7 +7,7 @@ databases to the `Database` protocol.
 A table is read with a single statement, so its rows form a consistent snapshot. The rows are
 streamed in batches and need not fit into memory.
 
-Scripts on peers of release 871222d submit these tasks too, and unpickle their results. `Column`,
+Scripts on peers of release 0.1.0 submit these tasks too, and unpickle their results. `Column`,
 `Statement` and `Described` therefore can't gain fields.
 """
 
