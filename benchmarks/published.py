@@ -25,6 +25,8 @@ COMMANDS = {
     "--engines grid pool loky ray dask --rounds 1",
     "counts": "benchmarks counts",
     "start": "benchmarks start",
+    "top-keys": "benchmarks top-keys",
+    "open-page": "benchmarks open-page --rounds 1",
     "sql": "benchmarks data memory",
     "tpch": "benchmarks data tpch --engines duckdb datafusion grid stages",
     "terasort": "benchmarks data terasort --gb 1 --engines grid sort",

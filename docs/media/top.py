@@ -41,7 +41,7 @@ def fit(fold):
 print(sum(grid.map(fit, range(5))))
 """
 TRAIN = "import grid; grid.submit(print).result()"
-WATCH_S = 130
+WATCH_S = 120
 NAMES = "background", "default", "red", "green", "brown", "blue", "cyan", "brightblack"
 PALETTES = {
     "dark": ("#1c1d22", "#d8d8d8", "#ff6b6b", "#7ee07e", "#e0c46c", "#6ca0ff", "#5ed3e6", "#666"),
@@ -93,7 +93,7 @@ def main() -> None:
         for sample in "liver", "lung", "skin", "bone":
             script = desk.script("import time; time.sleep(600)", "align.py")
             desk("submit", "-d", "--tag", "ssd", script, f"{sample}.fastq")
-        with Window([*PROGRAM, "top"], desk.environment(), (116, 30)) as view:
+        with Window([*PROGRAM, "top"], desk.environment(), (120, 30)) as view:
             attic.kill()
             watch(view, WATCH_S)
             save(browser, view, "dark", Path(__file__).with_name("top.png"))
