@@ -160,7 +160,7 @@ def test_commands_are_found_in_shell_syntax():
     assert list(grid_commands(session)) == [["invite"]]
 
 
-@pytest.mark.parametrize("line", ["sumbit a.py", "jobs --all", "show a b", "join --slots", "--no"])
+@pytest.mark.parametrize("line", ["sumbit a.py", "jobs --nope", "show a b", "join --slots", "--no"])
 def test_wrong_commands_are_noticed(line):
     assert mistake(line.split())
 
