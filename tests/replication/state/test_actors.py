@@ -44,10 +44,13 @@ def test_snapshot_replaces_the_calls_but_callers_keep_their_answers() -> None:
 
 
 def test_checkpoint_keeps_only_the_answers_of_callers_that_may_run_again() -> None:
-    keeps = state_after(events.Checkpointed(0, ((3, 4),), (0, 0), b"", (), (1, 1)))
+    keeps = state_after(
+        events.Checkpointed(loop=0, stages=((3, 4),), lengths=(0, 0), state=b"", calls=(1, 1))
+    )
     assert answers(keeps) == answers(state_after())
     drops = state_after(
-        events.ActorSaved(b"a", 3, Parcel(b"")), events.Checkpointed(0, (), (0, 0), b"", (), (0, 1))
+        events.ActorSaved(b"a", 3, Parcel(b"")),
+        events.Checkpointed(loop=0, stages=(), lengths=(0, 0), state=b"", calls=(0, 1)),
     )
     assert answers(drops) == {b"": []}
     assert drops.actors.size < 200
@@ -88,7 +91,7 @@ def test_trimmed_tasks_are_known_until_a_checkpoint_drops_their_stage() -> None:
     assert [table.was_trimmed(task.identity) for task in tasks] == [True, False, True]
     assert [task.identity in table.callers for task in tasks] == [False, True, False]
     assert not state_after(
-        *more, events.Checkpointed(0, (), (0, 0), b"", (), (0, 0))
+        *more, events.Checkpointed(loop=0, stages=(), lengths=(0, 0), state=b"", calls=(0, 0))
     ).actors.trimmed
 
 
@@ -112,7 +115,7 @@ def test_checkpoint_keeps_only_the_volumes_that_a_rerun_or_a_rebuild_may_read() 
             archived(b"m", finished=(b"method",)),
             archived(b"l", lists=((b"a", 2),)),
             *more,
-            events.Checkpointed(0, stages, (0, 0), b"", (), calls),
+            events.Checkpointed(loop=0, stages=stages, lengths=(0, 0), state=b"", calls=calls),
         )
         return bytes(blob[0] for blob in state.actors.volumes)
 
