@@ -29,7 +29,7 @@ MERGED_BYTES_MAX: Final = 16 << 20
 """Volumes are merged only if they take at most this much together."""
 OPEN_FAILURES_MAX: Final = 1_000
 """A history that lacks its majority leaves this many of the latest failures unsealed."""
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 """The interval at which the leader looks whether a volume is due."""
 
 
@@ -61,23 +61,26 @@ class Sealer(Extension):
         return self._recorder.appended + self._ledger.opened.count
 
     async def _watch(self) -> None:
+        """Compact the history whenever the state has grown enough, until the leadership ends."""
         recorder, state = self._recorder, self._replica.job_state
-        retirements, since, inline_bytes = -1, 0, 0
+        retirements = -1  # `recorder.retirements` changes with each checkpoint.
+        last_progress = last_inline_bytes = 0  # These are the values at the latest compaction.
         with contextlib.suppress(NotLeadingError):
             while True:
-                await next_tick(LOOK_S)
+                await next_tick(POLL_S)
                 if recorder.retirements != retirements:
                     # What a checkpoint or an earlier leader has left in the state counts as new.
-                    retirements, inline_bytes = recorder.retirements, 0
+                    retirements, last_inline_bytes = recorder.retirements, 0
                     await recorder.flushed()
-                    since = self._progress - sum(stage.rows for stage in state.stages.values())
-                events = self._progress - since
+                    rows = sum(stage.rows for stage in state.stages.values())
+                    last_progress = self._progress - rows
+                events = self._progress - last_progress
                 is_due = (
                     events >= SEAL_EVENTS
-                    or state.inline_bytes - inline_bytes >= INLINE_JOB_BYTES // 2
+                    or state.inline_bytes - last_inline_bytes >= INLINE_JOB_BYTES // 2
                 )
                 if is_due:
-                    since = self._progress
+                    last_progress = self._progress
                     try:
                         while await self._seal():
                             pass
@@ -85,7 +88,7 @@ class Sealer(Extension):
                         self._run.disk_failed(OSError(errno.ENOSPC, in_one_line(error)))
                     except OSError as error:
                         self._run.disk_failed(error)
-                    inline_bytes = min(state.inline_bytes, INLINE_JOB_BYTES)
+                    last_inline_bytes = min(state.inline_bytes, INLINE_JOB_BYTES)
 
     async def _seal(self) -> bool:
         """Write one volume. Return True if more finished work may be waiting."""

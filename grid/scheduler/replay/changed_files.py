@@ -76,12 +76,16 @@ class ChangedFiles:
 
         A worker has done the same, but could not search for a file that is new in this run.
         """
-        checked, offset = self._stages.get(stage), 0
-        for count, size in table if checked and checked.files else ():
-            assert checked is not None
+        checked = self._stages.get(stage)
+        if checked is None or not checked.files:
+            return
+        offset = 0
+        for count, size in table:
             start = payloads.read_part(page, offset, min(size, file_use.SEARCHED_BYTES_MAX))
             text = file_use.pickles_of(start)
-            if names := ["/"] if text is None else file_use.named_in(checked.files, text):
+            # Arguments that can't be searched may name any file.
+            names = ["/"] if text is None else file_use.named_in(checked.files, text)
+            if names:
                 checked.named.append((lo, lo + count, names))
             lo, offset = lo + count, offset + size
 
@@ -95,6 +99,7 @@ class ChangedFiles:
         marks = {*seal.marks, *map(file_use.mark, named)}
         if Seal.of(b"", marks, checked.files).digest == seal.digest:
             return ""
+        # The result is invalid. The samples, which are shortened hashes, tell which file to blame.
         used = file_use.used(checked.files, marks)[: file_use.SAMPLES_MAX]
         return _described([each for each in used if each[1] & 0xFFFFFFFF not in seal.samples])
 

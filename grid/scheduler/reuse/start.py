@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -18,6 +19,14 @@ from grid.scheduler.reuse.reuser import Reuser
 if TYPE_CHECKING:
     from grid.scheduler.tasks.dispatcher import Dispatcher
     from grid.worker.workspace import Workspace
+
+
+def _earlier_cuts(book: Book) -> Iterator[segment_hints.StageCuts]:
+    """Yield the number of tasks in each segment, for each `map` of the earlier job."""
+    for stage in book.earlier.stages:
+        if stage.arguments and not stage.submitted:
+            counts = tuple(segment.count for segment in stage.arguments)
+            yield segment_hints.StageCuts(stage.name, stage.ordered, counts)
 
 
 @dataclass
@@ -41,24 +50,16 @@ class Reuse(Extension):
         if run.spec.reuse is None:
             return
         path = await place.data.path(run.spec.reuse.id, run.spec.reuse.size)
-        known = await trio.to_thread.run_sync(lambda: codec.decode(path.read_bytes(), Book))
-        self._is_first_start = bool(run.spec.after) and not known.earlier.stages
-        scheduler.recorder.note(NAMESPACE, known.earlier.namespace.encode())
-        scheduler.recorder.note(REUSED, bytes.fromhex(known.job))
-        scheduler.reuser = Reuser(known, scheduler, run.copies, place.data.counts, self.nursery)
+        book = await trio.to_thread.run_sync(lambda: codec.decode(path.read_bytes(), Book))
+        self._is_first_start = bool(run.spec.after) and not book.earlier.stages
+        scheduler.recorder.note(NAMESPACE, book.earlier.namespace.encode())
+        scheduler.recorder.note(REUSED, bytes.fromhex(book.job))
+        scheduler.reuser = Reuser(book, scheduler, run.copies, place.data.counts, self.nursery)
         place.setup = replace(place.setup, reuse=str(await place.data.lend(path)))
         if not place.setup.replay:
             # Large arguments are known only by their segment's hash, so maps must be cut as before.
             hints = place.spool.path("cuts")
-            segment_hints.write(
-                hints,
-                (
-                    segment_hints.StageCuts(stage.name, stage.ordered, counts)
-                    for stage in known.earlier.stages
-                    if not stage.submitted
-                    and (counts := tuple(one.count for one in stage.arguments))
-                ),
-            )
+            segment_hints.write(hints, _earlier_cuts(book))
             place.setup = replace(place.setup, replay=hints)
 
     def conclude(self) -> str:

@@ -105,81 +105,101 @@ def count_owners(votes: Iterable[Vote]) -> int:
     return len({vote.owner for vote in votes})
 
 
+class _Tally:
+    """The probes of one task, counted for and against the best result."""
+
+    def __init__(self, votes: Sequence[Vote], probes: list[Vote], has_tie_breaker: bool) -> None:
+        """If there is a tie-breaker, its probe must come first in `probes`."""
+        self.steady = [probe for probe in probes if _is_steady(probe, votes)]
+        """The probes that count, because their peers have not contradicted themselves."""
+        self.best = probes[0] if has_tie_breaker else max(probes, key=self._owners_for)
+        """The only probe whose result may be chosen."""
+        self.support = self._owners_for(self.best)
+        """The number of owners that agree on the best result."""
+        rivals = (probe for probe in probes if probe.hash != self.best.hash)
+        self.opposition = max(map(self._owners_for, rivals), default=0)
+        """The largest number of owners that agree on another result."""
+
+    def agreeing(self, vote: Vote) -> list[Vote]:
+        """Return the steady probes that have the same result as `vote`."""
+        return [probe for probe in self.steady if probe.hash == vote.hash]
+
+    def _owners_for(self, vote: Vote) -> int:
+        return count_owners(self.agreeing(vote))
+
+    def cause(self, vote: Vote, explain: Callable[[Vote, Vote], str]) -> str:
+        """Return an innocent explanation of why `vote` differs from the best result, or ""."""
+        best = self.best
+        if best.failed or vote.failed:
+            return FAILS
+        for flag, text in READS.items():
+            if any(probe.reads & flag for probe in (best, *self.agreeing(best))):
+                return text
+        why = explain(best, vote)
+        if why not in DOUBTS:
+            return why
+        if best not in self.steady:
+            return UNSTEADY
+        return SETTINGS if best.local else why
+
+
+def _is_steady(probe: Vote, votes: Sequence[Vote]) -> bool:
+    """Return True if the probe's peer has never returned a different result for this task."""
+    return all(vote.hash == probe.hash or vote.failed for vote in votes if vote.peer == probe.peer)
+
+
 def rule(
     votes: Sequence[Vote],
     quorum: int,
-    referee: PeerId | None,
+    tie_breaker: PeerId | None,
     final: bool,
     explain: Callable[[Vote, Vote], str],
 ) -> Ruling | None:
     """Return the ruling on a disputed task, or None if another run is needed.
 
-    `votes` lists the most trusted peers first. `referee` is the leader if it can run the task, and
-    None otherwise. `final` is True if there is no other peer to ask. `explain` returns an innocent
-    explanation for the difference between two results, or "".
+    `votes` lists the most trusted peers first. `tie_breaker` is the leader if it can run the task,
+    and None otherwise. `final` is True if there is no other peer to ask. `explain` returns an
+    innocent explanation for the difference between two results, or "".
     """
-    probes = sorted((vote for vote in votes if vote.probed), key=lambda vote: vote.peer != referee)
-    if not probes or referee not in (None, probes[0].peer):
+    has_tie_breaker = tie_breaker is not None
+    probes = [vote for vote in votes if vote.probed]
+    probes.sort(key=lambda vote: vote.peer != tie_breaker)
+
+    # 1. Wait until the tie-breaker, if any, and a quorum of owners have probed the task.
+    if not probes or (has_tie_breaker and probes[0].peer != tie_breaker):
         return None
-    # A probe is steady if its peer has never returned a different result for this task.
-    steady = [
-        vote
-        for vote in probes
-        if all(each.hash == vote.hash or each.failed for each in votes if each.peer == vote.peer)
-    ]
-
-    def side(vote: Vote) -> list[Vote]:
-        """Return the steady probes that agree with `vote`."""
-        return [each for each in steady if each.hash == vote.hash]
-
-    best = probes[0] if referee else max(probes, key=lambda vote: count_owners(side(vote)))
-    witnesses = side(best)
-    support = count_owners(witnesses)
-    against = max(
-        (count_owners(side(vote)) for vote in probes if vote.hash != best.hash), default=0
-    )
-
-    def cause(vote: Vote) -> str:
-        """Return an innocent explanation for the difference between `vote` and the best result, or
-        "".
-        """
-        if best.failed or vote.failed:
-            return FAILS
-        seen = (
-            text
-            for flag, text in READS.items()
-            if any(each.reads & flag for each in (best, *witnesses))
-        )
-        why = next(seen, "") or explain(best, vote)
-        if why in DOUBTS and best not in steady:
-            return UNSTEADY
-        return SETTINGS if why in DOUBTS and best.local else why
-
-    if count_owners(probes) < quorum and not (final and referee):
+    must_break_tie = has_tie_breaker and final
+    if count_owners(probes) < quorum and not must_break_tie:
         return None
-    dissent = [(vote, cause(vote)) for vote in votes if vote.hash != best.hash]
-    if (
-        support >= quorum
-        and best in steady
-        and (referee or support - against >= (1 if final else quorum))
-    ):
-        repeated = any(vote.hash == best.hash and not vote.probed for vote in votes)
-        return Ruling(Basis.AGREED, witnesses, dissent, repeated)
-    # More owners than the quorum have probed the task, and no two of them agree. The task is
-    # therefore taken to be nondeterministic.
-    if count_owners(probes) > quorum and max(support, against) <= 1:
-        return Ruling(
-            Basis.VARIES,
-            [best],
-            [(vote, UNSTEADY if why in DOUBTS else why) for vote, why in dissent],
-        )
-    if referee and (final or all(why not in DOUBTS for _, why in dissent)):
-        contradicted = against >= quorum and not all(why for _, why in dissent)
-        return Ruling(Basis.CONTRADICTED if contradicted else Basis.VARIES, [best], dissent)
-    # Without a referee, `best` may come from a liar. To get its result accepted, the liar could
-    # claim that the task varies. One peer's claim is therefore not enough.
-    varying = (vote for vote in probes if vote.reads or vote not in steady)
-    close = (explain(vote, best) not in DOUBTS for vote, _ in dissent)
-    if final and (best.failed or count_owners(varying) >= quorum or all(close)):
+    tally = _Tally(votes, probes, has_tie_breaker)
+    best = tally.best
+    dissent = [(vote, tally.cause(vote, explain)) for vote in votes if vote.hash != best.hash]
+
+    # 2. Accept a result on which a quorum agrees. Without a tie-breaker, colluding peers could form
+    # that quorum, so the result needs a wide margin for as long as more peers can be asked.
+    has_quorum = tally.support >= quorum and best in tally.steady
+    required_margin = 1 if final else quorum
+    has_margin = tally.support - tally.opposition >= required_margin
+    if has_quorum and (has_tie_breaker or has_margin):
+        ordinary_run_agrees = any(vote.hash == best.hash and not vote.probed for vote in votes)
+        return Ruling(Basis.AGREED, tally.agreeing(best), dissent, proven=ordinary_run_agrees)
+
+    # 3. The task is nondeterministic if more owners than a quorum have probed it, and no two agree.
+    if count_owners(probes) > quorum and max(tally.support, tally.opposition) <= 1:
+        dissent = [(vote, UNSTEADY if why in DOUBTS else why) for vote, why in dissent]
+        return Ruling(Basis.VARIES, [best], dissent)
+
+    # 4. Use the tie-breaker's result unverified, unless a quorum contradicts it for no known cause.
+    all_are_innocent = all(why not in DOUBTS for _, why in dissent)
+    if must_break_tie or (has_tie_breaker and all_are_innocent):
+        is_contradicted = tally.opposition >= quorum and any(not why for _, why in dissent)
+        return Ruling(Basis.CONTRADICTED if is_contradicted else Basis.VARIES, [best], dissent)
+
+    # 5. As a last resort, use the best result unverified. It may come from a liar, who could claim
+    # that the task varies, so that claim counts only if a quorum makes it.
+    varying = (probe for probe in probes if probe.reads or probe not in tally.steady)
+    quorum_saw_variation = count_owners(varying) >= quorum
+    differs_innocently = (explain(vote, best) not in DOUBTS for vote, _ in dissent)
+    if final and (best.failed or quorum_saw_variation or all(differs_innocently)):
         return Ruling(Basis.VARIES, [best], dissent)
     return None
