@@ -228,7 +228,7 @@ class BranchChoice:
                 answer.final if announced[3] else answer.led and answer.incarnation != 0
             )
             if announced[3] and not alive:
-                alive = bool(await self.client.keepers(replica, SURVEY_TIMEOUT_S))
+                alive = bool(await self.client.holders(replica, SURVEY_TIMEOUT_S))
             if alive and self.beats(announced, replica):
                 replica.stop(StopReason.SUPERSEDED)
         finally:

@@ -51,7 +51,7 @@ ENLIST_FIRST_S: Final = 3.0
 """The additional time that a new group waits if no candidate has joined within `ENLIST_S`."""
 ENLIST_LATE_S: Final = 5.0
 """The time that a peer is given to answer a request to join a running group."""
-KEEPERS_ASKED_MAX: Final = 64
+HOLDERS_ASKED_MAX: Final = 64
 """The number of connected peers that are asked for the outcome of a job whose leader is gone."""
 CONNECT_S: Final = 1.0
 """The interval between checks that all members of a group are connected."""
@@ -200,13 +200,13 @@ class ReplicaClient:
                 nursery.start_soon(ask, node)
         return answers
 
-    async def keepers(self, replica: Replica, timeout_s: float) -> list[PeerId]:
+    async def holders(self, replica: Replica, timeout_s: float) -> list[PeerId]:
         """Return the connected peers that have the outcome of a replica's job, or have removed it.
 
         An ended job moves on when its machines leave, so any peer may be among them.
         """
         survey = Survey(replica.job, *replica.position)
-        connected = list(self._links.connected())[:KEEPERS_ASKED_MAX]
+        connected = list(self._links.connected())[:HOLDERS_ASKED_MAX]
         answers = await self.survey_all({NodeId(peer, 0): survey for peer in connected}, timeout_s)
         return [PeerId(node.peer) for node, answer in answers.items() if answer.final]
 

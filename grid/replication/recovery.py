@@ -217,7 +217,7 @@ class QuorumRecovery:
     async def _fetch_announced_outcome(self) -> bool:
         """Fetch the outcome if the job was announced as ended, and return whether that succeeded.
 
-        The request goes to the peer that sent the announcement, and then to any other keeper.
+        The request goes to the peer that sent the announcement, and then to any other holder.
         Asking only the members in this replica's log would not do, because they may all be gone.
         """
         replica, known = self._replica, self._knowledge.standing(self._replica.job)
@@ -225,8 +225,8 @@ class QuorumRecovery:
             return False
         if await self._knowledge.learn_outcome(replica, [known[1]]):
             return True
-        keepers = await self._client.keepers(replica, SURVEY_TIMEOUT_S)
-        return await self._knowledge.learn_outcome(replica, keepers)
+        holders = await self._client.holders(replica, SURVEY_TIMEOUT_S)
+        return await self._knowledge.learn_outcome(replica, holders)
 
     async def _survey(self) -> None:
         """Ask the other members about their logs, and act on the answers."""
@@ -242,8 +242,8 @@ class QuorumRecovery:
         if any(answer.overtaken for answer in answers.values()):
             replica.stop(StopReason.SUPERSEDED)
             return
-        keepers = [PeerId(node.peer) for node, answer in answers.items() if answer.final]
-        if keepers and await self._knowledge.learn_outcome(replica, keepers):
+        holders = [PeerId(node.peer) for node, answer in answers.items() if answer.final]
+        if holders and await self._knowledge.learn_outcome(replica, holders):
             replica.stop(StopReason.FINAL)
             return
         # A job that needs a leader only in order to be cancelled waits for nobody.

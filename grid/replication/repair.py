@@ -132,19 +132,19 @@ class GroupRepair:
             if self._replica.job_state.outcome is not None:
                 self._dissolve()
             elif self._replica.leads() and membership.is_settled(self._replica.raft):
-                await self._change_members(now_s, needs_floor=features.FLOOR in needs)
+                await self._change_members(now_s, needs_minimum_version=features.FLOOR in needs)
             elif not self._replica.leads():
                 self._being_removed = None
 
-    async def _change_members(self, now_s: float, *, needs_floor: bool) -> None:
+    async def _change_members(self, now_s: float, *, needs_minimum_version: bool) -> None:
         """Make the next change of members that is due. The previous change must be committed.
 
         Repairs pause while the machine on which the user has detached is away (see `absence.py`).
         """
         is_away = self._detached.is_away(now_s, self._client.ages, self._ranked_candidates)
-        if needs_floor and not self._replica.has_floor:
+        if needs_minimum_version and not self._replica.has_floor:
             # The script can't wait for the detached machine, which may stay off for days.
-            await self._raise_floor()
+            await self._enforce_minimum_version()
         elif not is_away:
             await self._repair_members()
 
@@ -179,7 +179,7 @@ class GroupRepair:
             if node == self._replica.node or raft.progress[node].match >= raft.log.config_index
         ]
 
-    async def _raise_floor(self) -> None:
+    async def _enforce_minimum_version(self) -> None:
         """Remove one member that may be below the floor, or else write the floor to the log.
 
         Lost members are removed first. If a reachable member were removed first, the smaller group
@@ -197,15 +197,15 @@ class GroupRepair:
         self._being_removed = None
         others = [node for node in config.members if node != replica.node]
         features_of = {node: self._client.features_of(PeerId(node.peer)) for node in others}
-        below_floor = [node for node in others if features.FLOOR not in (features_of[node] or ())]
-        if not below_floor:
+        too_old = [node for node in others if features.FLOOR not in (features_of[node] or ())]
+        if not too_old:
             with suppress(NotLeadingError):
                 await replica.committed(replica.propose([Needed((features.FLOOR,))]))
         elif lost := [node for node in others if self._is_lost(node)]:
             replica.change(membership.without(config, lost[0]))
         elif None not in features_of.values():
-            self._being_removed = below_floor[0]
-            replica.change(membership.without(config, below_floor[0]))
+            self._being_removed = too_old[0]
+            replica.change(membership.without(config, too_old[0]))
 
     # ---- members ----
 

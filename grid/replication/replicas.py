@@ -93,11 +93,11 @@ DORMANT_MAX: Final = 10_000
 """The maximum number of groups that are dormant on a peer when it puts another to sleep."""
 LOAD_RETRY_S: Final = 5.0
 """The delay before another attempt to load a replica, for example after the disk was full."""
-KEPT_FATES: Final = frozenset({StopReason.NONE, StopReason.DORMANT, StopReason.FAILED})
+KEPT_STOP_REASONS: Final = frozenset({StopReason.NONE, StopReason.DORMANT, StopReason.FAILED})
 """The reasons to stop after which a replica's files are kept."""
-UNREPORTED_FATES: Final = frozenset({StopReason.NONE, StopReason.ABANDONED})
+UNREPORTED_STOP_REASONS: Final = frozenset({StopReason.NONE, StopReason.ABANDONED})
 """The reasons to stop for which `Hooks.gone` is not called."""
-YIELDING_FATES: Final = frozenset(
+YIELDING_STOP_REASONS: Final = frozenset(
     {StopReason.SUPERSEDED, StopReason.DISMISSED, StopReason.REPLACED}
 )
 """The values of `Replica.fate` after which the job may go on without this peer."""
@@ -358,13 +358,13 @@ class ReplicaManager:
         """Clean up after an ended replica. `Replica.fate` decides whether its files are kept."""
         place = self._place(replica.info)
         unreadable = replica.fate == StopReason.BROKEN and self._store.holds_data(place)
-        if replica.fate not in KEPT_FATES and not unreadable:
+        if replica.fate not in KEPT_STOP_REASONS and not unreadable:
             log.debug(
                 "job %s: this peer's replica was removed: %s", short_id(replica.job), replica.fate
             )
             has_successor = any(not (each.empty or each.fate) for each in self._of(replica.job))
             is_done = replica.empty or replica.job_state.outcome is not None
-            if replica.fate in YIELDING_FATES and not (is_done or has_successor):
+            if replica.fate in YIELDING_STOP_REASONS and not (is_done or has_successor):
                 self._former.add(replica)
             await self._forget(place)
         self._remove(replica)
@@ -377,7 +377,7 @@ class ReplicaManager:
             )
             dormant.save(place, record)
             self._note_dormant(record)
-        elif replica.fate not in UNREPORTED_FATES:
+        elif replica.fate not in UNREPORTED_STOP_REASONS:
             self._hooks.gone(replica)
         if replica.fate == StopReason.FAILED:
             aside.failed(self._store.folder / replica.job.hex())

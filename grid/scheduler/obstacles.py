@@ -2,9 +2,9 @@
 
 `waiting.py` says how many tasks wait and what they need. This module adds the reasons that lie with
 the machines: other jobs hold them, they rest, or none has what the tasks need. It works from the
-machines' own accounts (`grid.protocol.occupancy`), and does no I/O.
+machines' own reports (`grid.protocol.occupancy`), and does no I/O.
 
-**The rule.** A resource is called missing only if every running machine has given a whole account,
+**The rule.** A resource is called missing only if every running machine has sent a complete report,
 and none lists it. The offer of a machine that is silent, or that runs an earlier release, is
 unknown.
 """
@@ -40,7 +40,7 @@ class Machines:
     job: JobId
     spec: JobSpec
     accounts: Mapping[PeerId, Occupancy | None]
-    """Each machine's account, or None if it has not answered."""
+    """Each machine's occupancy, or None if it has not answered."""
     may_run: PeerPredicate
     """A function that returns True if a machine is reachable and accepts this job."""
     name: NameOf
@@ -99,17 +99,19 @@ class Machines:
     def _having(self, needs: Resources) -> list[PeerId]:
         return [
             peer
-            for peer, account in self.accounts.items()
-            if account and account.slots and account.offer.covers(needs)
-            # A memory of 0 means no limit, but in a partial account it means that none was told.
-            if account.is_whole or account.memory_bytes or not needs.memory_bytes
+            for peer, occupancy in self.accounts.items()
+            if occupancy and occupancy.slots and occupancy.offer.covers(needs)
+            # A memory of 0 means no limit, but in a partial report it means that none was told.
+            if occupancy.is_whole or occupancy.memory_bytes or not needs.memory_bytes
         ]
 
     def _is_unknown(self, peer: PeerId, needs: Resources) -> bool:
-        if (account := self.accounts[peer]) is None:
+        if (occupancy := self.accounts[peer]) is None:
             return True
-        # The releases that give no account don't count GPUs either.
-        return bool(account.slots) and not account.is_whole and needs.gpus <= len(account.gpus)
+        # The releases that report no occupancy don't count GPUs either.
+        return (
+            bool(occupancy.slots) and not occupancy.is_whole and needs.gpus <= len(occupancy.gpus)
+        )
 
     # ---- suitable machines are taken ----
 
@@ -118,11 +120,11 @@ class Machines:
         resting: dict[str, list[PeerId]] = {}
         working, untold = [], []
         for peer in dict.fromkeys(peers):
-            account = self.accounts[peer]
-            assert account is not None, f"peer {short_id(peer)} has given no account"
-            if account.rests_because:
-                resting.setdefault(account.rests_because, []).append(peer)
-            elif account.busy >= account.slots and not account.holders:
+            occupancy = self.accounts[peer]
+            assert occupancy is not None, f"peer {short_id(peer)} has not reported its occupancy"
+            if occupancy.rests_because:
+                resting.setdefault(occupancy.rests_because, []).append(peer)
+            elif occupancy.busy >= occupancy.slots and not occupancy.holders:
                 untold.append(peer)
             else:
                 working.append(peer)
@@ -145,8 +147,8 @@ class Machines:
         return [
             (peer, holder)
             for peer in peers
-            if (account := self.accounts[peer])
-            for holder in account.holders
+            if (occupancy := self.accounts[peer])
+            for holder in occupancy.holders
         ]
 
     def _held(self, jobs: _Holders) -> list[Reason]:

@@ -107,7 +107,7 @@ class _Entry:
     """The name of the log's note, or "" before the first checkpoint."""
     has_new_run: bool = False
     """True if a run has begun since the last checkpoint."""
-    twin: tuple[int, bytes] = (0, b"")
+    runner_up: tuple[int, bytes] = (0, b"")
     """The highest count that another machine has offered, and that machine."""
     copying: tuple[bytes, trio.CancelScope] | None = None
     """The blob that the writer has offered, and that is not in the log yet."""
@@ -243,8 +243,8 @@ class TaskCheckpoints(Extension):
             entry = self._entries[key] = _Entry(peer)
             self._is_used.set()
         elif entry.writer != peer and not self._holds(entry.writer, key):
-            entry.writer = entry.twin[1] if self._holds(entry.twin[1], key) else peer
-            entry.twin = 0, b""
+            entry.writer = entry.runner_up[1] if self._holds(entry.runner_up[1], key) else peer
+            entry.runner_up = 0, b""
             entry.stop_copying()
         return entry
 
@@ -265,7 +265,7 @@ class TaskCheckpoints(Extension):
             why = f"more than {TASKS_MAX:,} tasks have checkpoints at once"
             post(msgspec.structs.replace(refusal, warning="" if is_over else why))
         elif entry.writer != peer:
-            entry.twin = max(entry.twin, (offer.count, peer))
+            entry.runner_up = max(entry.runner_up, (offer.count, peer))
             post(refusal)
         elif entry.copying is not None:
             if entry.copying[0] != offer.blob:

@@ -168,13 +168,13 @@ class RangeTable:
             self.put(hi, tail.hi, tail.columns, tail.payload)
         return _trimmed(rows, lo, hi)
 
-    def copy_to(self, twin: RangeTable) -> None:
-        """Copy all rows into the empty table `twin`."""
-        twin._blocks = [
+    def copy_to(self, copied: RangeTable) -> None:
+        """Copy all rows into the empty table `copied`."""
+        copied._blocks = [
             _Block(block.lows[:], block.rest[:], block.payloads.copy()) for block in self._blocks
         ]
-        twin._starts = self._starts.copy()
-        twin.count, twin.weight = self.count, self.weight
+        copied._starts = self._starts.copy()
+        copied.count, copied.weight = self.count, self.weight
 
     def _split(self, at: int) -> None:
         block = self._blocks[at]

@@ -143,13 +143,13 @@ class _NamedTable(RangeTable):
 
     def copy(self, names: Names) -> Self:
         """Return a copy of this table whose rows refer to `names`."""
-        twin = type(self)(names)
+        copied = type(self)(names)
         if names is self.names:
-            self.copy_to(twin)
+            self.copy_to(copied)
         else:
             for row in self:
-                twin._take(self, row)
-        return twin
+                copied._take(self, row)
+        return copied
 
     def _take(self, source: Self, row: Row) -> None:
         """Add a row of a table that has other names."""
@@ -352,13 +352,16 @@ class StageRecord:
         The copy refers to `names` if they are given, and otherwise shares those of this record.
         """
         names = names or self.segments.names
-        twin = StageRecord(names, self.opened)
-        twin.total, twin.cancelled = self.total, self.cancelled
-        twin.cancelled_ranges, twin.declared = self.cancelled_ranges.copy(), self.declared.copy()
-        twin.failed, twin.failures = self.failed.copy(), self.failures.copy()
-        twin.segments, twin.results = self.segments.copy(names), self.results.copy(names)
-        twin.blobs = self.blobs.copy()
-        twin.lost = self.lost and self.lost.copy(names)
-        twin.left_segments = self.left_segments and self.left_segments.copy(names)
-        twin.left_results = self.left_results and self.left_results.copy(names)
-        return twin
+        copied = StageRecord(names, self.opened)
+        copied.total, copied.cancelled = self.total, self.cancelled
+        copied.cancelled_ranges, copied.declared = (
+            self.cancelled_ranges.copy(),
+            self.declared.copy(),
+        )
+        copied.failed, copied.failures = self.failed.copy(), self.failures.copy()
+        copied.segments, copied.results = self.segments.copy(names), self.results.copy(names)
+        copied.blobs = self.blobs.copy()
+        copied.lost = self.lost and self.lost.copy(names)
+        copied.left_segments = self.left_segments and self.left_segments.copy(names)
+        copied.left_results = self.left_results and self.left_results.copy(names)
+        return copied

@@ -204,7 +204,7 @@ class Helpers:
             running=self._count_running,
             is_installing=lambda: bool(self.installing),
         )
-        context = GateContext(scheduler, self._speculator, self._placement.asked, self._poke_peer)
+        context = GateContext(scheduler, self._speculator, self._placement.asked, self._wake_peer)
         scheduler.connect(hooks, policy.open_gate(context))
 
     @property
@@ -352,12 +352,12 @@ class Helpers:
             return
         queue = self.scheduler.runner.queue
         for peer in self._idle.unpark_oldest(max(1, queue.total)):
-            self._poke_peer(peer)
+            self._wake_peer(peer)
         if queue.placed:
             for peer in self._idle.unpark_if(self._placement.locality.wants):
-                self._poke_peer(peer)
+                self._wake_peer(peer)
 
-    def _poke_peer(self, peer: PeerId) -> None:
+    def _wake_peer(self, peer: PeerId) -> None:
         self._outgoing.post(peer, Poke(self.scheduler.job))
 
     def _check_epoch(self, epoch: int) -> None:
@@ -685,4 +685,4 @@ class Helpers:
             # Peers that were sent away may not find the last spare tasks among their neighbours.
             self._spare = self._referrals.spare(self._speculator.suspect) if self._sends_away else 0
             for peer in self._idle.recall(self._spare):
-                self._poke_peer(peer)
+                self._wake_peer(peer)

@@ -60,7 +60,7 @@ class Placement:
         self._runner = scheduler.runner
         self._speculator = speculator
         self._data = data
-        self._poke = poke
+        self._wake_peers = poke
         self._copies = copies
         self._holders = BoundedTable[bytes, list[PeerId]](BLOBS_WATCHED_MAX)
         self._lost = BoundedTable[PeerId, None](LOST_MAX)
@@ -229,4 +229,4 @@ class Placement:
             self.locality.retry_s = math.inf
             self._runner.slots.fill()
             if self._runner.queue:
-                self._poke()
+                self._wake_peers()

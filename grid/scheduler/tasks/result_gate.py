@@ -44,7 +44,7 @@ class GateContext(NamedTuple):
     """Maps each connected peer that can run the job to its latest request for tasks. The mapping is
     updated as peers come and go.
     """
-    poke: Callable[[PeerId], None]
+    wake_peer: Callable[[PeerId], None]
     """Tells a helper to ask for tasks again."""
 
 

@@ -53,7 +53,7 @@ class Assignment:
         self._scheduler = context.scheduler
         self._speculator = context.speculator
         self._validator = verifier.validator
-        self._poke = context.poke
+        self._wake_peer = context.wake_peer
         self._wait_s = max(wait_s, 2 * PATIENCE_S)
         self._idle: dict[PeerId, Steal] = {}
         """The helpers that asked for tasks and got none, each with its request."""
@@ -166,7 +166,7 @@ class Assignment:
         for peer, steal in list(self._idle.items()):
             if due[peer] or any(self._new(peer, steal)):
                 del self._idle[peer]
-                self._poke(peer)
+                self._wake_peer(peer)
 
     def sweep(self, now_s: float, installing: bool) -> str:
         """Return a sentence about the machines that the job lacks, or "" if it lacks none.

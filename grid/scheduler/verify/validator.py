@@ -340,7 +340,7 @@ class Validator:
         If there is no ruling yet, return None and choose the next peer to probe the task. If the
         leader can run the task, it acts as the referee and is asked first.
         """
-        referee = self._me if self._me in peers else None
+        tie_breaker = self._me if self._me in peers else None
         probes = {vote.peer: vote for vote in votes if vote.probed}
         owners = Counter(vote.owner for vote in probes.values())
         right = probes.get(self._me)
@@ -348,15 +348,17 @@ class Validator:
         # task is shown to be deterministic. A peer that disagreed is asked last.
         turn = {vote.peer: -1 if right is None or vote.hash == right.hash else 1 for vote in votes}
         enough = len(probes) > 2 * (self.mode.quorum + 1)
-        left = [peer for peer in peers if peer not in probes and (peer == referee or not enough)]
+        left = [
+            peer for peer in peers if peer not in probes and (peer == tie_breaker or not enough)
+        ]
         final = all(peer in ballot.asked for peer in left) and now.now_s >= self._complete_s
         votes.sort(key=lambda vote: -self.trust.streaks.get(vote.peer, 0))
-        ruling = rule(votes, self.mode.quorum, referee, final, self._explain)
+        ruling = rule(votes, self.mode.quorum, tie_breaker, final, self._explain)
         if ruling is None and left:
             ballot.checker = min(
                 left,
                 key=lambda peer: (
-                    peer != referee,
+                    peer != tie_breaker,
                     ballot.asked.count(peer),
                     owners[now.able[peer]],
                     turn.get(peer, 0),
