@@ -260,7 +260,7 @@ def wins(a: Standing, b: Standing) -> bool:
 
     The first rule that applies decides:
 
-    1. A lone failure loses to any other outcome, and to any history that has run on without it.
+    1. A minority failure loses to any other outcome, and to any history that has run on without it.
     2. A job that has ended wins over one that is running. Users may have seen the outcome, and
        continuing could only contradict it.
     3. Within one branch, the higher (epoch, version) wins, but an outcome is never replaced.
@@ -287,7 +287,7 @@ def wins(a: Standing, b: Standing) -> bool:
 
 
 def outlives(other: Standing, failed: Branch) -> bool:
-    """Return whether the announcement `other` wins over a lone failure on the branch `failed`."""
+    """Return whether announcement `other` wins over a minority failure on the branch `failed`."""
     name = other[0].name
     if name in failed.ancestors:
         return _parent_wins(other, failed)

@@ -9,7 +9,8 @@ message is handled once, and in the order of sending.
   one until its predecessors have come.
 - A message that went through a hub is kept until the other end acknowledges it. Whatever is sent
   directly is preceded by all such messages, so it never has to wait for a hub.
-- Letters are encrypted with a key that only the two ends have. A hub can't read or forge them.
+- Messages travel through a hub inside a `Letter`, which is encrypted with a key that only the two
+  ends have. A hub can't read or forge them.
 
 For example, messages 5 and 6 go to a hub, which dies. Message 7 is sent directly, behind second
 copies of 5 and 6. If the hub has passed 5 on before it died, the receiver drops the second copy.
@@ -112,4 +113,4 @@ class Detour:
         try:
             return codec.decode(self._cipher.decrypt(nonce, sealed, letter.to), Numbered)
         except (InvalidTag, ValueError):
-            raise RefusedError("a letter was not sealed with its sender's key") from None
+            raise RefusedError("a letter was not encrypted with its sender's key") from None

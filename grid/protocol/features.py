@@ -86,7 +86,7 @@ PYTHON_315: Final = "python-3.15"
 
 FLOOR: Final = KEEPING
 """Every job needs this feature, which stands for release 0.10.0. That release was the first to have
-it, and attaches no meaning to it among a job's needs. It would not announce a name of today's.
+it, and attaches no meaning to it among a job's needs. A new name would exclude that release.
 """
 
 # ---- features whose names among a job's needs also say what the job does ----

@@ -93,7 +93,7 @@ class InPlace(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Step(msgspec.Struct, array_like=True, frozen=True):
-    """An earlier job that must have ended before a job starts. See `grid.peer.steps`."""
+    """A dependency: a job that must end before this one starts. See `grid.peer.steps`."""
 
     job: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
     name: str
@@ -233,11 +233,13 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     reuses: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     """The id of the job that `reuse` describes."""
     stdin_path: str = ""
-    """The file of `--stdin` in a job with steps, which may write it. It is relative to `cwd`."""
+    """The file of `--stdin` in a job with dependencies, which may write it. It is relative to
+    `cwd`.
+    """
     placement: Placement | None = None
     """See `grid.peer.queue.placement`. A leader that ignores this starts the script itself."""
     arguments: str = ""
-    """The arguments as lists show them. The `argv` of a job of commands has only its programs."""
+    """The arguments as lists show them. The `argv` of a batch job has only its programs."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:
@@ -390,7 +392,7 @@ class Outcome(msgspec.Struct, array_like=True, frozen=True):
     code: str = ""
     """A stable code for `error` that programs can test."""
     alone_in: Branch | None = None
-    """The history in which the job failed, if that history lacked the majority. Such a *lone
+    """The history in which the job failed, if that history lacked the majority. Such a *minority
     failure* is withdrawn if the job proves to have gone on elsewhere.
     """
     removed: bytes = b""

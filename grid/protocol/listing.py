@@ -2,19 +2,19 @@
 
 A job's outcome (the record of how it ended) is a single entry of its replicated log, with room for
 about 10,000 file names. A longer list is cut into pages, and each page is stored as a blob.
-`Outcome.files` then holds entries called stand-ins instead of the files. There is one stand-in for
-each page, and one for each blob that holds the files' contents.
+`Outcome.files` then holds entries called placeholders instead of the files. There is one
+placeholder for each page, and one for each blob that holds the files' contents.
 
-Some peers predate this format. For their sake, stand-ins are ordinary `OutputFile` entries and not
-a new field. Such an old peer drops unknown fields when it stores an outcome, but it keeps every
+Some peers predate this format. For their sake, placeholders are ordinary `OutputFile` entries and
+not a new field. Such an old peer drops unknown fields when it stores an outcome, but it keeps every
 blob that `Outcome.files` names. Newer machines can therefore still fetch all files from that peer.
-The `grid` command of an older release cannot fetch the files, because it rejects a stand-in's name
-as an absolute path. Its error message includes that name, so the name is worded as advice to
+The `grid` command of an older release cannot fetch the files, because it rejects a placeholder's
+name as an absolute path. Its error message includes that name, so the name is worded as advice to
 upgrade.
 
-A stand-in has `size` 0. If its blob is a page, its `start` is the number of files on that page.
+A placeholder has `size` 0. If its blob is a page, its `start` is the number of files on that page.
 Otherwise `start` is 0. Pages are read by the command that fetches the files, and by peers that look
-for the files that they hold. If the stand-ins for all contents don't fit, some are left out.
+for the files that they hold. If the placeholders for all contents don't fit, some are left out.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _names: Final[msgpack.Decoder[list[str]]] = msgpack.Decoder(list[str])
 
 
 def count(files: Sequence[OutputFile]) -> int:
-    """Return the number of output files that these entries, including stand-ins, represent."""
+    """Return the number of output files that these entries, including placeholders, represent."""
     listed = sum(max(0, file.start) if file.name == STAND_IN else 1 for file in files)
     return min(listed, limits.OUTPUT_FILES_MAX)
 

@@ -302,7 +302,7 @@ class Nothing(Message, tag=12, frozen=True):
     hints: tuple[bytes, ...] = ()
     """The ids of other peers that may have tasks of the job."""
     parked: bool = False
-    """True if the sender promises to send a `Poke` when it has tasks again."""
+    """True if the sender promises to send a wake-up (`Poke`) when it has tasks again."""
     state: str = ""
     """The job's state as the sender knows it: "running", or "final" if the job has ended. It is ""
     if the sender doesn't report a state.
@@ -331,7 +331,7 @@ class GrantTaken(Message, tag=13, frozen=True):
 
 
 class Poke(Message, tag=14, frozen=True):
-    """Tells a peer whose `Steal` was answered with `Nothing` that the sender has tasks again."""
+    """Wakes a peer whose `Steal` was answered with `Nothing`: the sender has tasks again."""
 
     job: bytes
 
@@ -927,7 +927,7 @@ class Discard(Message, tag=75, frozen=True):
     blobs: tuple[bytes, ...]
 
 
-# ---- accounts, which need the feature `USAGE` ----
+# ---- usage reports, which need the feature `USAGE` ----
 
 
 class UsageWanted(Message, tag=110, frozen=True):
@@ -1089,7 +1089,7 @@ class Notices(Message, tag=164, frozen=True):
 
 
 class InheritedWanted(Message, tag=165, frozen=True):
-    """A helper asks the leader for the files of a job with steps. The reply is `Inherited`."""
+    """A helper asks the leader for the files of a dependent job. The reply is `Inherited`."""
 
     job: bytes
 

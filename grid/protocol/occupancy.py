@@ -1,6 +1,6 @@
-"""Defines a machine's account of the resources that it offers, and of the jobs that hold them.
+"""Defines a machine's report of the resources that it offers, and of the jobs that hold them.
 
-A machine sends its `Occupancy` on request. The account is only shown to users and added up for
+A machine sends its `Occupancy` on request. The report is only shown to users and added up for
 `grid.slots()`, and no task is placed by it. Every list and text in it has a limit.
 """
 
@@ -15,10 +15,10 @@ from grid.protocol.job import PRIORITY_MAX
 from grid.protocol.resources import GPUS_MAX, Resources
 
 HOLDERS_MAX: Final = 32
-"""The most jobs in one account. Those that hold the most are listed."""
+"""The most jobs in one report. Those that hold the most are listed."""
 TAGS_MAX: Final = 128
 TEXT_CHARS_MAX: Final = 200
-"""The longest tag, name or reason in an account."""
+"""The longest tag, name or reason in a report."""
 
 Amount = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 Part = Annotated[float, msgspec.Meta(ge=0, le=1 << 36)]

@@ -1,6 +1,7 @@
 """Says which jobs wait in the admission queue, and what a job's log records about its wait.
 
-The record is a note, which earlier releases store without reading it.
+The record is a note (a key and a value in the log), which earlier releases store without reading
+it.
 """
 
 from __future__ import annotations

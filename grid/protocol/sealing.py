@@ -1,7 +1,7 @@
 """Encrypts the environment variables that a user passes to a job with `--env`.
 
 The variables are part of the job's signed description (its spec), which is sent to every member of
-the grid. They may hold passwords, so they are encrypted ("sealed") with a random key. Each job has
+the grid. They may hold passwords, so they are encrypted with a random key. Each job has
 its own key.
 
 The key is sent only to peers that run the job's tasks, store its log or are asked to prepare to

@@ -2,7 +2,7 @@
 
 A machine should be updated in four cases:
 
-- Its release is below the floor, so that new jobs don't run on it.
+- Its release is below the minimum version, so that new jobs don't run on it.
 - It lacks a feature that another machine has.
 - Another machine runs a newer version.
 - Its protocol is so old that it can't talk to some other machine.

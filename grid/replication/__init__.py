@@ -7,7 +7,7 @@ parts of this package too. Start with `replicas.py` and `replica.py`.
 
 - `replicas.py` manages all replicas on this peer, and `store.py` finds their folders on disk.
 - `stop_reason.py` names the reasons for which a replica stops.
-- `returning.py` keeps a submitter that was away from running its old queue alone.
+- `returning.py` prevents a submitter that has been offline from rerunning its queued jobs.
 - `dormant.py` is the record that stands in for the closed replica of a queued job.
 - `replica.py` is one replica. It applies the log's events to the job's state.
 - `raft_loop.py` connects Raft to the disk and the network. It uses `batch.py` to pack events into

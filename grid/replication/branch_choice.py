@@ -23,7 +23,7 @@ peer's copy of one history). The module adds these safeguards to the ranking:
   the winning history whether that history still exists.
 
 An announcement may say that the job has already ended in a branch. The first three safeguards
-then don't keep a replica from yielding to that branch. The ranking alone decides. A lone
+then don't keep a replica from yielding to that branch. The ranking alone decides. A minority
 failure is the exception, and stops no replica here. A replica without a leader takes it over by
 itself if it has nothing that the failed history lacks (see `recovery.py`).
 

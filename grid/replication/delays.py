@@ -15,7 +15,7 @@ period, and is at least `GRACE_S_MIN`. These count as delays:
 
 A leader asks its followers for its own grace period, and each follower promises at least that.
 
-The invariant: a leader's lease rests only on the promises that it has received, never on its own
+The invariant: a leader's lease depends only on the promises that it has received, never on its own
 estimate (see `LeaderRole.quorum_until_s`). Members may thus disagree about the timeout, and earlier
 releases, which promise no grace period, can be among them.
 

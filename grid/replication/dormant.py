@@ -1,4 +1,4 @@
-"""The record that stands in for a replica while its job is far back in a queue.
+"""The record that replaces an open replica while its job is far back in a queue.
 
 An open replica has files, timers and heartbeats, which a peer can't afford for a thousand jobs. The
 leader of such a job therefore closes its replica, and tells the other members to close theirs. The

@@ -1,13 +1,14 @@
 """Remembers how far this peer's deleted replicas had come, for jobs that may still be running.
 
-A branch is confirmed when most of the old voters have joined it. That keeps all committed output
-only because a voter refuses a branch that lacks its entries. A voter that has given way to another
-history has no entries, however, until that history enlists it. If a third history reached it first,
-the voter would help to confirm that one, whatever it lacks.
+When a job's Raft group loses its majority, the survivors continue in a new group, called a *branch*
+(see `recovery.py`). A branch is confirmed when most of the old voters have joined it. That keeps
+all committed output only because a voter refuses a branch that lacks its entries. A voter that has
+given way to another history has no entries, however, until that history enlists it. If a third
+history reached it first, the voter would help to confirm that one, whatever it lacks.
 
-For example, A and B have committed a line, and A, B and C are then each cut off and open a branch.
-A meets B and gives way. Before B has enlisted A, A meets C, and the two are a majority without the
-line. A therefore goes on refusing what its replica would have refused.
+For example, A and B have committed a line of output, and A, B and C are then each cut off and open
+a branch. A meets B and gives way. Before B has enlisted A, A meets C, and the two are a majority
+without the line. A therefore goes on refusing what its replica would have refused.
 """
 
 from __future__ import annotations

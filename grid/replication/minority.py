@@ -6,11 +6,12 @@ A failure that was reached without the majority must therefore never end another
 
 A history lacks the majority from the moment when it leaves a group of voters behind, until most of
 that group has joined it. Confirming a branch after a wait doesn't change that. The leader keeps the
-groups that are still *unmet* in a note of the log, so that later leaders and branches inherit them.
-This has two consequences (see `ReplicatedRun._weigh_failure`):
+groups whose majority has not joined yet (the *unmet* groups) in a note of the log, so that later
+leaders and branches inherit them. This has two consequences (see `ReplicatedRun._weigh_failure`):
 
-- A job that fails while a group is unmet has a *lone failure*. Users who can reach that history see
-  the failure, but it yields to a history that is still running (see `grid.protocol.branches.wins`).
+- A job that fails while a group is unmet has a *minority failure*. Users who can reach that history
+  see the failure, but it yields to a history that is still running (see
+  `grid.protocol.branches.wins`).
 - Tasks that have failed by the time that another machine joins are in doubt, because that machine
   may have given up a healthy history for this one. If the job is about to fail later on, they first
   run once more.

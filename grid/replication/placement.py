@@ -1,10 +1,11 @@
 """Chooses the peers that hold the copies of a replicated log.
 
-Desks come after ordinary machines, and borrowed machines come last (see `Tenure`). Within each
-class, the peers with the longest uptime are preferred, because past uptime is the best predictor of
-which peers will stay. Ties are broken by peer id, so that all peers with the same information make
-the same choice. For a new job, the submitting peer is always chosen first. Callers pass in only the
-peers that are eligible, and in a small grid all of those are chosen.
+Workstations (machines that someone works at) come after ordinary machines, and borrowed machines
+come last (see `Tenure`). Within each class, the peers with the longest uptime are preferred,
+because past uptime is the best predictor of which peers will stay. Ties are broken by peer id, so
+that all peers with the same information make the same choice. For a new job, the submitting peer is
+always chosen first. Callers pass in only the peers that are eligible, and in a small grid all of
+those are chosen.
 
 Each peer states its own start time in its hello, the first message on a connection. This module
 also encodes and decodes that part of the hello. The time is not verified, because a peer that lies

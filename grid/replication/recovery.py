@@ -94,7 +94,7 @@ class Knowledge(Protocol):
         """Return whether this peer has stored the job's outcome, which says how the job ended.
 
         An announcement that the job has ended is not enough, because its sender may be gone. If
-        `position` is given, a lone failure counts only if its history includes that position.
+        `position` is given, a minority failure counts only if its history includes that position.
         """
 
     async def learn_outcome(self, replica: Replica, peers: Sequence[PeerId]) -> bool:

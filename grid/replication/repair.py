@@ -27,10 +27,10 @@ Meeting the job's requirements:
   group is full. No voter is removed in exchange, because any voter might hold the only copy of a
   result. The group returns to its normal size over time, because surplus members are not replaced
   when they are lost.
-- The *floor* is the oldest release that may work on a job (see `grid.peer.takeover.floor`). A job
-  of an earlier release may have members below the floor. Once this leader is about to run the job,
-  it removes them. Lost members are removed too, because their features are unknown. Only then is
-  the floor written to the log.
+- The *minimum version* is the oldest release that may work on a job (see
+  `grid.peer.takeover.floor`). A job of an earlier release may have members below the minimum
+  version. Once this leader is about to run the job, it removes them. Lost members are removed too,
+  because their features are unknown. Only then is the minimum version written to the log.
 
 Confirming and ending:
 
@@ -180,7 +180,8 @@ class GroupRepair:
         ]
 
     async def _enforce_minimum_version(self) -> None:
-        """Remove one member that may be below the floor, or else write the floor to the log.
+        """Remove one member that may be below the minimum version, or else write the minimum
+        version to the log.
 
         Lost members are removed first. If a reachable member were removed first, the smaller group
         might need a lost member's vote for a majority, and no further change could be committed.
@@ -297,8 +298,8 @@ class GroupRepair:
         enlist = Enlist(info.signed, info.branch, info.blobs, replica.key, info.lineage)
         incarnation = await self._client.enlist(peer, enlist)
         if replica.needs.missing(replica.spec, self._client.features_of(peer) or ()):
-            # The floor was raised while the request was under way, so the peer is not added. Its
-            # new replica stays empty, and an empty replica stops by itself.
+            # The minimum version was raised while the request was under way, so the peer is not
+            # added. Its new replica stays empty, and an empty replica stops by itself.
             return
         may_change = replica.leads() and membership.is_settled(replica.raft)
         if incarnation is not None and may_change and peer not in replica.members:

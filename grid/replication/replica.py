@@ -344,7 +344,8 @@ class Replica:
 
     @property
     def position(self) -> Position:
-        """The part of the job's history that a lone failure must include in order to count here.
+        """The part of the job's history that a minority failure must include in order to count
+        here.
 
         A branch that was resumed has nothing of its own as long as it is provisional.
         """

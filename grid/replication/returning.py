@@ -1,4 +1,4 @@
-"""Keeps a submitter that was away from working through its old queue alone.
+"""Prevents a submitter that has been offline from rerunning its queued jobs by itself.
 
 While a laptop is off or asleep, other machines run its queued jobs, and users cancel some. If it
 comes back out of their reach, each of its replicas would open a branch and start its job again. A

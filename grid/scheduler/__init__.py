@@ -26,6 +26,7 @@ This package executes tasks through `grid.worker` and writes the job's replicate
 - `tasks/` tracks each task from its creation to its result.
 - `actors/` passes calls to the job's actors, so that each takes effect once.
 - `helpers/` gives tasks to other peers and takes in their results.
+- `history/` compacts the finished work of a long job, by moving it from memory to disk.
 - `output/` records the text and the files that the script produces.
 - `replay/` restarts the script after a leader has died, and answers its calls from the log.
 - `reuse/` answers calls from an earlier job's results, for jobs with `--reuse`.

@@ -216,7 +216,7 @@ class JobRun:
         self.began_s = spec.created_s
         """The time from which `--timeout` counts. It leaves out the wait for other jobs."""
         self.inherited: Inherited | None = None
-        """The files of a job with steps, once those have ended."""
+        """The files of a job with dependencies, once those have ended."""
         self._services = services
         self.folder.mkdir(parents=True, exist_ok=True)
         self.output = output or JobOutput(self.folder, clear=True)
@@ -344,7 +344,7 @@ class JobRun:
                 raise
             place.runner.closed = True
             files: tuple[OutputFile, ...] = ()
-            lost = f"the files that the script left are lost: storing them stalled for {LEFT_S:g} s"
+            lost = f"the script's output files are lost: storing them stalled for {LEFT_S:g} s"
             with trio.CancelScope(
                 deadline=trio.current_time() + LEFT_S, shield=True
             ) as self._final_scope:
@@ -593,7 +593,7 @@ class JobRun:
         return True
 
     async def find_gpus(self) -> None:
-        """Prepare for tasks that ask for GPUs. A throwaway grid offers none before this call."""
+        """Prepare for tasks that ask for GPUs. A local grid offers none before this call."""
         if self._services.is_throwaway and (scheduler := self.scheduler) is not None:
             tell = partial(scheduler.recorder.tell, "no-gpus")
             await offer_local_gpus(scheduler, self._services.slots, tell)

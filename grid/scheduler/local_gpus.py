@@ -1,6 +1,6 @@
 """Gives a job this machine's GPUs if it runs without a real grid.
 
-Under `python job.py` and on a throwaway grid, nobody has offered any GPU, and no other machine will
+Under `python job.py` and on a local grid, nobody has offered any GPU, and no other machine will
 ever join. Finding the GPUs can take seconds, so that happens only when the job asks for one.
 """
 

@@ -4,7 +4,8 @@ If all peers that had a blob are gone, the only way to get the blob back is to r
 stored it. The leader has dropped that task's arguments by then, so it restarts the script. The
 restarted script gets its results from the job's log, and a finished task runs again only if its
 blobs are lost (`grid.scheduler.replay`). A task that needed the lost blob as input does not fail.
-It is retried after the restart. An output file that nobody reads is missed when the script ends.
+It is retried after the restart. The loss of an output file that nobody reads is noticed when the
+script ends.
 
 A restart normally does not recompute blobs that the script has discarded with `grid.discard`.
 However, a discarded blob may be needed to recompute a lost result. The script is then restarted

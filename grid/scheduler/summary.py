@@ -156,7 +156,7 @@ def _dropped(first: int, done: int, failed: int, has_retired: bool) -> list[Stag
 
 
 def _with_commands(stages: list[Stage], counts: CommandCounts | None) -> list[Stage]:
-    """Correct the stages of a job of commands by what only its script knows, and return them.
+    """Correct the stages of a batch job by what only its script knows, and return them.
 
     A failed command is a task that is done, and a command that waits for the job's limit is not a
     task yet. There are two stages if a part of the job's one stage has been sealed.

@@ -14,12 +14,13 @@ The invariants.
   also holds the owner of the machine, so that no two owners share an unchecked state.
 - One machine at a time, the *writer*, may save under a key. Another machine replaces the writer
   only when the writer has stopped holding the task.
-- Checkpoints are counted across attempts, and only a higher count replaces a lower one. A twin that
-  lags behind therefore can't undo progress, even after it has become the writer.
+- Checkpoints are counted across attempts, and only a higher count replaces a lower one. A
+  speculative copy of the task that lags behind therefore can't undo progress, even after it has
+  become the writer.
 - A task that runs again makes its calls anew, so they get new numbers. Such a call inherits the
   checkpoint of the cancelled call with the same `Lineage`.
 
-An example. A saves checkpoint 40, and B starts a twin from it. B's checkpoint 41 is refused, while
+An example. A saves checkpoint 40, and B starts a copy from it. B's checkpoint 41 is refused, while
 A goes on to 45 and dies. B becomes the writer, and its checkpoints count from 46 on.
 
 The log has one note (`Noted`) for each key. The names of the notes are numbered slots, which are
@@ -233,7 +234,7 @@ class TaskCheckpoints(Extension):
     def _entry(self, peer: PeerId, key: Key) -> _Entry | None:
         """Return the entry of a key, or None if there is no room for it.
 
-        If the writer has stopped holding the task, the twin that is furthest ahead replaces it, or
+        If the writer has stopped holding the task, the copy that is furthest ahead replaces it, or
         else `peer`.
         """
         entry = self._entries.get(key)

@@ -41,7 +41,7 @@ def _signed(announcement: Announcement) -> bytes:
     """Return the bytes that the leader signs. They omit the lineage, which has its own
     signatures.
     """
-    # The mark keeps a forwarding peer from passing a lone failure off as an ordinary one.
+    # The mark keeps a forwarding peer from passing a minority failure off as an ordinary one.
     mark = b"lone" if isinstance(announcement, LoneFailure) else b""
     return mark + codec.encode(
         (

@@ -8,9 +8,9 @@ After a network partition, a job may have several histories, called branches, ea
 leader. `branches.wins` decides whether an announcement replaces the stored one.
 
 A job that has ended stays in the table, so that users can ask for its outcome. A stored outcome is
-replaced only by the outcome of a branch that wins against it, except that a lone failure also gives
-way to a running branch. The outcomes of losing branches are remembered as conflicts. When the table
-is full, the job that has been silent longest is evicted, but running jobs last.
+replaced only by the outcome of a branch that wins against it, except that a minority failure also
+gives way to a running branch. The outcomes of losing branches are remembered as conflicts. When the
+table is full, the job that has been silent longest is evicted, but running jobs last.
 """
 
 from __future__ import annotations
@@ -229,7 +229,7 @@ class JobBoard:
 
     def ended_branches(self) -> list[Announcement]:
         """Return the last announcements of recent jobs that ended on a branch other than their
-        original history, or with a lone failure.
+        original history, or with a minority failure.
         """
         ends = [
             entry.announcement

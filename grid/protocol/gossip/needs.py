@@ -3,10 +3,10 @@
 The machines of a grid may run different releases, so a job that uses a new feature must stay off
 machines that lack it. Features that are known at submission are listed in the job's signed
 description (`JobSpec.needs`). That description cannot change, so this table records the needs that
-arise later. A leader of this release adds the floor to an older job, and the few features whose use
-other machines must know of. A leader of an earlier release adds each feature at its first use. A
-peer learns of such a need from its copy of the job's log, or from the peer that gives it tasks. A
-need is never withdrawn.
+arise later. A leader of this release adds the minimum version to an older job, and the few features
+whose use other machines must know of. A leader of an earlier release adds each feature at its first
+use. A peer learns of such a need from its copy of the job's log, or from the peer that gives it
+tasks. A need is never withdrawn.
 
 The table is looked up by a job's description rather than its id. This suits
 `grid.peer.policy.access`, which is given the description when it decides whether a peer may run a

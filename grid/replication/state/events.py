@@ -275,7 +275,7 @@ class Needed(Event, tag=31, frozen=True):
 
 
 class Sealed(Event, tag=42, frozen=True):
-    """Finished work has moved from the state into a volume (see `grid.scheduler.history`)."""
+    """Finished work was compacted from the state into a volume (see `grid.scheduler.history`)."""
 
     blob: bytes
     size: int

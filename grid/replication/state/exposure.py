@@ -1,9 +1,12 @@
 """Records in a job's log what the tasks on each machine could reach outside the job.
 
-A machine reports the flags of `book.OUTSIDE` with its results. They describe all of the job's
-processes there, because a task may cache what it has read for later tasks. For each machine and
-flag, a note in the log holds the lowest stage that has a result with that flag. The note precedes
-that result, and a job writes only a few notes however many tasks it has.
+`--reuse` must know whether a result may depend on outside data, such as the network, grid:// or a
+shared folder, because that data may have changed. Such access is called *exposure*.
+
+A machine reports its exposure with its results, as the flags of `book.OUTSIDE`. They describe all
+of the job's processes there, because a task may cache what it has read for later tasks. For each
+machine and flag, a note in the log holds the lowest stage that has a result with that flag. The
+note precedes that result, and a job writes only a few notes however many tasks it has.
 
 A leader of an earlier release writes no such notes. Every other leader therefore leaves a note that
 says that it does.

@@ -1,6 +1,7 @@
 """Lists a job's volumes in its state, with the few facts about them that stay in memory.
 
-`grid.scheduler.history` explains volumes and how they are written and read. A stage's *root* is the
+A *volume* is a blob of compacted history: finished tasks that have moved from the job's state to
+disk. `grid.scheduler.history` explains how volumes are written and read. A stage's *root* is the
 script's own stage from which it descends, which is the stage itself if the script opened it. A
 checkpoint keeps or drops a root together with all its descendants. This module does no I/O.
 """
@@ -31,7 +32,7 @@ class Volume(msgspec.Struct, array_like=True, frozen=True):
 
 
 class SealedWork(msgspec.Struct, array_like=True):
-    """The volumes of a job, and the few facts about their stages that must stay in memory."""
+    """A job's compacted history: its volumes, and the few facts about them that stay in memory."""
 
     volumes: list[Volume] = []
     """The volumes, oldest first."""

@@ -200,7 +200,7 @@ class JobState:
         return bool(self.checkpoints)
 
     def failures(self) -> Iterator[events.TaskFailed]:
-        """Yield the failures that the state has. Of the sealed ones, it has only the first few."""
+        """Yield the state's failures. Of the sealed ones, it has only the first few."""
         yield from (failure for _, failure in self.sealed_work.failures)
         for stage in self.stages.values():
             yield from stage.failures.values()

@@ -7,7 +7,7 @@ snapshot and all calls since, followed by the new calls as they arrive.
 An actor's calls are numbered from 0, and its record (`Actor`) divides them like this:
 
     [0, start)       are covered by the snapshot
-    [start, base)    have been sealed, which means moved from memory into blobs called volumes
+    [start, base)    have been compacted: moved from memory into blobs called volumes
     [base, end)      are in memory, and those before `answered` have an answer
 
 A new worker *rebuilds* the actor: it loads the snapshot, and repeats the calls from `start`.

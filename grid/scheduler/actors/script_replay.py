@@ -1,6 +1,7 @@
 """Serves a replayed script its recorded answers in their earlier order, and in batches.
 
-Each answer to the script has a turn among all results that the script received (see
+After a change of leader, the script runs again and repeats its calls to actors. Each answer has a
+*turn*, which is its position among all results that the script received (see
 `grid.scheduler.replay.order`). At the start of a replay, the order knows the turns of the answers
 in the table, but only the lowest turn of each volume. It learns the others when the script reaches
 the volume.

@@ -147,7 +147,7 @@ class Actors:
                 self._differs(message.caller, message.position, function.name)
                 return
         elif len(self.hosts.stages) >= ACTORS_MAX:
-            error = f"a job can have at most {ACTORS_MAX} actors: use fewer, for longer"
+            error = f"a job can have at most {ACTORS_MAX} actors: reuse the existing ones"
         elif not isinstance(function.body, bytes):
             raise RefusedError(f"the class {function.name} is too large to be sent in a message")
         else:

@@ -1,8 +1,9 @@
 """Finds the calls to actors that have moved into volumes, for the reruns that need them.
 
-`volumes.py` explains volumes, their keys and their spans. Whether a key may be in any volume is
-answered from memory, in logarithmic time. Volumes are read one at a time and in the order of the
-requests, so the steps that concern one caller never overtake each other.
+A volume is a blob of old calls. Each call has a key, and a volume's *spans* are the ranges of keys
+that it may contain (see `volumes.py`). Whether a key may be in any volume is answered from memory,
+in logarithmic time. Volumes are read one at a time and in the order of the requests, so the steps
+that concern one caller never overtake each other.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ passes all these messages to the job's `Helpers` object.
 - Results, failures, claims, prints and nested calls (a task's own calls of `grid.map`, for example)
   count only if the task was granted to the sender (`grid.scheduler.tasks.granted`).
 - If the leader has no tasks for a peer, it names busy helpers that the peer can ask instead. It
-  also sends the peer a `Poke` when new tasks arrive.
+  also sends the peer a wake-up (`Poke`) when new tasks arrive.
 - A slow helper holds no more tasks than its quota (`forecast.py`), except under `--verify`.
 """
 

@@ -1,9 +1,9 @@
 """Remembers which peers asked a job's leader for tasks and got none.
 
-The leader *parks* the most recent of the peers that got no tasks: it promises to send them a `Poke`
-message when new tasks arrive, so that they need not poll. It also counts how many peers are looking
-for tasks, in order to share its queue among them and to slow their requests down when there are
-many.
+The leader *parks* the most recent of the peers that got no tasks: it promises to send them a
+wake-up (`Poke`) when new tasks arrive, so that they need not poll. It also counts how many peers
+are looking for tasks, in order to share its queue among them and to slow their requests down when
+there are many.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ class IdlePeers:
 
     def __init__(self) -> None:
         self.parked = BoundedTable[PeerId, None](limits.WAITING_THIEVES_MAX)
-        """The peers that wait for a poke, with the longest waiting first."""
+        """The peers that wait for a wake-up, with the longest waiting first."""
         self._seeking = BoundedTable[PeerId, None](limits.SEEKING_MAX)
         """The peers that had nothing to do at their last contact, whether parked or not."""
 

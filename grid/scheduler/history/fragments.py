@@ -1,7 +1,8 @@
 """Defines the contents of a volume, and chooses the work that the next volume takes.
 
-A volume is a msgpack list of frames. Each frame is a zlib stream that holds a msgpack list of
-`Fragment`s. Volumes are therefore merged by joining their lists. Volumes are stored on disk and
+A *volume* is a blob of compacted history, and a *fragment* holds consecutive finished tasks of one
+stage. A volume is a msgpack list of frames. Each frame is a zlib stream that holds a msgpack list
+of `Fragment`s. Volumes are therefore merged by joining their lists. Volumes are stored on disk and
 read by later releases, so a new field must go at the end and have a default. This module does no
 I/O.
 """

@@ -1,4 +1,15 @@
-"""Writes volumes on a job's leader, while the script and its tasks keep running."""
+"""Compacts a job's history on its leader, while the script and its tasks keep running.
+
+Every replica holds the job's state in memory, and that state grows with each task. Whenever it has
+grown enough, the leader
+
+1. writes the finished tasks into an immutable blob, called a *volume*;
+2. waits until a majority of the replicas has the blob;
+3. logs the event `Sealed`, on which each replica drops those tasks from memory.
+
+A new volume may absorb the latest small ones, so that the list of volumes stays short. If the
+script saves a checkpoint before step 3, the new volume is abandoned.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +41,7 @@ MERGED_BYTES_MAX: Final = 16 << 20
 OPEN_FAILURES_MAX: Final = 1_000
 """A history that lacks its majority leaves this many of the latest failures unsealed."""
 POLL_S: Final = 0.5
-"""The interval at which the leader looks whether a volume is due."""
+"""The interval at which the leader checks whether a volume is due."""
 
 
 class Sealer(Extension):

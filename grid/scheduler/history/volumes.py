@@ -1,4 +1,7 @@
-"""Gets a job's volumes from this machine's store or from other peers."""
+"""Reads a job's volumes, which are the blobs that hold its compacted history.
+
+A volume comes from this machine's store, or else from another peer.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds out what the script's files owe to the user's own versions of them.
+"""Detects output files that the script has edited in place or appended to.
 
 Two things can't be seen from a file's name, size and time when the script has ended:
 

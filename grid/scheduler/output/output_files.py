@@ -222,7 +222,7 @@ class _FileList:
     """Builds `Outcome.files`.
 
     A short list names the files directly. A long list is stored in blobs, called pages, and the
-    outcome gets stand-ins for the pages. It also gets one for each blob that holds files, unless
+    outcome gets placeholders for the pages. It also gets one for each blob that holds files, unless
     there are too many. Peers then read the pages (see `grid.peer.jobs.held_files`).
     """
 

@@ -1,10 +1,16 @@
-"""Decides which recorded results still hold if a restarted script has written other files.
+"""Decides which recorded results are still valid if a restarted script has written other files.
 
-`grid.ipc.file_use` explains the evidence. A stage that is paired by its loose identity keeps its
-number, and with that its tasks' seeds. The log then holds results from both runs under the first
-run's identity, so the stage is *mixed*. Any later leader must check the seals of a mixed stage even
-if its own files equal those of the first run. The log therefore names the first mixed stage, and
-requires a feature that keeps earlier releases from leading the job.
+A task may read any file that the script has written, so a function's identity (its hash) covers all
+those files. If a restarted script writes a log with a new timestamp, no recorded stage matches. The
+new leader then matches stages by their *loose* identity, which leaves the files out, and checks
+each result here. A result ends with a *file fingerprint*: a hash of the files that its worker had
+used (see `grid.ipc.file_use`). The result is valid if the new files give the same fingerprint.
+
+A stage that is matched in this way keeps its number, and with that its tasks' seeds. The log then
+holds results from both runs under the first run's identity, so the stage is *mixed*. Any later
+leader must check the fingerprints of a mixed stage even if its own files equal those of the first
+run. The log therefore names the first mixed stage, and requires a feature that keeps earlier
+releases from leading the job.
 """
 
 from __future__ import annotations
@@ -39,7 +45,7 @@ def first_mixed(job_state: JobState) -> float:
 
 @dataclass
 class _Checked:
-    """A stage whose earlier results count only if their seals hold."""
+    """A stage whose earlier results count only if their file fingerprints hold."""
 
     loose: bytes
     files: tuple[OwnFile, ...]
@@ -49,7 +55,7 @@ class _Checked:
 
 @dataclass
 class ChangedFiles:
-    """Checks the seals of the results that one replay takes over."""
+    """Checks the file fingerprints of the results that one replay takes over."""
 
     first_mixed: float
     recorder: Recorder

@@ -108,7 +108,7 @@ class JobRecord:
         return self.live.get(stage)
 
     def fragments(self, stage: int, lo: int, hi: int) -> list[Fragment]:
-        """Return the sealed fragments that overlap [lo, hi), without the tasks declared since."""
+        """Return the sealed fragments that overlap [lo, hi), without tasks declared since."""
         return []
 
     def parts(self, kind: Kind) -> Iterator[StageRange]:

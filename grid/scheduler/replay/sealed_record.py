@@ -1,4 +1,7 @@
-"""Indexes a job's volumes, so that a replay finds any stage without holding them all in memory.
+"""Indexes a job's compacted history, so that a replay finds any stage with little memory.
+
+A new leader builds the index before it restarts the script. The history is stored in blobs called
+*volumes*, whose *fragments* each hold consecutive tasks of one stage.
 
 A script usually repeats its calls in order, but it need not: it may skip stages, make them from
 several threads, or diverge. The fragments are therefore copied into a temporary SQLite database,

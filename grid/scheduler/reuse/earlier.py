@@ -1,7 +1,8 @@
 """Extracts from an ended job's state what a later job can reuse. This module does no I/O.
 
 Only the stages that the script itself opened are listed. A task that made calls of its own is
-reused as a whole, so it inherits the blobs, the impurity and the exposure of those calls.
+reused as a whole, so it inherits from those calls their blobs, their `pure=False`, and their access
+to data outside the job.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Prepares a job's script for recording keys and for `--reuse`, just before the script starts."""
+"""Sets up the reuse of results on a job's leader, just before the script starts.
+
+The script is told to log a key (a hash) for its calls, so that a later job can recognise them. A
+job with `--reuse` also has a `Book`, which is the index of the earlier job's calls and results. The
+script gets it to find the unchanged calls, and the scheduler's `Reuser` to fetch their results.
+"""
 
 from __future__ import annotations
 
@@ -38,10 +43,10 @@ class Reuse(Extension):
     nursery: trio.Nursery
     run: Run
     _is_first_start: bool = False
-    """True if the job repeats a step that has never started, which needs no summary."""
+    """True if the job repeats a dependent job that has never started, which needs no summary."""
 
     async def prepare(self) -> None:
-        """Update the script's setup, and give the scheduler a `Reuser` if the job has a book.
+        """Update the script's setup, and give the scheduler a `Reuser` if the job has `--reuse`.
 
         Raises PeerError, OSError or CodecError if the book can't be read.
         """

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from grid.scheduler.tasks.speculation import Speculator
 
 COMMANDS_NOTE: Final = "commands"
-"""The key under which the log of a job of commands has its `CommandCounts`."""
+"""The key under which the log of a batch job has its `CommandCounts`."""
 Declare = Callable[[StageState, int, Table, bytes | None], list[TaskRange]]
 """The signature of `Replayer.declare`, which looks a page up in an earlier leader's record."""
 
@@ -199,7 +199,7 @@ class Dispatcher:
         self.reuser: Reuser | None = None
         """The object that answers calls from an earlier job, if this job has `--reuse`."""
         self.commands: wire.CommandCounts | None = None
-        """The latest counts of the script, if this is a job of commands."""
+        """The latest counts of the script, if this is a batch job."""
         self.gpus_max = GPUS_MAX
         """The number of GPUs that a task gets if it asks for more. See `local_gpus.py`."""
         self.job = job
@@ -244,7 +244,7 @@ class Dispatcher:
             self.progress.unpark_all()
 
     def count_commands(self, counts: wire.CommandCounts) -> None:
-        """Take the counts of a job of commands, and note them in the log for the replicas."""
+        """Take the counts of a batch job, and note them in the log for the replicas."""
         self.commands = counts
         self.recorder.note(COMMANDS_NOTE, codec.encode(counts))
         self.changed()

@@ -1,9 +1,11 @@
 """Keeps a job with `--in-place` from running a task, or its script, on two machines at once.
 
-`grid.worker.in_place` describes the tickets on which this rests. The leader holds *roll calls*. A
-roll call ends when each ticket but its own belongs to a helper that has sent a heartbeat since the
-roll call began. The ticket of a helper that stays silent is revoked, and so is that of any other
-leader. The roll call then lasts until the holder has removed the ticket, or the ticket has expired.
+`grid.worker.in_place` describes the folder leases that this relies on: a machine may write to the
+job's shared folder only while it holds one. The leader regularly checks on all lease holders, which
+is called a *roll call*. A roll call ends when each folder lease but its own belongs to a helper
+that has sent a heartbeat since the roll call began. The folder lease of a helper that stays silent
+is revoked, and so is that of any other leader. The roll call then lasts until the holder has
+removed the folder lease, or the folder lease has expired.
 
 After a roll call, every task that is running somewhere has therefore been claimed. Tasks are queued
 again only if they are unclaimed after two roll calls in a row, because a task may be moving between
@@ -24,8 +26,9 @@ if TYPE_CHECKING:
     from grid.scheduler.tasks.dispatcher import Dispatcher
 
 SILENT_S: Final = 10.0
-"""A helper's ticket is revoked after this much silence, or after the lease of its claims if that is
-longer. It is generous, because a revocation destroys the work of the helper's running tasks.
+"""A helper's folder lease is revoked after this much silence, or after the lease of its claims if
+that is longer. It is generous, because a revocation destroys the work of the helper's running
+tasks.
 """
 
 
@@ -46,7 +49,7 @@ class Fence:
             self._scheduler.granted.withdraw(lost)
 
     async def roll_call(self, stops_all: bool = False) -> None:
-        """Hold one roll call. With `stops_all`, revoke every ticket but this leader's own."""
+        """Hold one roll call. With `stops_all`, revoke every folder lease but this leader's own."""
         marker, claims = self._ticket.marker, self._scheduler.claims
         began_s = trio.current_time()
         missed_s: dict[str, float] = {}
@@ -60,7 +63,7 @@ class Fence:
             now_s = trio.current_time()
             missed_s = {each.name: missed_s.get(each.name, now_s) for each in missing}
             for name, peer, leads, is_revoked in missing:
-                # A former leader that claims tasks is about to exchange its ticket.
+                # A former leader that claims tasks is about to exchange its folder lease.
                 is_rival = leads and peer not in claims.holders()
                 is_overdue = now_s > missed_s[name] + max(SILENT_S, claims.lease_s)
                 if name in revoked_s:

@@ -1,7 +1,11 @@
-"""Keeps what a leader needs in order to offer its own machine's work to its successor.
+"""Lets a leader that loses its leadership continue its own tasks as a helper of the next leader.
 
-A helper has grants for its tasks, and keeps its results until they are committed. A leader's own
-tasks have neither, so that a call costs less. This module makes up for that when the term ends.
+A helper (a peer that runs tasks for the leader) keeps each result until the job's log has committed
+it, and can therefore send it again to a new leader. The leader's own workers skip that protocol, so
+that a call costs less. Their work would thus be lost at the end of the term.
+
+`OwnWork` therefore keeps their uncommitted results. When the term ends, `pass_to` gives these and
+the running tasks to a `RemoteScheduler`, through which a helper reports to its leader.
 """
 
 from __future__ import annotations

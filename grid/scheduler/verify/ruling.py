@@ -6,9 +6,9 @@ clock, random numbers and the like. The validator then passes all runs to `rule`
 are counted by owner (the person to whom a machine belongs), and the *quorum* is the number of
 owners that must agree.
 
-- If the job's leader can run the task, it is the *referee*, and only its result can be chosen. The
-  leader runs the script, so it has to be trusted anyway. With a referee, colluding peers cannot
-  outvote or frame an honest peer, however many they are.
+- If the job's leader can run the task, it is the *tie-breaker*, and only its result can be chosen.
+  The leader runs the script, so it has to be trusted anyway. With a tie-breaker, colluding peers
+  cannot outvote or frame an honest peer, however many they are.
 - A peer has lied only if all of the following hold. A quorum of owners agrees on another result.
   That result was produced both by an ordinary run and by a probe. None of the agreeing probes saw
   the task read anything that varies. And the difference is not of a kind that honest machines

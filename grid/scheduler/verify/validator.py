@@ -338,7 +338,7 @@ class Validator:
         """Return the ruling on a disputed ballot.
 
         If there is no ruling yet, return None and choose the next peer to probe the task. If the
-        leader can run the task, it acts as the referee and is asked first.
+        leader can run the task, it acts as the tie-breaker and is asked first.
         """
         tie_breaker = self._me if self._me in peers else None
         probes = {vote.peer: vote for vote in votes if vote.probed}

@@ -1,4 +1,4 @@
-"""Tests that sealed work leaves a job's state, and that a replay and `--reuse` still find it."""
+"""Tests that sealed work leaves the state, but a replay and `--reuse` still find it."""
 
 from __future__ import annotations
 
