@@ -23,7 +23,7 @@ peer's copy of one history). The module adds these safeguards to the ranking:
   the winning history whether that history still exists.
 
 An announcement may say that the job has already ended in a branch. The first three safeguards
-then don't keep a replica from yielding to that branch. The ranking alone decides. A lone
+then don't keep a replica from yielding to that branch. The ranking alone decides. A minority
 failure is the exception, and stops no replica here. A replica without a leader takes it over by
 itself if it has nothing that the failed history lacks (see `recovery.py`).
 
@@ -228,7 +228,7 @@ class BranchChoice:
                 answer.final if announced[3] else answer.led and answer.incarnation != 0
             )
             if announced[3] and not alive:
-                alive = bool(await self.client.keepers(replica, SURVEY_TIMEOUT_S))
+                alive = bool(await self.client.holders(replica, SURVEY_TIMEOUT_S))
             if alive and self.beats(announced, replica):
                 replica.stop(StopReason.SUPERSEDED)
         finally:

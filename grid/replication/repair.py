@@ -27,10 +27,10 @@ Meeting the job's requirements:
   group is full. No voter is removed in exchange, because any voter might hold the only copy of a
   result. The group returns to its normal size over time, because surplus members are not replaced
   when they are lost.
-- The *floor* is the oldest release that may work on a job (see `grid.peer.takeover.floor`). A job
-  of an earlier release may have members below the floor. Once this leader is about to run the job,
-  it removes them. Lost members are removed too, because their features are unknown. Only then is
-  the floor written to the log.
+- The *minimum version* is the oldest release that may work on a job (see
+  `grid.peer.takeover.floor`). A job of an earlier release may have members below the minimum
+  version. Once this leader is about to run the job, it removes them. Lost members are removed too,
+  because their features are unknown. Only then is the minimum version written to the log.
 
 Confirming and ending:
 
@@ -132,19 +132,19 @@ class GroupRepair:
             if self._replica.job_state.outcome is not None:
                 self._dissolve()
             elif self._replica.leads() and membership.is_settled(self._replica.raft):
-                await self._change_members(now_s, needs_floor=features.FLOOR in needs)
+                await self._change_members(now_s, needs_minimum_version=features.FLOOR in needs)
             elif not self._replica.leads():
                 self._being_removed = None
 
-    async def _change_members(self, now_s: float, *, needs_floor: bool) -> None:
+    async def _change_members(self, now_s: float, *, needs_minimum_version: bool) -> None:
         """Make the next change of members that is due. The previous change must be committed.
 
         Repairs pause while the machine on which the user has detached is away (see `absence.py`).
         """
         is_away = self._detached.is_away(now_s, self._client.ages, self._ranked_candidates)
-        if needs_floor and not self._replica.has_floor:
+        if needs_minimum_version and not self._replica.has_floor:
             # The script can't wait for the detached machine, which may stay off for days.
-            await self._raise_floor()
+            await self._enforce_minimum_version()
         elif not is_away:
             await self._repair_members()
 
@@ -179,8 +179,9 @@ class GroupRepair:
             if node == self._replica.node or raft.progress[node].match >= raft.log.config_index
         ]
 
-    async def _raise_floor(self) -> None:
-        """Remove one member that may be below the floor, or else write the floor to the log.
+    async def _enforce_minimum_version(self) -> None:
+        """Remove one member that may be below the minimum version, or else write the minimum
+        version to the log.
 
         Lost members are removed first. If a reachable member were removed first, the smaller group
         might need a lost member's vote for a majority, and no further change could be committed.
@@ -197,15 +198,15 @@ class GroupRepair:
         self._being_removed = None
         others = [node for node in config.members if node != replica.node]
         features_of = {node: self._client.features_of(PeerId(node.peer)) for node in others}
-        below_floor = [node for node in others if features.FLOOR not in (features_of[node] or ())]
-        if not below_floor:
+        too_old = [node for node in others if features.FLOOR not in (features_of[node] or ())]
+        if not too_old:
             with suppress(NotLeadingError):
                 await replica.committed(replica.propose([Needed((features.FLOOR,))]))
         elif lost := [node for node in others if self._is_lost(node)]:
             replica.change(membership.without(config, lost[0]))
         elif None not in features_of.values():
-            self._being_removed = below_floor[0]
-            replica.change(membership.without(config, below_floor[0]))
+            self._being_removed = too_old[0]
+            replica.change(membership.without(config, too_old[0]))
 
     # ---- members ----
 
@@ -297,8 +298,8 @@ class GroupRepair:
         enlist = Enlist(info.signed, info.branch, info.blobs, replica.key, info.lineage)
         incarnation = await self._client.enlist(peer, enlist)
         if replica.needs.missing(replica.spec, self._client.features_of(peer) or ()):
-            # The floor was raised while the request was under way, so the peer is not added. Its
-            # new replica stays empty, and an empty replica stops by itself.
+            # The minimum version was raised while the request was under way, so the peer is not
+            # added. Its new replica stays empty, and an empty replica stops by itself.
             return
         may_change = replica.leads() and membership.is_settled(replica.raft)
         if incarnation is not None and may_change and peer not in replica.members:

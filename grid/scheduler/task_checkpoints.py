@@ -14,12 +14,13 @@ The invariants.
   also holds the owner of the machine, so that no two owners share an unchecked state.
 - One machine at a time, the *writer*, may save under a key. Another machine replaces the writer
   only when the writer has stopped holding the task.
-- Checkpoints are counted across attempts, and only a higher count replaces a lower one. A twin that
-  lags behind therefore can't undo progress, even after it has become the writer.
+- Checkpoints are counted across attempts, and only a higher count replaces a lower one. A
+  speculative copy of the task that lags behind therefore can't undo progress, even after it has
+  become the writer.
 - A task that runs again makes its calls anew, so they get new numbers. Such a call inherits the
   checkpoint of the cancelled call with the same `Lineage`.
 
-An example. A saves checkpoint 40, and B starts a twin from it. B's checkpoint 41 is refused, while
+An example. A saves checkpoint 40, and B starts a copy from it. B's checkpoint 41 is refused, while
 A goes on to 45 and dies. B becomes the writer, and its checkpoints count from 46 on.
 
 The log has one note (`Noted`) for each key. The names of the notes are numbered slots, which are
@@ -107,7 +108,7 @@ class _Entry:
     """The name of the log's note, or "" before the first checkpoint."""
     has_new_run: bool = False
     """True if a run has begun since the last checkpoint."""
-    twin: tuple[int, bytes] = (0, b"")
+    runner_up: tuple[int, bytes] = (0, b"")
     """The highest count that another machine has offered, and that machine."""
     copying: tuple[bytes, trio.CancelScope] | None = None
     """The blob that the writer has offered, and that is not in the log yet."""
@@ -233,7 +234,7 @@ class TaskCheckpoints(Extension):
     def _entry(self, peer: PeerId, key: Key) -> _Entry | None:
         """Return the entry of a key, or None if there is no room for it.
 
-        If the writer has stopped holding the task, the twin that is furthest ahead replaces it, or
+        If the writer has stopped holding the task, the copy that is furthest ahead replaces it, or
         else `peer`.
         """
         entry = self._entries.get(key)
@@ -243,8 +244,8 @@ class TaskCheckpoints(Extension):
             entry = self._entries[key] = _Entry(peer)
             self._is_used.set()
         elif entry.writer != peer and not self._holds(entry.writer, key):
-            entry.writer = entry.twin[1] if self._holds(entry.twin[1], key) else peer
-            entry.twin = 0, b""
+            entry.writer = entry.runner_up[1] if self._holds(entry.runner_up[1], key) else peer
+            entry.runner_up = 0, b""
             entry.stop_copying()
         return entry
 
@@ -265,7 +266,7 @@ class TaskCheckpoints(Extension):
             why = f"more than {TASKS_MAX:,} tasks have checkpoints at once"
             post(msgspec.structs.replace(refusal, warning="" if is_over else why))
         elif entry.writer != peer:
-            entry.twin = max(entry.twin, (offer.count, peer))
+            entry.runner_up = max(entry.runner_up, (offer.count, peer))
             post(refusal)
         elif entry.copying is not None:
             if entry.copying[0] != offer.blob:

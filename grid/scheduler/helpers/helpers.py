@@ -13,7 +13,7 @@ passes all these messages to the job's `Helpers` object.
 - Results, failures, claims, prints and nested calls (a task's own calls of `grid.map`, for example)
   count only if the task was granted to the sender (`grid.scheduler.tasks.granted`).
 - If the leader has no tasks for a peer, it names busy helpers that the peer can ask instead. It
-  also sends the peer a `Poke` when new tasks arrive.
+  also sends the peer a wake-up (`Poke`) when new tasks arrive.
 - A slow helper holds no more tasks than its quota (`forecast.py`), except under `--verify`.
 """
 
@@ -204,7 +204,7 @@ class Helpers:
             running=self._count_running,
             is_installing=lambda: bool(self.installing),
         )
-        context = GateContext(scheduler, self._speculator, self._placement.asked, self._poke_peer)
+        context = GateContext(scheduler, self._speculator, self._placement.asked, self._wake_peer)
         scheduler.connect(hooks, policy.open_gate(context))
 
     @property
@@ -352,12 +352,12 @@ class Helpers:
             return
         queue = self.scheduler.runner.queue
         for peer in self._idle.unpark_oldest(max(1, queue.total)):
-            self._poke_peer(peer)
+            self._wake_peer(peer)
         if queue.placed:
             for peer in self._idle.unpark_if(self._placement.locality.wants):
-                self._poke_peer(peer)
+                self._wake_peer(peer)
 
-    def _poke_peer(self, peer: PeerId) -> None:
+    def _wake_peer(self, peer: PeerId) -> None:
         self._outgoing.post(peer, Poke(self.scheduler.job))
 
     def _check_epoch(self, epoch: int) -> None:
@@ -685,4 +685,4 @@ class Helpers:
             # Peers that were sent away may not find the last spare tasks among their neighbours.
             self._spare = self._referrals.spare(self._speculator.suspect) if self._sends_away else 0
             for peer in self._idle.recall(self._spare):
-                self._poke_peer(peer)
+                self._wake_peer(peer)

@@ -1,10 +1,16 @@
-"""Decides which recorded results still hold if a restarted script has written other files.
+"""Decides which recorded results are still valid if a restarted script has written other files.
 
-`grid.ipc.file_use` explains the evidence. A stage that is paired by its loose identity keeps its
-number, and with that its tasks' seeds. The log then holds results from both runs under the first
-run's identity, so the stage is *mixed*. Any later leader must check the seals of a mixed stage even
-if its own files equal those of the first run. The log therefore names the first mixed stage, and
-requires a feature that keeps earlier releases from leading the job.
+A task may read any file that the script has written, so a function's identity (its hash) covers all
+those files. If a restarted script writes a log with a new timestamp, no recorded stage matches. The
+new leader then matches stages by their *loose* identity, which leaves the files out, and checks
+each result here. A result ends with a *file fingerprint*: a hash of the files that its worker had
+used (see `grid.ipc.file_use`). The result is valid if the new files give the same fingerprint.
+
+A stage that is matched in this way keeps its number, and with that its tasks' seeds. The log then
+holds results from both runs under the first run's identity, so the stage is *mixed*. Any later
+leader must check the fingerprints of a mixed stage even if its own files equal those of the first
+run. The log therefore names the first mixed stage, and requires a feature that keeps earlier
+releases from leading the job.
 """
 
 from __future__ import annotations
@@ -39,7 +45,7 @@ def first_mixed(job_state: JobState) -> float:
 
 @dataclass
 class _Checked:
-    """A stage whose earlier results count only if their seals hold."""
+    """A stage whose earlier results count only if their file fingerprints hold."""
 
     loose: bytes
     files: tuple[OwnFile, ...]
@@ -49,7 +55,7 @@ class _Checked:
 
 @dataclass
 class ChangedFiles:
-    """Checks the seals of the results that one replay takes over."""
+    """Checks the file fingerprints of the results that one replay takes over."""
 
     first_mixed: float
     recorder: Recorder
@@ -76,12 +82,16 @@ class ChangedFiles:
 
         A worker has done the same, but could not search for a file that is new in this run.
         """
-        checked, offset = self._stages.get(stage), 0
-        for count, size in table if checked and checked.files else ():
-            assert checked is not None
+        checked = self._stages.get(stage)
+        if checked is None or not checked.files:
+            return
+        offset = 0
+        for count, size in table:
             start = payloads.read_part(page, offset, min(size, file_use.SEARCHED_BYTES_MAX))
             text = file_use.pickles_of(start)
-            if names := ["/"] if text is None else file_use.named_in(checked.files, text):
+            # Arguments that can't be searched may name any file.
+            names = ["/"] if text is None else file_use.named_in(checked.files, text)
+            if names:
                 checked.named.append((lo, lo + count, names))
             lo, offset = lo + count, offset + size
 
@@ -95,6 +105,7 @@ class ChangedFiles:
         marks = {*seal.marks, *map(file_use.mark, named)}
         if Seal.of(b"", marks, checked.files).digest == seal.digest:
             return ""
+        # The result is invalid. The samples, which are shortened hashes, tell which file to blame.
         used = file_use.used(checked.files, marks)[: file_use.SAMPLES_MAX]
         return _described([each for each in used if each[1] & 0xFFFFFFFF not in seal.samples])
 
