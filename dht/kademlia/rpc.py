@@ -196,7 +196,7 @@ class Rpc:
         answer = self._answer(kind, envelope, at, has_token)
         if answer is None:
             return None
-        datagram = self._seal(
+        datagram = self._signed(
             answer[0], envelope.packet.id, Contact(envelope.key, address), answer[1], address
         )
         if answer[0] is not Kind.ANSWER and len(datagram) > len(data):
@@ -270,7 +270,7 @@ class Rpc:
             self.counters["late"] += 1
             self._sample(sender, pending)
 
-    def _seal(
+    def _signed(
         self, kind: Kind, id_: bytes, to: Contact | None, body: bytes, address: Address
     ) -> bytes:
         if to is None or kind is Kind.PROBE:
@@ -330,8 +330,8 @@ class Rpc:
         """Send a datagram once, without waiting for an answer."""
         id_ = self._rng.randbytes(ID_LENGTH)
         if self.is_tunnelled(contact.id):
-            self.tunnel.send(contact.id, self._seal(kind, id_, contact, b"", TUNNEL), 0)
-        await self._send(self._seal(kind, id_, contact, b"", contact.address), contact.address)
+            self.tunnel.send(contact.id, self._signed(kind, id_, contact, b"", TUNNEL), 0)
+        await self._send(self._signed(kind, id_, contact, b"", contact.address), contact.address)
 
     def _keep_token(self, contact: Contact, packet: Packet, tunnelled: bool = False) -> None:
         state = self.states.of(contact.id)
@@ -370,9 +370,11 @@ class Rpc:
             if pending.sendings == 1:
                 pending.sent_s = trio.current_time()
             if by_udp:
-                await self._send(self._seal(kind, id_, contact, body, address), address)
+                await self._send(self._signed(kind, id_, contact, body, address), address)
             if by_tunnel and contact is not None:
-                self.tunnel.send(contact.id, self._seal(kind, id_, contact, body, TUNNEL), timeouts)
+                self.tunnel.send(
+                    contact.id, self._signed(kind, id_, contact, body, TUNNEL), timeouts
+                )
                 had_route = had_route or self.tunnel.reaches(contact.id)
             await _answer_within(pending, waits_s[0])
             if pending.answer is None:

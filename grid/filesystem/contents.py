@@ -176,7 +176,7 @@ class Contents:
         StoreFull.
         """
         node = self._node
-        node.holdings.lend(blob)
+        node.holdings.pin_for_reader(blob)
         node.cache.touch(blob)
         await node.scrubber.check(blob)
         if (path := await self._here(blob)) is not None:
@@ -239,7 +239,7 @@ class Contents:
         if into is None or size <= CHUNK_BYTES:
             path = await fetcher.fetch(blob, size, holders)
             # A long download outlasts the protection that the blob got when the read began.
-            self._node.holdings.lend(blob)
+            self._node.holdings.pin_for_reader(blob)
             self._node.wake()
             self._node.cache.add(blob)
             return path

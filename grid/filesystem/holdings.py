@@ -315,7 +315,7 @@ class Holdings:
             if not self.store.discard(blob):
                 self._unwanted[blob] = None
 
-    def lend(self, blob: BlobId) -> None:
+    def pin_for_reader(self, blob: BlobId) -> None:
         """Keep a blob's file until `tidy` has run twice, so that a reader has time to open it."""
         self.store.pin(f"read:{self._tidied}", blob)
 

@@ -23,7 +23,7 @@ from grid.platform.features import c_function
 
 CACHE_S: Final = 60
 """The default of `acregmax` and `acdirmax`. The list of mounts leaves it out."""
-_AT_FDCWD, _STATX_BASIC_STATS, _STATX_BYTES, _MODE_AT = -100, 0x7FF, 256, 14
+_AT_FDCWD, _STATX_BASIC_STATS, _STATX_BYTES, _MODE_INDEX = -100, 0x7FF, 256, 14
 _ASK_SERVER: Final = 0x2000 | 0x800 | 0x100
 """AT_STATX_FORCE_SYNC, AT_NO_AUTOMOUNT and AT_SYMLINK_NOFOLLOW."""
 
@@ -42,27 +42,27 @@ def refresh(folder: str, skipped: str) -> None:
     mounts = mount_table.read()
     if (own := mount_table.holding(folder, mounts)).kind not in mount_table.NFS:
         return
-    given = dict(option.partition("=")[::2] for option in own.options)
-    cache_s = max(int(given.get(name, CACHE_S)) for name in ("acregmax", "acdirmax"))
-    due_s = time.monotonic() + cache_s
+    options = dict(option.partition("=")[::2] for option in own.options)
+    cache_s = max(int(options.get(name, CACHE_S)) for name in ("acregmax", "acdirmax"))
+    expiry_s = time.monotonic() + cache_s
     # Opening a file would do too, but closing it would release the process's locks on it.
     if (statx := c_function("statx")) is None:
         time.sleep(cache_s)
         return
     import ctypes
 
-    facts = (ctypes.c_uint16 * (_STATX_BYTES // 2))()
+    statx_result = (ctypes.c_uint16 * (_STATX_BYTES // 2))()
     pending, roots = [folder], {folder}
-    while pending and time.monotonic() < due_s:
+    while pending and time.monotonic() < expiry_s:
         path = pending.pop()
-        if statx(_AT_FDCWD, os.fsencode(path), _ASK_SERVER, _STATX_BASIC_STATS, facts):
+        if statx(_AT_FDCWD, os.fsencode(path), _ASK_SERVER, _STATX_BASIC_STATS, statx_result):
             continue
         with suppress(OSError):
-            if stat.S_ISDIR(facts[_MODE_AT]):
+            if stat.S_ISDIR(statx_result[_MODE_INDEX]):
                 pending += [
                     f"{path}/{name}" for name in listdir(path) if not name.startswith(skipped)
                 ]
-            elif stat.S_ISLNK(facts[_MODE_AT]):
+            elif stat.S_ISLNK(statx_result[_MODE_INDEX]):
                 target = os.path.normpath(os.path.join(os.path.dirname(path), readlink(path)))
                 found = mount_table.holding(target, mounts)
                 is_new = target not in roots and not target.startswith(f"{folder}/")

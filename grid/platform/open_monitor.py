@@ -289,7 +289,7 @@ class _Process:
             self._overlays.copy_entries_up(path)
         if content is None:
             if is_shared and _only_reads(call):
-                _lend(call, own)
+                _answer_with_file(call, own)
             else:
                 if call.outdates:
                     self._redirect_readers(call, path)
@@ -297,12 +297,12 @@ class _Process:
             return ""
         if path.startswith(self._table.overlays.snapshot):
             # The lower layer of the overlays must never change, so a second stub is filled.
-            twin = f"{self._table.overlays.work}.stub-{os.fstat(file).st_ino}"
+            second_stub = f"{self._table.overlays.work}.stub-{os.fstat(file).st_ino}"
             with contextlib.suppress(FileExistsError):
-                self._table.copy(path, twin)
+                self._table.copy(path, second_stub)
             if not _only_reads(call):
                 raise OSError(errno.EROFS, os.strerror(errno.EROFS))
-            return self._share(call, own, twin)
+            return self._share(call, own, second_stub)
         name = os.path.relpath(path, self.watched.script_folder)
         shared = f"{inputs}/{name}"
         if content.origin == stubs.origin_of(name) and self._should_share(call, file):
@@ -343,7 +343,7 @@ class _Process:
             with open(own, "rb", buffering=0) as stub:
                 stub.read(1)
             self._shared.add(shared)
-            _lend(call, f"/proc/self/fd/{file.fileno()}")
+            _answer_with_file(call, f"/proc/self/fd/{file.fileno()}")
         return ""
 
     def _redirect_readers(self, call: PausedCall, path: str) -> None:
@@ -381,7 +381,7 @@ def _only_reads(call: PausedCall) -> bool:
     return call.purpose == OPEN and not call.flags & (_WRITING | O_PATH)
 
 
-def _lend(call: PausedCall, path: str) -> None:
+def _answer_with_file(call: PausedCall, path: str) -> None:
     """Answer a call of `open` with a descriptor of the file at `path`."""
     descriptor = os.open(path, call.flags & ~os.O_NOFOLLOW)
     try:

@@ -674,9 +674,9 @@ class CopyManager:
         """
 
         def is_safe(blob: bytes) -> bool:
-            keepers = [peer for peer in self.holders(blob) if self._plan.keeps(peer, blob)]
+            confirmed = [peer for peer in self.holders(blob) if self._plan.keeps(peer, blob)]
             is_alone = all(peer == self._me for peer in self._plan.others(blob))
-            return any(peer != source or is_alone for peer in keepers)
+            return any(peer != source or is_alone for peer in confirmed)
 
         while not all(is_safe(blob) for blob in blobs if blob in self._plan):
             await self._changed.park()

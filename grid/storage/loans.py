@@ -31,14 +31,14 @@ NAMES_MAX: Final = 100_000
 links lets the job see a lent blob under a file name of its choice. Beyond the limit, the job's
 processes create symbolic links themselves.
 """
-CHECKS_PER_LOAN: Final = 2
+CHECKS_PER_LINK: Final = 2
 """The number of older loans that are checked whenever a blob is lent. A loan is ended if its blob
 has been deleted, so that such loans cannot pile up.
 """
 
 
 @dataclass(slots=True)
-class _Loan:
+class _Link:
     source: Path
     inode: int
     names: list[str] = field(default_factory=list)
@@ -57,7 +57,7 @@ class Loans:
         folder.mkdir()
         self.folder = folder
         self._relinked = relinked
-        self._loans: OrderedDict[bytes, _Loan] = OrderedDict()
+        self._links: OrderedDict[bytes, _Link] = OrderedDict()
         self._names = 0
         self._lock = trio.Lock()
 
@@ -74,7 +74,7 @@ class Loans:
         async with self._lock:
             inode = source.stat().st_ino  # noqa: ASYNC240 - a thread would cost fifty times as much
             # A different inode means that the store has replaced a damaged file since it was lent.
-            if blob not in self._loans or self._loans[blob].inode != inode:
+            if blob not in self._links or self._links[blob].inode != inode:
                 self.end(blob)
                 self._end_deleted()
                 try:
@@ -83,7 +83,7 @@ class Loans:
                 # copied.
                 except OSError:
                     await trio.to_thread.run_sync(shutil.copyfile, source, path)
-                self._loans[blob] = _Loan(source, inode)
+                self._links[blob] = _Link(source, inode)
         return path
 
     async def answer(self, ask: Callable[[bytes], Awaitable[str]], request: bytes) -> str:
@@ -99,14 +99,14 @@ class Loans:
 
     def name(self, blob: bytes, name: str) -> Path:
         """Link a lent blob as `name`, and return the link's path. Raises ValueError or OSError."""
-        loan = self._loans.get(blob)
-        if loan is None or "/" in name or name in (".", "..") or self._names >= NAMES_MAX:
+        link = self._links.get(blob)
+        if link is None or "/" in name or name in (".", "..") or self._names >= NAMES_MAX:
             raise ValueError(f"can't create a link named {name!r} to blob {short_hash(blob)}")
         path = self.folder / (blob.hex() + wire.NAMES_SUFFIX) / name
         path.parent.mkdir(exist_ok=True)
         with contextlib.suppress(FileExistsError):
-            self._change(blob, loan.source, lambda: os.link(self.folder / blob.hex(), path))
-            loan.names.append(name)
+            self._change(blob, link.source, lambda: os.link(self.folder / blob.hex(), path))
+            link.names.append(name)
             self._names += 1
         return path
 
@@ -117,9 +117,9 @@ class Loans:
             shutil.rmtree(self.folder / (blob.hex() + wire.NAMES_SUFFIX), ignore_errors=True)
             (self.folder / blob.hex()).unlink(missing_ok=True)
 
-        if (loan := self._loans.pop(blob, None)) is not None:
-            self._names -= len(loan.names)
-            self._change(blob, loan.source, remove)
+        if (link := self._links.pop(blob, None)) is not None:
+            self._names -= len(link.names)
+            self._change(blob, link.source, remove)
 
     def release(self, needed: Container[bytes]) -> list[bytes]:
         """End the loans of blobs that the store has deleted, except those with extra links from
@@ -128,23 +128,23 @@ class Loans:
         `needed` holds the blobs that the job still needs. Return the blobs that have extra links
         but are not in `needed`, so that the caller can delete those blobs.
         """
-        self._end_deleted(len(self._loans))
-        return [blob for blob, loan in self._loans.items() if loan.names and blob not in needed]
+        self._end_deleted(len(self._links))
+        return [blob for blob, link in self._links.items() if link.names and blob not in needed]
 
     async def aclose(self) -> None:
         """End all loans."""
-        for blob in list(self._loans):
+        for blob in list(self._links):
             with contextlib.suppress(OSError):
                 self.end(blob)
             await trio.lowlevel.checkpoint()
 
-    def _end_deleted(self, count: int = CHECKS_PER_LOAN) -> None:
-        for _ in range(min(count, len(self._loans))):
-            blob, loan = next(iter(self._loans.items()))
-            self._loans.move_to_end(blob)
+    def _end_deleted(self, count: int = CHECKS_PER_LINK) -> None:
+        for _ in range(min(count, len(self._links))):
+            blob, link = next(iter(self._links.items()))
+            self._links.move_to_end(blob)
             # A loan with extra links from `Loans.name` is kept, because the script may still use
             # those paths.
-            if not loan.names and not loan.source.exists():
+            if not link.names and not link.source.exists():
                 self.end(blob)
 
     def _change(self, blob: bytes, source: Path, change: Callable[[], None]) -> None:

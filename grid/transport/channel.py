@@ -250,9 +250,9 @@ class SecureChannel:
         (size,) = _LENGTH.unpack(prefix)
         if not TAG_BYTES <= size <= RECORD_BYTES_MAX + TAG_BYTES:
             raise ChannelClosed("the connection's bytes were altered on the way")
-        sealed = await self._input.exactly(size, patience_s)
+        ciphertext = await self._input.exactly(size, patience_s)
         try:
-            record = self._opener.decrypt(prefix, sealed)
+            record = self._opener.decrypt(prefix, ciphertext)
         except NoiseError as error:
             raise ChannelClosed("the connection's bytes were altered on the way") from error
         if self._opener.n % REKEY_RECORDS == 0:

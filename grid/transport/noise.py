@@ -59,9 +59,9 @@ class CipherState:
         return _NONCE.pack(self.n)
 
     def encrypt(self, ad: Buffer, plaintext: Buffer) -> bytes:
-        sealed = self._aead.encrypt(self._nonce(), plaintext, ad)
+        ciphertext = self._aead.encrypt(self._nonce(), plaintext, ad)
         self.n += 1
-        return sealed
+        return ciphertext
 
     def encrypt_into(self, ad: Buffer, plaintext: Buffer, out: memoryview) -> None:
         """Encrypt directly into `out`, which must have `len(plaintext) + TAG_BYTES` bytes."""
@@ -71,10 +71,12 @@ class CipherState:
             out[:] = self._aead.encrypt(self._nonce(), plaintext, ad)
         self.n += 1
 
-    def decrypt(self, ad: Buffer, sealed: Buffer) -> bytes:
-        """Return the plaintext. Raises NoiseError unless `sealed` is the unaltered next message."""
+    def decrypt(self, ad: Buffer, ciphertext: Buffer) -> bytes:
+        """Return the plaintext. Raises NoiseError unless `ciphertext` is the unaltered next
+        message.
+        """
         try:
-            plaintext = self._aead.decrypt(self._nonce(), sealed, ad)
+            plaintext = self._aead.decrypt(self._nonce(), ciphertext, ad)
         except (InvalidTag, ValueError):
             raise NoiseError("a message was altered in transit, repeated or skipped") from None
         self.n += 1
@@ -85,8 +87,8 @@ class CipherState:
 
         Both sides must call this method after the same message.
         """
-        sealed = self._aead.encrypt(_NONCE.pack(NONCE_MAX), bytes(KEY_BYTES), b"")
-        self._aead = AESGCM(sealed[:KEY_BYTES])
+        ciphertext = self._aead.encrypt(_NONCE.pack(NONCE_MAX), bytes(KEY_BYTES), b"")
+        self._aead = AESGCM(ciphertext[:KEY_BYTES])
 
 
 class _SymmetricState:
@@ -114,13 +116,13 @@ class _SymmetricState:
         self.h = hashlib.sha256(self.h + data).digest()
 
     def encrypt_and_hash(self, plaintext: bytes) -> bytes:
-        sealed = plaintext if self._state is None else self._state.encrypt(self.h, plaintext)
-        self.mix_hash(sealed)
-        return sealed
+        ciphertext = plaintext if self._state is None else self._state.encrypt(self.h, plaintext)
+        self.mix_hash(ciphertext)
+        return ciphertext
 
-    def decrypt_and_hash(self, sealed: bytes) -> bytes:
-        plaintext = sealed if self._state is None else self._state.decrypt(self.h, sealed)
-        self.mix_hash(sealed)
+    def decrypt_and_hash(self, ciphertext: bytes) -> bytes:
+        plaintext = ciphertext if self._state is None else self._state.decrypt(self.h, ciphertext)
+        self.mix_hash(ciphertext)
         return plaintext
 
     def split(self) -> tuple[CipherState, CipherState]:
@@ -201,10 +203,10 @@ class HandshakeState:
                 self._re, message = self._take(message, KEY_BYTES)
                 self._symmetric.mix_hash(self._re)
             elif token == "s":
-                sealed, message = self._take(
+                ciphertext, message = self._take(
                     message, KEY_BYTES + (TAG_BYTES if self._symmetric.has_key else 0)
                 )
-                self._rs = self._symmetric.decrypt_and_hash(sealed)
+                self._rs = self._symmetric.decrypt_and_hash(ciphertext)
             else:
                 self._mix_dh(token)
         payload = self._symmetric.decrypt_and_hash(message)

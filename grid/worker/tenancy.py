@@ -38,8 +38,8 @@ class Tenancy:
         self._opened = trio.Event()
         self._closing = trio.Event()
         self._scope = trio.CancelScope()
-        self._tenant = trio.CancelScope()
-        self._vacated = trio.Event()
+        self._tenant_scope = trio.CancelScope()
+        self._tenant_left = trio.Event()
         self._is_passed_on = False
         self._error: Exception = PeerError("the job's workspace was closed")
         data = JobData(
@@ -49,7 +49,7 @@ class Tenancy:
             lambda blob: self.find(blob),
             services.count_slots,
         )
-        services.nursery.start_soon(self._hold, opener, data)
+        services.nursery.start_soon(self._keep_open, opener, data)
 
     @property
     def is_open(self) -> bool:
@@ -62,18 +62,18 @@ class Tenancy:
 
         The block begins at once, and must wait for `opened` before it uses `place`.
         """
-        self._vacated = trio.Event()
+        self._tenant_left = trio.Event()
         self._is_passed_on = False
         try:
-            with trio.CancelScope() as self._tenant:
+            with trio.CancelScope() as self._tenant_scope:
                 if not self.is_open:
-                    self._tenant.cancel()
+                    self._tenant_scope.cancel()
                 yield
         finally:
-            self._vacated.set()
+            self._tenant_left.set()
             if not self._is_passed_on:
                 await self.aclose()
-        if self._tenant.cancelled_caught:
+        if self._tenant_scope.cancelled_caught:
             raise self._error
 
     async def opened(self) -> Workspace:
@@ -93,7 +93,7 @@ class Tenancy:
         with trio.CancelScope(shield=True):
             await self.closed.wait()
 
-    async def _hold(self, opener: Opener, data: JobData) -> None:
+    async def _keep_open(self, opener: Opener, data: JobData) -> None:
         try:
             with self._scope:
                 async with trio.open_nursery() as self.nursery:
@@ -102,17 +102,17 @@ class Tenancy:
                         try:
                             await self._closing.wait()
                         finally:
-                            await self._evict()
+                            await self._cancel_tenant()
                     self._scope.cancel()
         except Exception as error:
             self._error = error
         finally:
-            await self._evict()
+            await self._cancel_tenant()
             self.closed.set()
 
-    async def _evict(self) -> None:
+    async def _cancel_tenant(self) -> None:
         """End the tenant's block, which would otherwise take the kills for crashes."""
         self._closing.set()
-        self._tenant.cancel()
+        self._tenant_scope.cancel()
         with trio.CancelScope(shield=True):
-            await self._vacated.wait()
+            await self._tenant_left.wait()

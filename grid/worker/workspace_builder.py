@@ -113,7 +113,7 @@ async def open_workspace(
         await marker.holders()
     if inherited is not None:
         spec = msgspec.structs.replace(spec, inputs=inherited.inputs, lay_out=True)
-    sealed = unseal(spec, key)
+    decrypted = unseal(spec, key)
     sandbox_spec, spare = await _choose_sandbox(spec, services, caller)
     builder = _Builder(job, spec, services, data, sandbox_spec, spare)
     workspace = None
@@ -134,8 +134,8 @@ async def open_workspace(
         if sandbox_spec is not None and any(map(visible.is_personal, environment.path)):
             caller = None
         await builder.place_files(leads, inherited)
-        variables = await builder.prepare_variables(environment, sealed)
-        setup = await builder.setup_message(epoch, caller, variables, sealed)
+        variables = await builder.prepare_variables(environment, decrypted)
+        setup = await builder.setup_message(epoch, caller, variables, decrypted)
         processes = await builder.start_processes(setup, environment)
         if marker and not is_trial:
             builder.ticket = Ticket(marker, services.me, leads)
@@ -243,7 +243,9 @@ class _Builder:
             place = partial(_input_path, self._code, os.path.dirname(spec.script).lstrip("/"))
             await inputs.lay_out(place, replaces=replaces)
 
-    async def prepare_variables(self, environment: Environment, sealed: _Variables) -> _Variables:
+    async def prepare_variables(
+        self, environment: Environment, decrypted: _Variables
+    ) -> _Variables:
         """Return the environment variables of the job's processes, and fill the model cache."""
         spec = self._spec
         # Nobody watches a notebook that a job executes, so it gets no progress bars.
@@ -251,15 +253,15 @@ class _Builder:
         if self._sandbox_spec is not None:
             variables = self._sandbox_spec.sandbox.variables(variables, environment.python)
         if spec.options.network:
-            given = [*dict(spec.env), *sealed]
+            given = [*dict(spec.env), *decrypted]
             variables |= network_settings.variables(self._services.trusts(spec), given)
         if self._models is not None:
             await model_cache.fill(self._models, self._data, self._services.name)
             variables |= model_cache.variables(self._models, spec.options.network)
-        return variables | dict(spec.env) | sealed
+        return variables | dict(spec.env) | decrypted
 
     async def setup_message(
-        self, epoch: int, caller: Caller | None, variables: _Variables, sealed: _Variables
+        self, epoch: int, caller: Caller | None, variables: _Variables, decrypted: _Variables
     ) -> wire.Setup:
         """Return the first message to each of the job's processes."""
         spec, services, data = self._spec, self._services, self._data
@@ -291,7 +293,7 @@ class _Builder:
             unsent_folders=spec.left,
             unsent=unsent,
             env=variables,
-            sealed=tuple(sealed),
+            sealed=tuple(decrypted),
             traces=True,
             epoch=epoch,
             verify=bool(spec.options.verify),

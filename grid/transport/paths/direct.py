@@ -257,16 +257,16 @@ class DirectPaths:
         """
         channels = [link.channel for link in self.routes.links.values()]
         dialled = [channel for channel in channels if channel.path.way is Way.DIALLED]
-        witness = min(
+        observer = min(
             dialled, key=lambda each: self.network.is_near(each.path.address[0]), default=None
         )
-        if witness is None:
+        if observer is None:
             return _Port()
         with trio.move_on_after(MAPPING_S), suppress(*_FAILURES):
-            stream = await open_stream(self.network, witness.path.address, source_port=0)
+            stream = await open_stream(self.network, observer.path.address, source_port=0)
             number = local_address(stream)[1]
             channel, _ = await initiate(
-                stream, self.credentials, KNOCK, expected=witness.peer, path=witness.path
+                stream, self.credentials, KNOCK, expected=observer.peer, path=observer.path
             )
             await channel.aclose()
             found = [parse_address(channel.hello.seen)]

@@ -44,7 +44,7 @@ DIAL_BACKS: Final = (1.0, 5)
 """The lower limit on one member's requests to be dialled back."""
 SEEN_HOSTS_MAX: Final = 2
 """The number of addresses that `Paths.seen_hosts` returns: usually one for each IP version."""
-WITNESSES_MAX: Final = 32
+OBSERVERS_MAX: Final = 32
 """The number of links that `Paths.seen_hosts` looks at. It runs for each handshake."""
 
 
@@ -146,7 +146,7 @@ class Paths:
 
     def seen_hosts(self) -> list[str]:
         """Return the addresses from which most connected members see this machine."""
-        channels = [link.channel for link in islice(self.routes.links.values(), WITNESSES_MAX)]
+        channels = [link.channel for link in islice(self.routes.links.values(), OBSERVERS_MAX)]
         seen = (parse_address(channel.hello.seen) for channel in channels)
         hosts = Counter(each[0] for each in seen if each and messages.is_endpoint(each))
         own = {channel.path.local_host for channel in channels}

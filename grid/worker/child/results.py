@@ -402,12 +402,12 @@ class Reporter:
             self._effects_bytes = 0
             for index, found in self._pop_effects(self._first_unreported).items():
                 self._writer.attach(index - lo, effects.to_wire(found))
-        seal = self._seal()
-        if seal == b"":
+        fingerprint = self._file_fingerprint()
+        if fingerprint == b"":
             self._writer.flags |= file_use.UNTOUCHED
         parts, size = self._writer.finish()
-        if seal:
-            parts, size = [*parts, seal], size + len(seal)
+        if fingerprint:
+            parts, size = [*parts, fingerprint], size + len(fingerprint)
         path = ""
         if size > INLINE_BYTES_MAX:
             try:
@@ -429,7 +429,7 @@ class Reporter:
         if report.final or size >= FLUSH_BYTES or len(self._held) >= HELD_MAX:
             self._send_held()
 
-    def _seal(self) -> bytes | None:
+    def _file_fingerprint(self) -> bytes | None:
         """Return the trailer that says which files the tasks have used (see `Touches.seal`).
 
         It is b"" if they have used none, and None if that is unknown. With `--verify` it is always
@@ -503,7 +503,7 @@ class Reporter:
                 self._drop_files(index, found)
             body = serialize.dump_exception(error, effects.to_wire(found))
             if 0 < len(body) < FAILED_BYTES_MAX:
-                body += self._seal() or b""
+                body += self._file_fingerprint() or b""
             now_ns = time.monotonic_ns()
             elapsed_us = (now_ns - self._since_ns) // 1000
             self._since_ns = now_ns

@@ -75,19 +75,19 @@ def serve(control_fd: int) -> Callable[[], int]:
     # Freeze the existing objects. Otherwise a garbage collection in a child would write to them,
     # and the kernel would have to copy their shared memory pages.
     gc.freeze()
-    zygote = Zygote(connection)
+    server = ForkServerLoop(connection)
     try:
-        child_main = zygote.run()
+        child_main = server.run()
     except BaseException:
-        if os.getpid() == zygote.pid:
-            zygote.end(1)
+        if os.getpid() == server.pid:
+            server.end(1)
         raise
     if child_main is None:
-        zygote.end(0)
+        server.end(0)
     return child_main
 
 
-class Zygote:
+class ForkServerLoop:
     """The zygote's event loop and its table of children."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -282,7 +282,7 @@ def _arrange_descriptors(fds: dict[str, int]) -> dict[str, int]:
     """
     null = os.open(os.devnull, os.O_RDWR)
     # Copy them to high numbers first, so that none is overwritten before it has been moved.
-    floor = 16 + max([null, *fds.values()])
+    first_free = 16 + max([null, *fds.values()])
     kept = [name for name in ("channel", "progress", "opens", "stack") if name in fds]
     places = [
         fds.get("stdin", null),
@@ -291,8 +291,8 @@ def _arrange_descriptors(fds: dict[str, int]) -> dict[str, int]:
         *(fds[name] for name in kept),
     ]
     for place, fd in enumerate(places):
-        os.dup2(fd, floor + place, inheritable=False)
+        os.dup2(fd, first_free + place, inheritable=False)
     for place in range(len(places)):
-        os.dup2(floor + place, place, inheritable=place < 3)
+        os.dup2(first_free + place, place, inheritable=place < 3)
     os.closerange(len(places), max(files.descriptors()) + 1)
     return {name: place for place, name in enumerate(kept, start=3)}

@@ -263,8 +263,8 @@ class ForkServer:
         Return 0 if the child is not found.
         """
         for init in processes.children(self.pid):
-            for zygote in processes.children(init)[:1]:
-                for pid in processes.children(zygote)[: -resources.PROCESSES_MAX : -1]:
+            for server in processes.children(init)[:1]:
+                for pid in processes.children(server)[: -resources.PROCESSES_MAX : -1]:
                     if processes.inner_pid(pid) == inner:
                         return pid
         return 0
@@ -282,7 +282,7 @@ class ForkServer:
             orders.send_order(self._socket, order, [])
         except BlockingIOError:
             # The zygote has stopped reading orders. Killing it kills its children too.
-            self._kill_zygote()
+            self._kill_server()
         except OSError:
             # The zygote has already exited, and so have its children.
             pass
@@ -374,10 +374,10 @@ class ForkServer:
         with trio.move_on_after(END_S_MAX):
             await _wait(self._process)
         if self._process.poll() is None:
-            self._kill_zygote()
+            self._kill_server()
             await _wait(self._process)
 
-    def _kill_zygote(self) -> None:
+    def _kill_server(self) -> None:
         with contextlib.suppress(OSError):
             self._process.send_signal(signal.SIGKILL)
 

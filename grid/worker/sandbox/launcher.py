@@ -159,7 +159,7 @@ def supervise_start(
         while mounts.is_setting_up():
             check_alive(parents)
             time.sleep(SETUP_POLL_S)
-        mounts.seal()
+        mounts.stop_propagation()
         set_last_pid(init, pid_max)
     except OSError:
         # bubblewrap says itself why it has failed. Without shares, only the system's own folders

@@ -110,7 +110,7 @@ class MountGuard:
         with open(f"/proc/{self._init}/status", "rb") as file:
             return b"CapEff:\t0000000000000000" not in file.read()
 
-    def seal(self) -> None:
+    def stop_propagation(self) -> None:
         """End the propagation of mounts into the finished sandbox, and copy those that it lacks."""
         self._inside_table = os.open(f"/proc/{self._init}/mountinfo", os.O_RDONLY)
         checked(libc.setns(self._inside, CLONE_NEWNS))

@@ -60,10 +60,10 @@ def make_room(jobs: Sequence[Sequence[Worker]], slots: int, bytes_max: int, now_
     if not any(worker.idle for worker in workers):
         return
     for job in jobs:
-        for worker in _resting(job, now_s):
+        for worker in _long_idle(job, now_s):
             if not worker.has_worked or _shares_gpus(worker, job, jobs):
                 worker.end("idle")
-    for worker in _resting(workers, now_s)[::-1][RESTING_PER_SLOT_MAX * slots :]:
+    for worker in _long_idle(workers, now_s)[::-1][RESTING_PER_SLOT_MAX * slots :]:
         worker.end("idle")
     if bytes_max:
         free(workers, sum(worker.held_bytes for worker in workers) - bytes_max)
@@ -72,7 +72,7 @@ def make_room(jobs: Sequence[Sequence[Worker]], slots: int, bytes_max: int, now_
 def relieve(workers: Sequence[Worker], total: int, available: int, now_s: float) -> None:
     """End idle workers if little of the machine's `total` bytes is `available`."""
     low, least = (int(share * total) for share in (AVAILABLE_SHARE_LOW, AVAILABLE_SHARE_MIN))
-    free([*_resting(workers, now_s), *(each for each in workers if each.gone)], low - available)
+    free([*_long_idle(workers, now_s), *(each for each in workers if each.gone)], low - available)
     free(workers, least - available)
 
 
@@ -99,7 +99,7 @@ def _idle(workers: Iterable[Worker]) -> list[Worker]:
     return sorted((each for each in workers if each.idle), key=lambda each: each.idle_since_s)
 
 
-def _resting(workers: Iterable[Worker], now_s: float) -> list[Worker]:
+def _long_idle(workers: Iterable[Worker], now_s: float) -> list[Worker]:
     return [each for each in _idle(workers) if now_s - each.idle_since_s >= limits.WORKER_IDLE_S]
 
 

@@ -49,7 +49,7 @@ run)
 esac
 """
 """The script that replaces conda. It answers the queries that scripts print to their logs."""
-STAND_INS: Final = {
+SHIMS: Final = {
     **dict.fromkeys(("bin/conda", "bin/mamba", "bin/micromamba"), STAND_IN),
     **dict.fromkeys(("bin/activate", "bin/deactivate"), "#!/bin/sh\n"),
     **dict.fromkeys(("etc/profile.d/conda.sh", "etc/profile.d/mamba.sh"), ""),
@@ -181,7 +181,7 @@ async def link(archives: list[str], prefix: str, runs_scripts: bool) -> dict[str
             about["PKG_BUILDNUM"] = str(record.build_number)
             what = f"the post-link script of {name}"
             _run_activated(prefix, '. "$0"', str(script), os.environ | about, what)
-    for name, text in STAND_INS.items():
+    for name, text in SHIMS.items():
         if not os.path.lexists(path := Path(prefix, name)):
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text)
