@@ -2,8 +2,12 @@
 
 A peer that has a replica of the catalogue (the table of all file names) calls this module when
 another peer queries it. A long listing is sent in pages. All pages come from the state of the
-catalogue at the time of the first request, so the listing is consistent. The rows of packed files
-are made only when their page is requested.
+catalogue at the time of the first request, so the listing is consistent.
+
+Small files are stored many to a blob, which is called a pack. An entry of the catalogue's table is
+therefore either one file, or a compressed block with the records of many packed files (see
+`table.py`). There may be millions of those, so a block is decompressed only when its paths are
+needed.
 """
 
 from __future__ import annotations
@@ -12,7 +16,7 @@ import random
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import groupby, islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
@@ -51,50 +55,75 @@ it fails too, and refers to `grid ls`.
 """
 
 
+_Holders = tuple[PeerId, ...]
+"""The peers that have a copy of one blob."""
+
+
+class _Unsent(NamedTuple):
+    """The remainder of a listing: the rows that were read ahead, and an iterator over the rest."""
+
+    read_ahead: list[Row]
+    rest: Iterator[Row]
+
+
 class Listings:
     """The unsent rows of each listing in progress, keyed by a random token called a cursor."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        self._rests = BoundedTable[bytes, tuple[list[Row], Iterator[Row]]](LISTINGS_MAX)
+        self._unsent = BoundedTable[bytes, _Unsent](LISTINGS_MAX)
 
     def page(self, state: Catalogue, asked: List, stale: bool, knows_packs: bool = True) -> Page:
         """Return the first page of a listing, or the next page if the request has a cursor.
 
         The page has no rows if the path or the cursor is unknown. `stale` tells the client that
-        `state` might be out of date.
+        `state` might be out of date. `knows_packs` is False if the client's release is too old to
+        read packed files (see `UPGRADE`).
         """
-        rows, rest = (
-            self._rests.pop(asked.cursor, ([], iter(())))
-            if asked.cursor
-            else ([], _rows(state, asked.path, asked.depth, knows_packs))
-        )
-        # One row more than fits shows whether there is another page.
-        rows, cursor = [*rows, *islice(rest, PAGE_ROWS + 1 - len(rows))], b""
+        if asked.cursor:
+            rows, rest = self._unsent.pop(asked.cursor, _Unsent([], iter(())))
+        else:
+            rows, rest = [], _rows(state, asked.path, asked.depth, knows_packs)
+        # Reading one row more than fits shows whether there is another page.
+        rows.extend(islice(rest, PAGE_ROWS + 1 - len(rows)))
         if not knows_packs and any(row.part for row in rows):
             advice = f"{asked.path}/{UPGRADE}".lstrip("/")
             return Page([Row(advice, Content(BlobId(bytes(BLOB_ID_BYTES)), 1))], b"", stale)
+        cursor = b""
         if len(rows) > PAGE_ROWS:
             cursor = self._rng.randbytes(8)
-            self._rests[cursor] = [rows.pop()], rest
+            self._unsent[cursor] = _Unsent([rows.pop()], rest)
         return Page(rows, cursor, stale)
 
 
 def _rows(state: Catalogue, path: str, depth: int, knows_packs: bool) -> Iterator[Row]:
+    """Return all rows of a listing.
+
+    A `depth` of 0 lists `path` itself, 1 lists its children, and -1 lists all files below it.
+    """
     if (file := state.table.get(path)) is not None:
         return iter([_row(path, file, state.contents, file.signature)])
     if depth == 0:
         return iter([Row(path)] if state.table.is_folder(path) else [])
     entries = state.table.entries(path, shallow=depth > 0)
     # The entries never change, but a blob's record may be gone by the time of a later page.
-    blobs = (file.blob for _, entry in entries for file, _, _ in origins(entry))
-    contents = {blob: state.contents[blob] for blob in blobs}
-    if not any(isinstance(entry, Block) for _, entry in entries):
+    contents = {blob: state.contents[blob] for _, entry in entries for blob in _blobs_of(entry)}
+    if all(map(_is_single_file, entries)):
         return iter(sorted(_expand(entries, contents, path, depth), key=lambda row: row.path))
     if depth < 0 and not knows_packs:
         # An earlier release must get the advice on the first page, and not after some of the files.
-        entries.sort(key=lambda each: not isinstance(each[1], Block))
+        entries.sort(key=_is_single_file)
     return _expand(entries, contents, path, depth)
+
+
+def _is_single_file(item: tuple[str, Entry]) -> bool:
+    _, entry = item
+    return not isinstance(entry, Block)
+
+
+def _blobs_of(entry: Entry) -> Iterator[BlobId]:
+    """Yield the blobs that hold an entry's files, without decompressing the entry."""
+    return (file.blob for file, _, _ in origins(entry))
 
 
 def _expand(
@@ -102,17 +131,22 @@ def _expand(
 ) -> Iterator[Row]:
     """Yield the rows for the files below `folder`, or for its children if `depth` is positive."""
 
-    def child(each: tuple[str, File]) -> str:
-        cut = each[0].find("/", len(folder) + 1) if depth > 0 else -1
-        return each[0] if cut < 0 else each[0][:cut]
+    def listed_path(item: tuple[str, File]) -> str:
+        """Return the file's own path, or that of the subfolder which is listed in its place."""
+        path, _ = item
+        slash = path.find("/", len(folder) + 1) if depth > 0 else -1
+        return path if slash < 0 else path[:slash]
 
-    for name, files in groupby(_below(entries, folder), child):
+    for name, files in groupby(_files_below(entries, folder), listed_path):
         path, file = next(files)
         yield _row(path, file, contents) if path == name else Row(name)
 
 
-def _below(entries: Iterable[tuple[str, Entry]], folder: str) -> Iterator[tuple[str, File]]:
-    return (each for entry in entries for each in files_of(*entry) if is_below(each[0], folder))
+def _files_below(entries: Iterable[tuple[str, Entry]], folder: str) -> Iterator[tuple[str, File]]:
+    for key, entry in entries:
+        for path, file in files_of(key, entry):
+            if is_below(path, folder):
+                yield path, file
 
 
 def _row(path: str, file: File, contents: Mapping[BlobId, Content], signature: bytes = b"") -> Row:
@@ -135,34 +169,49 @@ def health(
     """
     wanted = min(COPIES, sum(status.stores for status in statuses.values()))
     entries: list[tuple[str, Entry]] = [*state.files.items(), *state.blocks.items()]
-    size, counts = 0, Counter[tuple[PeerId, ...]]()
+    # Files with the same holders are equally available, so each set of holders is judged once.
+    files_by_holders = Counter[_Holders]()
+    size = 0
     for _, entry in entries:
         for file, count, packed_bytes in origins(entry):
             content = state.contents[file.blob]
-            counts[content.holders] += count
+            files_by_holders[content.holders] += count
             size += content.size if packed_bytes is None else packed_bytes
-    under_replicated, only_here, lost = 0, 0, set()
-    for known, count in counts.items():
-        holders = [peer for peer in known if peer in statuses]
-        if 0 < len(holders) < wanted:
+
+    under_replicated = only_here = unavailable = 0
+    unreachable: set[_Holders] = set()
+    for holders, count in files_by_holders.items():
+        online = [peer for peer in holders if peer in statuses]
+        if 0 < len(online) < wanted:
             under_replicated += count
-        if asker in holders and all(peer == asker or statuses[peer].leaving for peer in holders):
+        if asker in online and all(peer == asker or statuses[peer].leaving for peer in online):
             only_here += count
-        if all(peer in cut_off for peer in holders):
-            lost.add(known)
+        if all(peer in cut_off for peer in online):
+            unavailable += count
+            unreachable.add(holders)
 
-    def is_lost(file: File) -> bool:
-        return state.contents[file.blob].holders in lost
-
-    harmed = (each for each in entries if lost and any(is_lost(of[0]) for of in origins(each[1])))
-    examples = (path for path, file in _below(harmed, "") if is_lost(file))
+    examples = _paths_held_by(unreachable, entries, state.contents) if unreachable else ()
     return Health(
-        counts.total(),
-        size,
-        wanted,
-        under_replicated,
-        sum(counts[known] for known in lost),
-        only_here,
-        tuple(islice(examples, EXAMPLES_MAX)),
-        stale,
+        files=files_by_holders.total(),
+        bytes=size,
+        wanted=wanted,
+        under_replicated=under_replicated,
+        unavailable=unavailable,
+        only_here=only_here,
+        examples=tuple(islice(examples, EXAMPLES_MAX)),
+        stale=stale,
     )
+
+
+def _paths_held_by(
+    holder_sets: set[_Holders], entries: list[tuple[str, Entry]], contents: Mapping[BlobId, Content]
+) -> Iterator[str]:
+    """Yield the path of each file whose holders are one of `holder_sets`."""
+
+    def matches(blob: BlobId) -> bool:
+        return contents[blob].holders in holder_sets
+
+    for key, entry in entries:
+        # Decompressing a block is slow, so skip the blocks that have no such file.
+        if any(map(matches, _blobs_of(entry))):
+            yield from (path for path, file in files_of(key, entry) if matches(file.blob))

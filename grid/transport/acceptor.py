@@ -67,15 +67,16 @@ class Acceptor:
         self.remotes.addresses.learn_from(channel)
         dial, link = remote.dial, remote.link
         for_blobs = channel.hello.purpose == BLOBS
-        ahead = (dial is not None and dial.authenticated) or (
-            link is not None and link.channel.initiator and began <= link.began
-        )
-        if ahead and self.remotes.own_id < remote.id and not for_blobs:
+        own_dial_is_finishing = dial is not None and dial.authenticated
+        own_dial_has_won = link is not None and link.channel.initiator and began <= link.began
+        has_priority = self.remotes.own_id < remote.id and not for_blobs
+        if has_priority and (own_dial_is_finishing or own_dial_has_won):
             return Verdict(
                 Code.DUPLICATE, "the peer has already connected to the caller, or is about to"
             )
+        needs_room = for_blobs or link is None
         if len(remote.unreported_links) >= UNREPORTED_LINKS_MAX or (
-            (for_blobs or link is None) and not self.connections.make_room()
+            needs_room and not self.connections.make_room()
         ):
             return Verdict(Code.FULL, "the peer has too many connections: try again later")
         verdict = Verdict(Code.OK)
