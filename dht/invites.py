@@ -1,10 +1,10 @@
-"""Publishes grants in the DHT, so that an invited machine can join while its inviter is offline.
+"""Publishes an invite's terms in the DHT, so that a machine can join while its inviter is offline.
 
-A grant is the inviter's signed statement of what an invite allows (see `dht.core.invite`). The
-grant is stored as a record under the id of the invite's public key. The inviter's certificate chain
+The terms are the inviter's signed statement of what an invite allows (`dht.core.invite.Grant`).
+They are stored as a record under the id of the invite's public key. The inviter's certificate chain
 would not fit into one datagram together with the record, so the record omits the chain. However, a
 peer that stores a record also keeps the chain of the record's signer. A reader therefore fetches
-the chain from the storing peer, and uses it to verify the grant.
+the chain from the storing peer, and uses it to verify the terms.
 
 The uses of an invite are counted by `dht.core.roster`, not here.
 """
@@ -26,34 +26,34 @@ GRANT_KIND = "grant"
 def _check_grant_record(record: Record) -> None:
     grant = _decoded_grant(record)
     if peer_id(grant.key) != record.key:
-        raise RecordError("the record's key does not match the key of the grant in it")
+        raise RecordError("the record's key does not match the key of the invite in it")
 
 
 def _decoded_grant(record: Record) -> Grant:
     try:
         return decode(record.value, Grant)
     except CodecError as error:
-        raise RecordError(f"the record's value is not a grant: {error}") from None
+        raise RecordError(f"the record's value is not an invite's terms: {error}") from None
 
 
 def register(node: Node) -> None:
-    """Make `node` refuse malformed grants. Call this function once, before `Node.run`."""
+    """Make `node` refuse malformed terms. Call this function once, before `Node.run`."""
     node.validate(GRANT_KIND, _check_grant_record)
 
 
 async def publish_grant(node: Node, grant: Grant) -> int:
-    """Publish a grant that this node has signed, and return how many peers acknowledged it.
+    """Publish terms that this node has signed, and return how many peers acknowledged them.
 
-    The grant stays published until it expires.
+    The terms stay published until the invite expires.
     """
     if grant.chain[-1].key != node.membership.identity.public:
-        raise MembershipError("only the inviter can publish its grant")
+        raise MembershipError("only the inviter can publish an invite's terms")
     value = encode(msgspec.structs.replace(grant, chain=()))
     return await node.publish(GRANT_KIND, peer_id(grant.key), value, grant.expires_s - node.clock())
 
 
 async def find_grant(node: Node, public: bytes, terms: bytes) -> Grant | None:
-    """Search the DHT for an invite's valid grant, and return it or None.
+    """Search the DHT for an invite's valid terms, and return them or None.
 
     `public` is the invite's public key. `terms` is the hash of what the invite allows, and must
     equal `Grant.terms`.
@@ -62,7 +62,7 @@ async def find_grant(node: Node, public: bytes, terms: bytes) -> Grant | None:
 
 
 def held_grant(node: Node, public: bytes, terms: bytes) -> Grant | None:
-    """Return an invite's valid grant from local storage, or None. The arguments are those of
+    """Return an invite's valid terms from local storage, or None. The arguments are those of
     `find_grant`.
     """
     return _valid_grant(node, node.held(peer_id(public), GRANT_KIND), public, terms)

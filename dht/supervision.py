@@ -3,7 +3,7 @@
 A peer does many things concurrently: it leads jobs, runs tasks for other peers, and answers
 messages and commands. In trio, an exception in one task cancels every other task of its nursery, so
 a single bug would stop the whole peer. Each independent activity is therefore started through an
-`Overseer` or run inside `contained`. Both log the exception and let the other activities continue.
+`Overseer` or run inside `contained`. Both log the exception and let the others continue.
 
 Within an activity, nurseries propagate exceptions as usual, so the activity ends as a whole.
 Cancellation is never caught.

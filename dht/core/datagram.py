@@ -2,7 +2,7 @@
 
     "pgd" | version (1 B) | sender's public key (32 B) | signature (64 B) | packet (msgpack)
 
-`dht.kademlia.rpc` builds datagrams with `seal`, and reads them with `parse` and `check_signature`.
+`dht.kademlia.rpc` signs datagrams with `seal`, and reads them with `parse` and `check_signature`.
 
 - The signature covers the grid's id, so a datagram is invalid in every other grid.
 - The signature also covers the receiver's id, so a recorded datagram cannot be replayed to another

@@ -5,15 +5,15 @@ An invite has two parts:
 - The `Invite` is the secret text that `grid invite` prints and that the user pastes into `grid
   join`. It contains the grid's id, a few members' addresses, and the seed of a key pair that is
   generated for this invite alone.
-- The `Grant` is public and is signed by the inviter. It states the invite's terms: the roles and
+- The `Grant` is public and is signed by the inviter. It holds the invite's terms: the roles and
   owner of the new members, the number of uses, and the expiry. It is published in the DHT under the
   id of the invite's key, so other members can admit the new machine while the inviter is offline.
 
 A member's owner is the person to whom that machine belongs.
 
 Nothing that is published reveals the seed. Half of the seed is random, and the other half is a hash
-of the terms. A grant is accepted only if its terms have that hash, so an attacker cannot substitute
-a different grant.
+of the terms. Published terms are accepted only if they have that hash, so an attacker cannot
+substitute others.
 
 The text has a version, a length and a checksum, so that the error message can say whether it is
 truncated, mistyped or from a newer release. Apart from case and white space, each invite has
@@ -62,7 +62,7 @@ USES_MAX = 256
 
 This limit cannot be raised while any peer might still run release 0.1.0. Peers
 exchange their signed admissions and revocations of members in batches. If one admission contains a
-grant that exceeds this limit, that release discards the whole batch, including the revocations.
+`Grant` that exceeds this limit, that release discards the whole batch, including the revocations.
 """
 INVITE_LIFETIME_S_MAX = 30 * 86_400
 """The lifetime is limited because an invite is a secret that is easily left in a chat or in a
@@ -175,14 +175,14 @@ def _unpack(text: str) -> bytes:
 
 
 class Grant(Struct, frozen=True):
-    """An inviter's signed permission for up to `uses` machines to join with `roles`.
+    """An invite's terms, signed by the inviter: up to `uses` machines may join with `roles`.
 
     `key` is the invite's public key. If `owner` is empty, each new machine becomes its own owner.
     `chain` is the inviter's certificate chain.
 
     The signature does not cover the chain, because the DHT transfers the chain separately.
-    Substituting another chain cannot change the grant's terms, which are signed. `check_grant`
-    accepts a chain only if it is valid, ends in the key that signed the grant, and entitles that
+    Substituting another chain cannot change the terms, which are signed. `check_grant`
+    accepts a chain only if it is valid, ends in the key that signed the terms, and entitles that
     key to offer those terms.
     """
 
@@ -214,7 +214,7 @@ def make_invite(
     lifetime_s: int,
     rng: random.Random,
 ) -> tuple[Invite, Grant]:
-    """Return a new invite and the grant that must be published for it.
+    """Return a new invite and the signed terms that must be published for it.
 
     The seed is a secret, so `rng` must be `random.SystemRandom()` outside tests. Raises
     `MembershipError` if this member is not allowed to give these roles or to name this owner, and
@@ -237,7 +237,7 @@ def make_invite(
 def check_grant(
     grid: bytes, grant: Grant, now_s: float, amendments: Amendments | None = None
 ) -> None:
-    """Raise `MembershipError` unless the grant is unexpired and an entitled member signed it."""
+    """Raise `MembershipError` unless the terms are unexpired and signed by an entitled member."""
     inviter = verify_chain(grid, grant.chain, now_s, amendments)
     if grant.expires_s <= now_s:
         raise MembershipError("the invite expired: ask for a new one")
@@ -250,4 +250,4 @@ def check_grant(
     try:
         verify(inviter.key, GRANT_DOMAIN, payload, grant.signature)
     except BadSignature:
-        raise MembershipError("the invite's grant is forged or damaged") from None
+        raise MembershipError("the invite's terms are forged or damaged") from None

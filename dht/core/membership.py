@@ -289,7 +289,10 @@ class Membership:
         """
         owner = owner or peer_id(key)
         if not self.roles & Role.INVITE:
-            raise MembershipError("this peer may not invite, because its role does not allow that")
+            raise MembershipError(
+                "this peer may not invite, because its role does not allow that: "
+                "run grid invite on a machine that has the admin role"
+            )
         check_roles(int(roles), self.roles, owner, key, self.owner)
         if len(self.chain) >= CHAIN_LENGTH_MAX:
             raise MembershipError(

@@ -13,7 +13,7 @@ The catalogue:
 - `answers.py` computes listings and health reports.
 - `replica.py` runs one Raft replica of the catalogue.
 - `group.py` creates and joins the group of replicas, and recovers from the loss of a majority.
-- `keepers.py` remembers the group's last known members, because the recovery needs them.
+- `keepers.py` remembers the group's last known members, which the recovery needs.
 - `client.py` sends changes and queries to the group's leader.
 
 The contents:

@@ -1,5 +1,4 @@
-"""Sends requests to the catalogue, which lists the files in the grid's shared file system
-(grid://).
+"""Sends requests to the catalogue, which lists the files in the shared file system (grid://).
 
 The catalogue is replicated on a few peers, one of which is its leader. Every peer has a
 `CatalogueClient`, which finds that leader by asking all reachable peers for their status. This is
@@ -125,7 +124,7 @@ class CatalogueClient:
                         raise self._too_few()
                     # The others seem to be switched off. If they have a catalogue after all, the
                     # two are merged when they return.
-                    log.warning("grid:// begins while most members are absent")
+                    log.warning("creating grid:// although most members are unreachable")
                     forced = True
             return
         raise OSError(errno.ETIMEDOUT, "no machine could create grid://: see grid doctor")

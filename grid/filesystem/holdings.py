@@ -322,8 +322,8 @@ class Holdings:
     def tidy(self) -> None:
         """Do the periodic cleanup.
 
-        This unpins the blobs that were lent before the previous call. It also tries again to delete
-        the blobs that `release` could not delete because they were in use.
+        This unpins the blobs that were pinned for readers before the previous call. It also tries
+        again to delete the blobs that `release` could not delete because they were in use.
         """
         self.store.unpin(f"read:{self._tidied - 1}")
         self._tidied += 1

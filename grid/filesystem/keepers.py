@@ -11,13 +11,13 @@ Answers from most of them do not prove that the original is out of use. That log
 and those voters may since have handed the catalogue to other peers.
 
 Every peer, even one without a replica, therefore stores the members of the last confirmed group
-that it heard from. These members are called the keepers. To confirm a branch, a majority of its old
-voters must answer. Each of those voters remembers a group of keepers, and a majority of each such
-group must answer too. The same rule applies in turn to the groups that those keepers remember.
+that it heard from. It reports them in `Status.keepers`. To confirm a branch, a majority of its old
+voters must answer. Each of those voters remembers such a group, and a majority of each of these
+groups must answer too. The same rule applies in turn to the groups that their members remember.
 
 For example, C is switched off while the voters are A, B and C. The catalogue later moves to D, E
 and F. If C returns while all the others are unreachable, it opens a branch. A and B answer later,
-but they remember D, E and F as the keepers. The branch therefore stays provisional until two of
+but they remember D, E and F as the replicas. The branch therefore stays provisional until two of
 those answer too.
 """
 
@@ -37,7 +37,7 @@ from grid.storage.blobs.disk import Disk, replace_file
 
 
 class Keepers:
-    """This peer's record of the keepers, which is saved on disk."""
+    """This peer's record of the catalogue's last known replicas, which is saved on disk."""
 
     def __init__(self, home: Path, path: Path, disk: Disk) -> None:
         self.last: Members = aside.read(home, path, lambda data: codec.decode(data, Members)) or ()
@@ -76,11 +76,11 @@ def are_back(
     that were asked for their state.
 
     Confirmation requires a majority of the old voters, `awaited`. It also requires a majority of
-    each group of keepers that these voters remember. The rule repeats for the groups that those
-    keepers remember, and so on. A peer counts towards a majority only if it answered and does not
+    each group of replicas that these voters remember. The rule repeats for the groups that their
+    members remember, and so on. A peer counts towards a majority only if it answered and does not
     hold a different history. The `revoked` peers will never answer, and no member would follow
-    them, so they don't count as part of any group. They may have known of later keepers, so the
-    memory of every peer that answers stands in for theirs.
+    them, so they don't count as part of any group. They may have known of a later group, so the
+    groups that any answering peer remembers are checked instead.
     """
     back = {
         peer

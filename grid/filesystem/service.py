@@ -272,7 +272,7 @@ class FileService:
             if before is None and votes and standings:
                 await note(
                     "handing over the catalogue of grid://. If the other machines can't reach "
-                    f"each other without this one, that gives up after about {STALLED_S:.0f} s"
+                    f"each other without this one, this step ends after about {STALLED_S:.0f} s"
                 )
             health = await self._health()
             if before is None and health.only_here and others:

@@ -276,7 +276,11 @@ def shared_start(first: str, last: str) -> str:
 
 
 def origins(entry: Entry) -> tuple[tuple[File, int, int | None], ...]:
-    """Return `Block.origins`, or the equivalent for a single file, whose size is left open."""
+    """Summarize an entry without decompressing it, as (record, number of files, total size).
+
+    A block has one such triple for each group of files that were written to one pack together. A
+    single file has one triple, whose size is None because the file is as large as its blob.
+    """
     return entry.origins if isinstance(entry, Block) else ((entry, 1, None),)
 
 

@@ -2,16 +2,16 @@
 
 The catalogue is the replicated list of the files in grid://, the grid's shared file system. After a
 network partition it can exist in several versions, called histories, each with its own Raft group.
-Peers find the leader by a survey. Each peer answers with its standing, which names its history and
-its leader. Any peer could falsely report that it leads, so that other peers would send it their
-requests and merge their histories into the false leader's. `group.py` and `client.py` therefore
-filter each survey through this module.
+Peers find the leader by asking all others for their status (`survey` in `peers.py`). Each peer
+answers with a `Standing`, which names its history and its leader. Any peer could falsely report
+that it leads, so that other peers would send it their requests and merge their histories into the
+false leader's. `group.py` and `client.py` therefore filter the answers through this module.
 
 A peer with the submit role may change any file anyway, so a leader is credible if one such peer
 follows it. A leader with only the worker role (the right to run tasks) needs other peers to follow
 it. It cannot fake those followers, because a worker cannot invite new members to the grid.
 
-The verdict depends only on the survey's answers, so peers with the same answers agree. This
+The verdict depends only on those answers, so peers with the same answers agree. This
 prevents a deadlock in which two histories each wait for the other to give way. This module does no
 I/O.
 """

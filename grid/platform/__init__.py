@@ -16,7 +16,7 @@ without them. The callers are users' processes, the command line and the peer.
 - `host.py` identifies the machine.
 - `loader.py` handles environment variables that are read at process start.
 - `memory.py` creates and shares in-memory files.
-- `mount_table.py` lists the mounts, and `nfs.py` overcomes the caches of an NFS client.
+- `mount_table.py` lists the mounts, and `nfs.py` revalidates the caches of an NFS client.
 - `notifications.py` watches folders for changes.
 - `nvidia.py` asks NVIDIA's driver about the GPUs.
 - `open_filter.py` pauses the calls that append to files or open stubs.

@@ -1,4 +1,4 @@
-"""Overcomes the caches of an NFS client, so that it sees what other machines have written.
+"""Revalidates the caches of an NFS client, so that it sees what other machines have written.
 
 As nfs(5) explains, a client remembers the attributes of files and folders for up to `acregmax` and
 `acdirmax` seconds. It trusts a folder's listing, its names and its missing names for as long as it

@@ -1,4 +1,4 @@
-"""Asks NVIDIA's driver about the GPUs through its library NVML, and has it create their devices."""
+"""Queries the GPUs through NVIDIA's library NVML, and has the driver create their device files."""
 
 from __future__ import annotations
 

@@ -9,9 +9,10 @@ calls without which data would be wrong or lost, and never a mere lookup such as
   same inotify events, and only the flags of the call differ. A worker's filter therefore matches
   each `open` that writes to a file and keeps its content. It also matches the two calls that change
   the meaning of a later write: `link`, and another program's `unlink`.
-- A stub must be filled before anything reads it (see `grid.platform.stubs`). The *wide*
-  filter also matches every call that reaches a file's content by its path. A process gets it only
-  with its first stub. The script's process has no other filter.
+- A stub, the placeholder for a file that was not downloaded yet, must be filled before anything
+  reads it (see `grid.platform.stubs`). The *wide* filter also matches every call that reaches a
+  file's content by its path. A process gets it only with its first stub. The script's process has
+  no other filter.
 - An overlay mount refuses some renames unless they are prepared (see `grid.platform.overlays`).
 
 A signal can interrupt a paused call, which then fails with EINTR unless the signal's handler has

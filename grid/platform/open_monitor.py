@@ -1,4 +1,8 @@
-"""Answers the calls that `grid.platform.open_filter` pauses, as part of the fork server's loop.
+"""Handles the file system calls of a job's processes that a seccomp filter has paused.
+
+This code runs in the event loop of the job's fork server, and `grid.platform.open_filter` installs
+the filter. It serves mainly to record appends, and to download input files on first use. Until
+then, such a file is a stub: a sparse placeholder, which the peer fills with the content.
 
 - A call that says how a file in the job's folder is used is written to its process's log (see
   `grid.platform.open_log`), and continues.
@@ -287,7 +291,7 @@ class _Process:
         if self._overlays and call.flags & os.O_NOFOLLOW and os.path.isdir(file):
             # Filling a stub would set its folder's change time, and tar would then fail.
             self._overlays.copy_entries_up(path)
-        if content is None:
+        if content is None:  # The file is not a stub.
             if is_shared and _only_reads(call):
                 _answer_with_file(call, own)
             else:
@@ -303,6 +307,8 @@ class _Process:
             if not _only_reads(call):
                 raise OSError(errno.EROFS, os.strerror(errno.EROFS))
             return self._share(call, own, second_stub)
+        # The stub is in the process's own folder. Either the machine's shared copy is read in its
+        # place, or the stub itself must be filled.
         name = os.path.relpath(path, self.watched.script_folder)
         shared = f"{inputs}/{name}"
         if content.origin == stubs.origin_of(name) and self._should_share(call, file):

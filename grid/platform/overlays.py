@@ -1,16 +1,21 @@
 """Makes a worker's overlay mount act like a plain copy of the job's folder.
 
-The lower layer is the base snapshot, which all workers share and which never changes. The kernel
-copies a file up into the worker's own upper layer before its first change. An overlay that an
-ordinary user has mounted differs from a plain folder in three ways:
+Each worker needs a private, writable version of the job's files, and Linux's overlayfs provides one
+without copying. The lower layer holds the job's initial files (the base snapshot), which all
+workers share and which never changes. The kernel copies a file up into the worker's own upper layer
+before its first change. An overlay that an ordinary user has mounted differs from a plain folder in
+three ways:
 
 - It refuses to rename a folder of the lower layer.
 - It is a mount of its own, so nothing can be renamed or linked between it and `TMPDIR`.
-- A copy of a stub has a new handle, by which `stubs.Table` would take its zeros for content.
+- A copied-up file has a new file handle. `stubs.Table` recognizes stubs (sparse placeholders for
+  files that were not downloaded yet) by their handles, so it would take the copy's zeros for
+  content.
 
-The worker's filter therefore pauses each rename and link, and the fork server calls `prepare` and
-`cross`. The kernel also copies files up unseen, as for `chmod`. Such a copy still has its original
-name and the attribute `_ORIGIN`, and it stands for the lower file until `adopt` is called.
+The worker's seccomp filter therefore pauses each rename and link, and the fork server calls
+`prepare` and `cross`. The kernel also copies files up without a paused call, as for `chmod`. Such a
+copy still has its original name and the attribute `_ORIGIN`, and we treat it as the lower file
+until `adopt` registers it as a separate file.
 
 Two differences can't be hidden: a memory map keeps showing the lower file after a write, and a
 process loses its working folder if that is rebuilt. The fork server reports both as interruptions,
@@ -71,7 +76,7 @@ class Overlays:
         return False
 
     def adopt(self, path: str) -> None:
-        """Give a file of the lower layer an identity of its own in the upper one."""
+        """Copy a lower file up, report the copy to `on_copied`, and mark it as adopted."""
         if self.is_lower(path):
             # This call copies the file up, but changes nothing that inotify would report.
             os.chown(path, -1, -1)
@@ -91,7 +96,10 @@ class Overlays:
                     os.chown(path, -1, -1)
 
     def prepare(self, path: str) -> None:
-        """Enable the file or folder at `path`, if there is one, to get another name."""
+        """Make it safe to rename or link the file or folder at `path`, if there is one.
+
+        A lower folder can't be renamed, so it is rebuilt in the upper layer under the same name.
+        """
         if os.path.isfile(path):
             self.adopt(path)
         elif os.path.isdir(path) and self.is_lower(path):
@@ -111,7 +119,12 @@ class Overlays:
         os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
 
     def cross(self, root: str, source: str, target: str, is_link: bool) -> None:
-        """Rename or link a file into or out of the overlay at `root`, and keep its inode."""
+        """Rename or link a file into or out of the overlay at `root`, and keep its inode.
+
+        The kernel refuses to do that across mounts. The file therefore passes through a temporary
+        folder that has two paths: one in the overlay, and one below `UPPER`. It arrives by the
+        path on the source's mount, and departs by the path on the target's mount.
+        """
         os.mkdir(folder := _unused_name(root))
         arrival = departure = f"{folder}/entry"
         if source.startswith(f"{root}/"):

@@ -1,7 +1,8 @@
-"""Keeps signals from interrupting this process's own calls while the kernel may pause them.
+"""Delays signals during a system call that the seccomp filter of `open_filter.py` may pause.
 
-Python would repeat an interrupted `open`. But the grid can't tell that from an interruption that
-does harm (see `open_filter.py`), and would run the task again.
+A signal makes a paused call fail with EINTR. That is harmless in Python, which repeats the call,
+but C code may not expect it. The grid can't tell the two cases apart, and runs the task again after
+any interruption. Delaying the signal avoids those needless reruns.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Tells whether a failure was caused by this machine's disk, so that another machine should retry.
 
 A script or a task that can't write fails with an exception of its own, or with whatever a library
-makes of it. The peer sees only the text. The text alone proves nothing, because it may be about a
-database server or `grid://`. The disk must therefore confirm it.
+makes of it. The peer never unpickles that exception, so it sees only the text. The text alone
+proves nothing, because it may be about a database server or `grid://`. The disk must therefore
+confirm it.
 """
 
 from __future__ import annotations

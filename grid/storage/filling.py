@@ -1,6 +1,8 @@
-"""Fills the stubs that a job's processes on this machine want to open.
+"""Downloads the content of a job's file when one of its processes first opens the file.
 
-The fork server names each such file (see `grid.platform.open_monitor`). It is one of two kinds:
+Until then the file is a stub, a sparse placeholder of the right size. The kernel pauses the `open`,
+and the job's fork server asks the peer to fill the stub (see `grid.platform.open_monitor`). The
+file is one of two kinds:
 
 - A shared input file, which `InputTree` provides.
 - A file in one process's own copy of the job's folder. That folder belongs to the job, which may

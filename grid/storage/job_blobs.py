@@ -168,7 +168,7 @@ class JobData:
         self.files: Callable[[bytes], Awaitable[str]] | None = None
         """A callback that answers requests about the grid's shared file system (`grid://`).
 
-        `open_workspace` assigns it, because the answers use the workspace's spool and loans.
+        `open_workspace` assigns it, because the answers use the workspace's spool and hard links.
         """
         self.quota: Quota | None = None
         """The job's storage limit, or None if the job has the blob store to itself."""
@@ -288,7 +288,9 @@ class JobData:
         with self.exchange.taking(path) as taken:
             size = taken.lstat().st_size
             if self.quota and self._stored_bytes + size > (self.quota.size or math.inf):
-                raise RefusedError("the job has stored as much as --scratch allows")
+                raise RefusedError(
+                    "the job has stored as much as --scratch allows: raise that limit with grid set"
+                )
             self._written[task] = total = self._written.get(task, 0) + size
             self._task_bytes[task[0]] = max(total, self._task_bytes.get(task[0], 0))
             while True:

@@ -1,12 +1,11 @@
-"""Holds a job's printed output and its state for followers. A follower is a command, such as `grid
-logs -f`, that watches the job.
+"""Holds a job's printed output and its state for clients such as `grid logs -f`.
 
 The output has two parts. The script's stdout and stderr are stored in files, which stay after the
 job has ended. The prints of tasks are kept in memory, and the oldest are dropped when they exceed a
 size limit.
 
-A follower uses long polling. It sends the positions up to which it has read, and `JobOutput.poll`
-answers as soon as there is something new. The peer keeps no state about followers. A follower that
+A client uses long polling. It sends the positions up to which it has read, and `JobOutput.poll`
+answers as soon as there is something new. The peer keeps no state about clients. A client that
 loses its connection can therefore repeat the poll at any peer that has the same output.
 """
 
@@ -189,7 +188,7 @@ class Prints:
 
 
 class JobOutput:
-    """One job's output, state and outcome, as this peer shows them to followers."""
+    """One job's output, state and outcome, as this peer shows them to clients."""
 
     def __init__(self, folder: Path, clear: bool = False) -> None:
         if clear:
@@ -295,7 +294,7 @@ class JobOutput:
         """Wait for new output, new progress or the job's end. Return the answer and its body.
 
         In `params`, "stdout", "stderr" and "print" are the positions from which to read, and -1
-        skips that stream. "seen" is the last `version` that the follower received. "wait_s" is the
+        skips that stream. "seen" is the last `version` that the client received. "wait_s" is the
         longest time to wait.
         """
         wait_s = min(max(float(params.get("wait_s", 0.0)), 0.0), limits.POLL_S_MAX)

@@ -1,7 +1,7 @@
 """Makes blobs readable for a job that runs in a sandbox.
 
 The peer's blob store holds the blobs of all jobs, so the sandbox hides it. When a job requests a
-blob, the peer lends the blob as a hard link. The link is in a folder that the job can see. A job
+blob, the peer creates a hard link to it in a folder that the job can see. A job
 therefore sees only the blobs that it has requested.
 
 The folder is mounted read-only in the sandbox, so the job cannot change a blob there. Nor can the
@@ -27,13 +27,13 @@ from dht.core.identity import short_hash
 from grid.ipc import file_requests, wire
 
 NAMES_MAX: Final = 100_000
-"""The maximum number of links that `Loans.name` keeps for one job at a time. Each of these extra
-links lets the job see a lent blob under a file name of its choice. Beyond the limit, the job's
+"""The maximum number of links that `Loans.name` keeps for one job at a time. Each such
+link lets the job see a blob under a file name of its choice. Beyond the limit, the job's
 processes create symbolic links themselves.
 """
 CHECKS_PER_LINK: Final = 2
-"""The number of older loans that are checked whenever a blob is lent. A loan is ended if its blob
-has been deleted, so that such loans cannot pile up.
+"""The number of older links that are checked whenever a blob is linked. A link is removed if its
+blob has been deleted, so that such links cannot pile up.
 """
 
 
@@ -45,7 +45,7 @@ class _Link:
 
 
 class Loans:
-    """The blobs that are lent to one job, as hard links in `folder`.
+    """The blobs that one job can read, as hard links in `folder`.
 
     Adding or removing a link changes a file's ctime. The grid's shared file system, `grid://`,
     keeps its data in blobs too, and takes a changed ctime as a sign of damage. After each change,
@@ -64,8 +64,8 @@ class Loans:
     async def lend(self, source: Path) -> Path:
         """Return a path at which the job can read the file `source`. Raises OSError.
 
-        A file in the blob store is lent. A file that is already in the job's own folder is returned
-        unchanged.
+        A file in the blob store is linked. A file that is already in the job's own folder is
+        returned unchanged.
         """
         if source.is_relative_to(self.folder.parent):
             return source
@@ -73,7 +73,8 @@ class Loans:
         path = self.folder / blob.hex()
         async with self._lock:
             inode = source.stat().st_ino  # noqa: ASYNC240 - a thread would cost fifty times as much
-            # A different inode means that the store has replaced a damaged file since it was lent.
+            # A different inode means that the store has replaced a damaged file since it was
+            # linked.
             if blob not in self._links or self._links[blob].inode != inode:
                 self.end(blob)
                 self._end_deleted()
@@ -88,7 +89,7 @@ class Loans:
 
     async def answer(self, ask: Callable[[bytes], Awaitable[str]], request: bytes) -> str:
         """Forward a request about `grid://` to `ask`, and return the answer. The answer to a read
-        names a file. That file is lent, and the lent path replaces it in the answer.
+        names a file. That file is linked, and the link's path replaces it in the answer.
         """
         answer = await ask(request)
         if isinstance(file_requests.decoder.decode(request), file_requests.Read) and (
@@ -98,7 +99,7 @@ class Loans:
         return answer
 
     def name(self, blob: bytes, name: str) -> Path:
-        """Link a lent blob as `name`, and return the link's path. Raises ValueError or OSError."""
+        """Give a linked blob the extra link `name`, and return it. Raises ValueError or OSError."""
         link = self._links.get(blob)
         if link is None or "/" in name or name in (".", "..") or self._names >= NAMES_MAX:
             raise ValueError(f"can't create a link named {name!r} to blob {short_hash(blob)}")
@@ -111,7 +112,7 @@ class Loans:
         return path
 
     def end(self, blob: bytes) -> None:
-        """End the loan of a blob by removing its links. Do nothing if it is not lent."""
+        """Remove all links to a blob, if it has any."""
 
         def remove() -> None:
             shutil.rmtree(self.folder / (blob.hex() + wire.NAMES_SUFFIX), ignore_errors=True)
@@ -122,7 +123,7 @@ class Loans:
             self._change(blob, link.source, remove)
 
     def release(self, needed: Container[bytes]) -> list[bytes]:
-        """End the loans of blobs that the store has deleted, except those with extra links from
+        """Remove the links to blobs that the store has deleted, except those with extra links from
         `Loans.name`.
 
         `needed` holds the blobs that the job still needs. Return the blobs that have extra links
@@ -132,7 +133,7 @@ class Loans:
         return [blob for blob, link in self._links.items() if link.names and blob not in needed]
 
     async def aclose(self) -> None:
-        """End all loans."""
+        """Remove all links."""
         for blob in list(self._links):
             with contextlib.suppress(OSError):
                 self.end(blob)
@@ -142,8 +143,8 @@ class Loans:
         for _ in range(min(count, len(self._links))):
             blob, link = next(iter(self._links.items()))
             self._links.move_to_end(blob)
-            # A loan with extra links from `Loans.name` is kept, because the script may still use
-            # those paths.
+            # A blob with extra links from `Loans.name` is kept, because the script may
+            # still use those paths.
             if not link.names and not link.source.exists():
                 self.end(blob)
 

@@ -71,7 +71,7 @@ class SharedFile(SpoolFile):
     a file.
 
     The peer keeps its own descriptor of the block, because the process may exit first. `owners`
-    counts the references in the peer, and `lent` counts the workers that are reading the block.
+    counts the references in the peer, and `lent` the workers that are reading the block.
     When both are zero, `released` is called once. Its argument is true if every worker has unmapped
     the block. Only in that case may the process reuse the block.
 

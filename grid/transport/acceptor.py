@@ -1,7 +1,8 @@
-"""Decides whether a mesh keeps a member's incoming connection.
+"""Decides whether this peer keeps an incoming connection from another member of the grid.
 
-`reception.py` has already run the handshake. What remains depends on the connections that exist:
-the caller may be a twin, both peers may have dialled at once, or there may be no room.
+`reception.py` has already run the handshake. The decision depends on the connections that exist:
+another running process may have the caller's key, both peers may have dialled each other at once,
+or this peer may have reached its limit of connections.
 """
 
 from __future__ import annotations

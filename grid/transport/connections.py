@@ -1,4 +1,4 @@
-"""Runs a mesh's established connections, and ends those that are idle or no longer allowed.
+"""Runs this peer's established connections, and ends those that are idle or no longer allowed.
 
 `connector.py`, `acceptor.py` and `blob_reader.py` hand each new connection to `Connections`, which
 runs it as a `Link` until it ends.

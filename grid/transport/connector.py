@@ -1,7 +1,8 @@
-"""Decides when a mesh dials a control connection: on demand, and again for peers that it keeps.
+"""Decides when this peer opens a control connection, which carries messages to another peer.
 
-Concurrent callers share one attempt. After a failure, the next attempt waits for a pause that
-doubles, unless a caller insists with `connect`.
+It dials when a caller needs the connection, and reconnects to the peers to which it was told to
+stay connected. Concurrent callers share one attempt. After a failure, the next attempt waits with
+exponential backoff, unless a caller asks for an immediate one with `connect`.
 """
 
 from __future__ import annotations

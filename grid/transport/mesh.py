@@ -311,7 +311,7 @@ class Mesh:
         heard: list[Hello] = []
         with suppress(OSError, HandshakeError):
             await (await self._dialler.open(address, PEER, self.id, heard.append)).aclose()
-        # The younger twin stops as soon as it knows. It must finish the handshake first, or the
+        # The newer process stops as soon as it knows. It must finish the handshake first, or the
         # older one would never learn of it.
         for hello in heard:
             self.twins.compare_with_self(hello)

@@ -1,8 +1,9 @@
 """Limits the rate of incoming handshakes, so that a flood of connections cannot use up the CPU.
 
-Handshakes over the limit wait in line instead of being refused. If they were refused, an attacker
-that retried in a loop would use up the whole allowance. A joining machine at the attacker's address
-would never get through, because we can't tell the two apart before a handshake is done.
+Handshakes over the limit wait in a queue instead of being refused. If they were refused, an
+attacker that retried in a loop would use up the whole allowance. A joining machine at the
+attacker's address would never get through, because we can't tell the two apart before a handshake
+is done.
 
 A source is an IPv4 address or an IPv6 /64 prefix. Sources are served in turn, and the connections
 from one source are served in order of arrival. If a handshake proves membership of the grid, it is

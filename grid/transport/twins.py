@@ -1,10 +1,10 @@
-"""Detects twins, which are two running peers that have the same key.
+"""Detects duplicate peers: two running processes that have the same key.
 
-Twins arise when a disk, a virtual machine or an SD card is cloned. Each would keep replacing the
-other's connections, so only the process that started first stays in the grid.
+Duplicates arise when a disk, a virtual machine or an SD card is cloned. Each would keep replacing
+the other's connections, so only the process that started first stays in the grid.
 
-Twins can meet directly, or a third peer can notice them. Suppose that C is connected to A when a
-younger process B connects with A's key:
+Duplicates can meet directly, or a third peer can notice them. Suppose that C is connected to A when
+a younger process B connects with A's key:
 
 1. C sends A a `TWIN` request with B's handshake signature. That signature is unique to B's process.
 2. If A does not answer, C assumes that A has merely restarted as B, and accepts B.
@@ -35,15 +35,15 @@ TWIN_DOMAIN = "grid/twin/1"
 
 
 class Twins:
-    """The twins that this peer has detected."""
+    """The duplicate peers that this peer has detected."""
 
     def __init__(self, credentials: Credentials) -> None:
         self.found: dict[PeerId, str] = {}
-        """The address of the younger twin for each duplicated peer id. The code that reports a twin
-        to the user removes its entry.
+        """The address of the younger process for each duplicated peer id. The code that reports a
+        duplicate to the user removes its entry.
         """
         self.displaced = trio.Event()
-        """This event is set if this process is the younger twin and must leave the grid."""
+        """This event is set if this process is the younger one and must leave the grid."""
         self._credentials = credentials
 
     def compare_with_self(self, hello: Hello) -> None:
@@ -63,15 +63,15 @@ class Twins:
     def answer_report(self, remote: Remote, message: bytes) -> bytes:
         """Answer the `TWIN` request that `separate` sends. Raises RemoteError if it is malformed.
 
-        Return the signature with which the requester can refuse the younger twin. Return b"" if the
-        request says that this process is itself the younger twin.
+        Return the signature with which the requester can refuse the younger one. Return b"" if the
+        request says that this process is itself the younger one.
         """
         try:
             displaced, address, signature = codec.decode(message, tuple[bool, str, bytes])
         except codec.CodecError as error:
             raise RemoteError("garbled", str(error)) from error
         if displaced or signature == self._credentials.signature:
-            # The request claims that this process is the younger twin. We don't trust that claim
+            # The request claims that this process is the younger one. We don't trust that claim
             # without a proof. Keep reconnecting: if the claim is true, the next attempt is refused
             # with a proof.
             remote.wanted = True

@@ -9,7 +9,7 @@ the submitted calls of one function. A *blob* is a file that is named by the has
 
 - `workspace.py` holds a job's folder, packages and processes, and `workspace_builder.py` prepares
   them. `tarball.py` unpacks the job's code, and `private_sqlglot.py` fetches the SQL parser.
-- `tenancy.py` lets a workspace outlive the leader's run that has opened it.
+- `tenancy.py` keeps a workspace open when the leader's term ends.
 - `in_place/` lets a job work in the user's own folder, which the machines share.
 - `model_cache.py` presents the job's models as a Hugging Face cache.
 - `runner.py` gives one job's queued tasks to its worker processes.

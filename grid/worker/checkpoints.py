@@ -188,8 +188,8 @@ class CheckpointCourier:
     async def _fetch(self, run: _Run) -> str:
         """Return a file with the task's newest checkpoint, or "" if there is none to be had.
 
-        Each attempt asks the leader again, because a twin of the task may have saved a newer
-        checkpoint, which deletes the older one.
+        Each attempt asks the leader again, because a speculative copy of the task may have saved a
+        newer checkpoint, which deletes the older one.
         """
         for _ in range(FETCHES_MAX):
             saved = await self._ask(TaskResume(self._data.job, 0, *run.task))
@@ -229,7 +229,8 @@ class CheckpointCourier:
         """Offer a checkpoint until the leader takes it, and return True. Return False if the leader
         can't keep it, or refuses it until the task has stopped or saved a newer one.
 
-        A refusal may not last: a twin's checkpoints are taken once the first run is lost.
+        A refusal may not last: a speculative copy's checkpoints are taken once the first run is
+        lost.
         """
         while (answer := await self._ask(offer)).blob != offer.blob:
             run.warning = answer.warning

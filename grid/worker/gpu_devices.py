@@ -119,7 +119,7 @@ def checks(text: str | None, offered: tuple[str, ...] | None = None) -> list[Che
         return []
     if offered == ():
         hint = "grid set --restart"
-        return line(None, "no GPU is offered, because they were missing at the peer's start", hint)
+        return line(None, "no GPU is offered, because none was found when the peer started", hint)
     if nvidia.cards() is None:
         return line(
             None,

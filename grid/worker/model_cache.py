@@ -6,9 +6,9 @@ have in such a cache:
     models--ORG--NAME/refs/main                      holds the hash of a commit
     models--ORG--NAME/snapshots/COMMIT/config.json   is one of the model's files
 
-- Unlike other input files, a model's files are not extracted. Each is a whole blob, which is lent
-  to the job. A job therefore starts without copying gigabytes, and all jobs on a machine share one
-  copy of the weights in the page cache.
+- Unlike other input files, a model's files are not extracted. Each is a whole blob, which is
+  hard-linked into the job's workspace. A job therefore starts without copying gigabytes, and all
+  jobs on a machine share one copy of the weights in the page cache.
 - The cache itself is writable, because libraries keep locks and notes in it, and a job with the
   network may add other models. It lies outside the job's working folder, so it is not output.
 - The cache is filled before any of the job's code runs here, so it holds no links that the job

@@ -1,8 +1,9 @@
 """Takes unstarted tasks back from a busy worker, so that they don't wait for a slow one.
 
-**The problem.** A bundle is sized from the duration of earlier tasks, so a slow task may have
-thousands of quick ones behind it. The worker can't be asked for them. Its task may hold the
-interpreter's lock for hours, and then no Python code in that process could answer.
+**The problem.** A worker gets its tasks in batches called bundles. A bundle is sized from the
+duration of earlier tasks, so a slow task may have thousands of quick ones behind it. The worker
+can't be asked for them. Its task may hold the interpreter's lock for hours, and then no Python code
+in that process could answer.
 
 **The approach.** The peer and the worker decide through their shared memory, as in Dekker's
 algorithm. Each side first writes its intention, and then reads that of the other:
@@ -10,7 +11,7 @@ algorithm. Each side first writes its intention, and then reads that of the othe
 - Before a bundle and before each task, the worker writes that bundle's or task's number. It then
   reads the recall. If the bundle is recalled, it returns the remaining tasks without running them.
 - When a bundle is overdue, the peer writes the recall. One interval later it reads
-  where the worker is, and queues all later tasks again. The pause stands in for a memory barrier,
+  where the worker is, and queues all later tasks again. The pause serves as a memory barrier,
   which Python lacks.
 
 **The invariant.** A task that the peer takes back never begins in that worker. Tasks can therefore
@@ -18,8 +19,8 @@ move even if they must run only once. The first task of the worker's oldest bund
 back, so a worker that gets little processor time still makes progress.
 
 **An example.** A worker has the tasks [0, 300), and task 40 is slow. The peer recalls the bundle,
-finds 40 in the cell, and queues [41, 300). When task 40 ends, the worker writes 41, sees the recall
-and returns [41, 300), which the peer ignores.
+finds 40 in the shared memory, and queues [41, 300). When task 40 ends, the worker writes 41, sees
+the recall and returns [41, 300), which the peer ignores.
 """
 
 from __future__ import annotations

@@ -1,9 +1,16 @@
-"""Lets a workspace outlive the run that has opened it.
+"""Keeps a job's workspace (its folder and processes on this machine) open across Raft terms.
 
-A leader's run ends with its term, but its processes may have hours of work in them. The workspace
-therefore lives in a trio task of its own, and is used by one *tenant* at a time. To a tenant it
-behaves like `open_workspace`: an error in the workspace cancels the tenant's block and is raised
-there, and the processes are killed only after that block has ended.
+The trio task that leads a job ends with the leader's term. If it owned the workspace, that would
+kill processes that may have done hours of work. A `Tenancy` therefore holds the workspace open in a
+trio task of its own. One other task at a time, the tenant, uses it:
+
+    async with tenancy.enter():
+        workspace = await tenancy.opened()
+        ...
+        tenancy.pass_on()  # Without this call, the workspace closes after the block.
+
+An error in the workspace cancels the tenant's block and is raised there. The processes are killed
+only after that block has ended.
 """
 
 from __future__ import annotations
@@ -28,6 +35,7 @@ class Tenancy:
     """One workspace, which begins to open at once. Its first tenant must `enter` it."""
 
     place: Workspace
+    """The workspace. This attribute is set by the time that `opened` returns."""
     nursery: trio.Nursery
     """The nursery for work that lasts as long as the workspace."""
 
@@ -82,7 +90,7 @@ class Tenancy:
         return self.place
 
     def pass_on(self) -> None:
-        """Leave the workspace open after this tenant. Its heir must `enter` or `aclose` it."""
+        """Leave the workspace open after the block. The next tenant must `enter` or `aclose` it."""
         self._is_passed_on = True
 
     async def aclose(self) -> None:
@@ -111,7 +119,7 @@ class Tenancy:
             self.closed.set()
 
     async def _cancel_tenant(self) -> None:
-        """End the tenant's block, which would otherwise take the kills for crashes."""
+        """Cancel the tenant's block and wait, so that it can't mistake our kills for crashes."""
         self._closing.set()
         self._tenant_scope.cancel()
         with trio.CancelScope(shield=True):

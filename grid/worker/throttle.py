@@ -134,7 +134,7 @@ class Throttle:
                 largest = max(each.used_bytes for each in self.tasks.values())
                 text = (
                     "runs fewer tasks at a time, because they don't fit into its memory together: "
-                    f"one has reached {format_size(largest)}. The youngest were "
+                    f"one has reached {format_size(largest)}. The most recently started tasks were "
                     f"stopped, and run again. To avoid such restarts, use {MEMORY_OPTION}"
                 )
                 self._tell(worker, wire.FEWER_TASKS_FD, text)

@@ -102,7 +102,7 @@ class Services:
     limits: Limits = field(default=Limits(""))
     allows_network: bool = False
     is_throwaway: bool = False
-    """True if the peer belongs to a throwaway grid, which runs one job on one machine."""
+    """True if the peer belongs to a local grid, which runs one job on one machine."""
     relinked: Callable[[bytes, int, int], None] = lambda blob, before_ns, after_ns: None
     """A callback that is called when a hard link to a blob is added or removed. Either action
     changes the file's ctime. Without the callback, the `grid://` file system would take that change
@@ -138,7 +138,7 @@ class Services:
         return self.open[job].family if job in self.open else []
 
     def tickets_of(self, job: JobId) -> list[str]:
-        """Return the ids of the tickets under which the job's processes run here."""
+        """Return the ids of the folder leases under which the job's processes run here."""
         return [place.ticket.id for place in self.workspaces_of(job) if place.ticket]
 
     def new_folder(self) -> Path:
@@ -215,7 +215,7 @@ class Workspace:
     stubs: Table | None = None
     """The job's stubs, if this machine can fetch files when they are opened."""
     ticket: Ticket | None = None
-    """This machine's ticket, if the job works in place."""
+    """This machine's folder lease, if the job works in place."""
     family: list[Workspace] = field(default_factory=list, repr=False)
     """The job's open workspaces here, including this one and those that are retired."""
     snapshot: dict[tuple[Path, tuple[str, int, int, int]], OutputFile] = field(default_factory=dict)

@@ -6,7 +6,7 @@ sandbox, installs the packages, places the files, starts the processes, and yiel
 - Each workspace gets a new folder, because a previous workspace of the same job may still be
   open. The job's log and records are stored elsewhere, because they have a different lifetime.
 - Paths from the job are untrusted, and none of them may lead outside that folder.
-- A job with `--in-place` works in the user's folder instead, and only while it has a ticket.
+- A job with `--in-place` works in the user's folder instead, and only while it has a folder lease.
 - The job's code never runs in the peer's own process.
 - Closing the workspace kills all of the job's processes on this machine.
 """
@@ -207,8 +207,8 @@ class _Builder:
     async def place_files(self, leads: bool, inherited: Inherited | None) -> None:
         """Unpack the job's code, and place its input files where the script expects them."""
         spec, services, data = self._spec, self._services, self._data
-        # Models are lent even without a sandbox. ONNX Runtime requires the real files of a model to
-        # share a folder, as they do in Hugging Face's own cache.
+        # Models get links even without a sandbox. ONNX Runtime requires the real files of a model
+        # to share a folder, as they do in Hugging Face's own cache.
         if self._sandbox_spec is not None or self._models is not None:
             self._loans = data.loans = Loans(self.folder / "lent", services.relinked)
         tarball = await data.path(spec.code.id, spec.code.size)

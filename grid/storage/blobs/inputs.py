@@ -10,9 +10,9 @@ first opens an input file, `InputTree` fetches the pack and extracts it into the
 - If the inputs are large and the system allows it, every file begins as a stub (see
   `grid.platform.stubs`). When room runs short, the oldest files become stubs again, so a
   machine can work through more data than its disk holds.
-- The files of single commands need no stubs, because a task asks for each one by its name. They are
-  simply absent until then, and are deleted when room runs short. That spares the commands the
-  system call filter that stubs need.
+- In a batch job, the files that belong to one command need no stubs, because a task asks for each
+  one by its name. They are simply absent until then, and are deleted when room runs short. That
+  spares the commands the system call filter that stubs need.
 - A pack is always extracted whole, because its other files are likely to be needed next. Only one
   caller at a time extracts a given pack.
 - A job cannot cause writes outside the folder: `manifest.py` validates the file names, and
@@ -76,7 +76,7 @@ class InputTree:
         folder read-only. Without one, a task could damage the store through the link.
         """
         self.has_commands = False
-        """True in a job of commands, whose manifest may list `patterns.COMMAND_FILES`."""
+        """True in a batch job, whose manifest may list `patterns.COMMAND_FILES`."""
         self.placed: dict[str, InputFile] = {}
         """The files that `lay_out` has placed, by their paths there."""
         self._stubs: stubs.Table | None = None
@@ -177,7 +177,7 @@ class InputTree:
         return self._stubs is not None
 
     def _own_files(self) -> Iterator[InputFile]:
-        """Yield the input files that a process may open without asking. Models are lent instead."""
+        """Yield the input files that a process may open without asking. This excludes models."""
         for name in self.manifest.files:
             if not name.startswith(patterns.MODELS) and not self._is_asked_for(name):
                 yield self.manifest.files[name]

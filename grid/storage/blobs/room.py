@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class Room:
-    """The disk space account of one blob store. All sizes are rounded up to whole disk blocks.
+    """The disk usage of one blob store. All sizes are rounded up to whole disk blocks.
 
     `sources` are the functions that can free space. The first one deletes the least valuable data.
     Each takes the number of bytes wanted, deletes files, and returns the number of bytes freed.

@@ -89,7 +89,7 @@ class SharedKey:
         return self._cipher.encrypt(DOMAIN, invite.encode())
 
     def unseal(self, sealed: bytes) -> str | None:
-        """Return the invite's text, or None if it was not sealed with this key."""
+        """Return the invite's text, or None if it was not encrypted with this key."""
         try:
             return self._cipher.decrypt(DOMAIN, sealed).decode(errors="replace")
         except NoiseError:

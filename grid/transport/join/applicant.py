@@ -138,7 +138,9 @@ class Applicant:
 
         async def connect() -> tuple[HalfCloseableStream, Path]:
             if self._is_own(address):
-                raise ConnectionRefusedError(errno.ECONNREFUSED, "this machine itself waits there")
+                raise ConnectionRefusedError(
+                    errno.ECONNREFUSED, "that is this machine's own address"
+                )
             return await open_stream(self._network, address), Path(Way.DIALLED, address)
 
         while True:

@@ -1,4 +1,9 @@
-"""Ties the parts of this package to the mesh, and answers other peers' messages about paths."""
+"""The entry point for reaching peers that can't be dialled, through a relay or through a NAT.
+
+`Mesh`, which manages this peer's connections, has one `Paths` object. That object combines the
+parts of this package, and answers other peers' messages about routes, relays and direct
+connections. The package's docstring follows one connection through all the steps.
+"""
 
 from __future__ import annotations
 

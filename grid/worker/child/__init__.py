@@ -1,13 +1,13 @@
 """The code that runs inside a job's processes, next to the user's own code.
 
 A job has one driver process, which runs its script, and worker processes, which run its tasks. The
-peer starts one fork server for each job. This server is called the zygote, and it
+peer starts one fork server for each job. That process imports the common modules once, and then
 forks the driver and the workers. These processes use the job's Python environment, so this code
 must not need any third-party packages except msgspec and cloudpickle.
 
 Starting a process:
 
-- `bootstrap.py` is the zygote's entry point, and sets up imports.
+- `bootstrap.py` is the fork server's entry point, and sets up imports.
 - `zygote.py` forks and kills processes, following the messages in `orders.py`.
 - `start.py` sets up each new process, which then runs `driver.py` or `worker.py`.
 - `import_path.py` puts the folders of the user's own code on `sys.path`.

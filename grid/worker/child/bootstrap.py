@@ -1,5 +1,4 @@
-"""The entry point of a zygote, the process from which a job's workers and the job's script are
-forked.
+"""The entry point of a fork server, the process that forks a job's workers and its driver.
 
 The peer runs this file with the job's interpreter:
 
@@ -182,7 +181,7 @@ def prepare(arguments: list[str]) -> int:
 
 
 def main() -> None:
-    """Run the zygote. In each forked child, continue with that child's main function."""
+    """Run the fork server. In each forked child, continue with that child's main function."""
     # Imports leave so little garbage that collecting it would only delay the job. Each child
     # enables the collector again.
     gc.disable()
@@ -192,7 +191,7 @@ def main() -> None:
     from grid.worker.child import zygote
 
     become = zygote.serve(control)
-    # The child runs from here, outside the zygote's loop, so it exits like any Python program.
+    # The child runs from here, outside the fork server's loop, so it exits like any Python program.
     sys.exit(become())
 
 

@@ -1,8 +1,8 @@
-"""The messages between the peer and a zygote, the process that forks a job's other processes.
+"""The messages between the peer and a fork server, which forks a job's other processes.
 
 Those processes are the workers, which run tasks, and the driver, which runs the job's script.
 
-The peer sends orders over a Unix socket, and the zygote answers with reports. An order to fork
+The peer sends orders over a Unix socket, and the fork server answers with reports. An order to fork
 comes with the new child's file descriptors. The order and its descriptors are sent in one system
 call (with SCM_RIGHTS), so they arrive together.
 """
@@ -33,7 +33,7 @@ class Fork(wire.Message, tag=1, frozen=True):
     fds: tuple[str, ...]
     # Zero means no limit.
     memory_bytes_max: int = 0
-    # Zero keeps the zygote's soft limit.
+    # Zero keeps the fork server's soft limit.
     open_files_max: int = 0
 
 
@@ -63,7 +63,7 @@ class Expire(wire.Message, tag=5, frozen=True):
 
 
 class Hello(wire.Message, tag=20, frozen=True):
-    """A report that the zygote is ready for orders."""
+    """A report that the fork server is ready for orders."""
 
 
 class Forked(wire.Message, tag=21, frozen=True):
@@ -102,7 +102,7 @@ report_decoder: msgpack.Decoder[Report] = msgpack.Decoder(Report)
 
 
 class OrderReader:
-    """The zygote's reader of the socket, which pairs each order with its descriptors."""
+    """The fork server's reader of the socket, which pairs each order with its descriptors."""
 
     def __init__(self, control: socket.socket) -> None:
         self._control = control
@@ -128,7 +128,8 @@ class OrderReader:
 def send_order(control: socket.socket, order: Order, fds: list[int]) -> None:
     """Send an order with its descriptors, without blocking.
 
-    Raises BlockingIOError if the zygote has stopped reading, and another OSError if it is gone.
+    Raises BlockingIOError if the fork server has stopped reading, and another OSError if it is
+    gone.
     """
     data = frames.encode(order)
     sent = socket.send_fds(control, [data], fds) if fds else control.send(data)

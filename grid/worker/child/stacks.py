@@ -1,4 +1,4 @@
-"""Makes a worker or a driver write down where its threads are, when the peer asks for that.
+"""Makes a worker or a driver dump the stack traces of its threads when the peer asks for that.
 
 The stacks go to the process's *stack file*, which it shares with the peer. The file has a fixed
 size, so writing never blocks. The format is that of `faulthandler`, and `processes/stacks.py` reads

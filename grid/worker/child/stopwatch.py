@@ -2,9 +2,10 @@
 
 The loop in `tasks.py` reads the clock only between groups of tasks. Any task of about a millisecond
 or more forms a group of its own, and is therefore timed exactly. A larger group consists of tasks
-that were expected to be trivial. While it runs, the clock thread samples the progress cell, and
-charges the time since its last sample to the task that it finds there. That also works for a task
-that holds the GIL in C, because the waiting clock thread gets the GIL before the next task starts.
+that were expected to be trivial. While it runs, the worker's background thread (the clock thread)
+samples the index of the running task (the progress cell), and charges the time since its last
+sample to the task that it finds there. That also works for a task that holds the GIL in C, because
+the waiting clock thread gets the GIL before the next task starts.
 
 A task that crashes its worker, or is killed while it holds the GIL, can't be described afterwards.
 A task in a group of its own is therefore announced before it starts, as often as that is cheap.

@@ -1,7 +1,8 @@
 """Collects a task's warnings for a caller that intercepts them.
 
-See `grid.api.settings.warning_hooks` for the caller's side. A warning that can't travel with a
-result is printed to stderr, so none is lost.
+A script may capture warnings, for example with `warnings.catch_warnings`. The warnings of its tasks
+are then sent back with their results. See `grid.api.settings.warning_hooks` for the caller's side.
+A warning that can't travel with a result is printed to stderr, so none is lost.
 """
 
 from __future__ import annotations

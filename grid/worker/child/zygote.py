@@ -1,11 +1,12 @@
-"""The zygote, a process that forks a job's other processes on the peer's orders.
+"""The fork server, a process that forks a job's other processes on the peer's orders.
 
 Those children are the workers, which run tasks, and the driver, which runs the script. Starting
-Python and importing modules is slow. The zygote does both once for each job, so a new child starts
-in the time of a fork and shares the zygote's memory. The peer's side is
+Python and importing modules is slow. The fork server does both once for each job, so a new child
+starts in the time of a fork and shares the fork server's memory. The peer's side is
 `processes/fork_server.py`, and the messages are in `orders.py`.
 
-- The zygote has one thread and never runs the user's script or tasks, so it is always safe to fork.
+- The fork server has one thread and never runs the user's script or tasks, so it is always safe to
+  fork.
 - It must load none of Apple's frameworks, which may crash in a forked child. For example,
   `urllib.request` and psutil load some on macOS.
 - Each child gets its own session and process group, and inherits only the descriptors meant for it.
@@ -13,11 +14,11 @@ in the time of a fork and shares the zygote's memory. The peer's side is
   waits until all its descendants are dead, even those that have left its session. On other systems
   than Linux, only its process group can be found.
 - When the peer closes the control socket, all children are killed. On Linux, that includes
-  orphans that have left their group. If the zygote itself is killed, the kernel or the peer kills
-  the children.
+  orphans that have left their group. If the fork server itself is killed, the kernel or the peer
+  kills the children.
 - The peer may set a time at which all children are killed, even if it is frozen by then.
-- The zygote also watches which files its children open (see `grid.platform.open_monitor`). A child
-  is paused until the zygote has answered, so the zygote must never block for long.
+- The fork server also watches which files its children open (see `grid.platform.open_monitor`). A
+  child is paused until the fork server has answered, so the fork server must never block for long.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ def preload() -> None:
 
 
 def serve(control_fd: int) -> Callable[[], int]:
-    """Run the zygote, and exit the process when the peer disconnects.
+    """Run the fork server, and exit the process when the peer disconnects.
 
     This function returns only in a forked child. It then returns the child's main function.
     """
@@ -88,7 +89,7 @@ def serve(control_fd: int) -> Callable[[], int]:
 
 
 class ForkServerLoop:
-    """The zygote's event loop and its table of children."""
+    """The fork server's event loop and its table of children."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.pid = os.getpid()
@@ -134,8 +135,8 @@ class ForkServerLoop:
                     return None
                 for order, fds in orders:
                     child_main = self._execute(order, fds)
-                    # A new child has closed the descriptors of the zygote's sockets, and may reuse
-                    # their numbers for other files. Detach the socket objects, so that their
+                    # A new child has closed the descriptors of the fork server's sockets, and may
+                    # reuse their numbers for other files. Detach the socket objects, so that their
                     # finalizers don't close those files.
                     if child_main is not None:
                         for own in (self._control, wake_read, wake_write, self._opens.socket):
@@ -148,7 +149,7 @@ class ForkServerLoop:
         for pid in self._children:
             _kill(pid, os.killpg)
         with contextlib.suppress(ChildProcessError):
-            # The zygote adopts the children of each process that it kills, so repeat until no
+            # The fork server adopts the children of each process that it kills, so repeat until no
             # process is left.
             while True:
                 for pid in processes.children(self.pid) or self._children:
@@ -164,7 +165,7 @@ class ForkServerLoop:
             self.end(0)
 
     def _execute(self, order: control.Order, fds: list[int]) -> Callable[[], int] | None:
-        """Execute one order. Return None in the zygote, and the main function in a new child."""
+        """Execute one order. Return None in the server, and the main function in a new child."""
         if isinstance(order, control.Find):
             import shutil
 
@@ -213,7 +214,8 @@ class ForkServerLoop:
     def _kill_descendants(self) -> None:
         """Kill the orphans of exited children, and report each exit that has left none.
 
-        This runs again when those orphans are reaped. The zygote has then adopted their children.
+        This runs again when those orphans are reaped. The fork server has then adopted their
+        children.
         """
         finished, self._unreported = self._unreported, {}
         for pid in processes.children(self.pid):
@@ -247,7 +249,7 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
     """
     os.setsid()
     processes.die_with_parent()
-    # If the zygote died before the previous line took effect, the kernel will never kill this
+    # If the fork server died before the previous line took effect, the kernel will never kill this
     # process, so it must exit by itself.
     if os.getppid() != parent:
         os._exit(1)

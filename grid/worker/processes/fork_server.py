@@ -1,12 +1,12 @@
-"""Starts and controls a job's zygote, the process that forks the job's other processes.
+"""Starts and controls a job's fork server, the process that forks the job's other processes.
 
 Those processes are the workers, which run tasks, and the driver, which runs the job's script. The
-zygote, or fork server, imports the common modules once, so that each new process starts quickly.
-The zygote's own code is in `child/zygote.py`. This module is the peer's side. It uses a control
-socket to send fork and kill orders, and to receive reports of exits.
+fork server imports the common modules once, so that each new process starts quickly.
+The fork server's own code is in `child/zygote.py`. This module is the peer's side. It uses a
+control socket to send fork and kill orders, and to receive reports of exits.
 
-When the control socket closes, the zygote and all its children are killed. A sandbox dies with the
-thread that started it, so the zygote is always started from trio's main thread.
+When the control socket closes, the fork server and all its children are killed. A sandbox dies with
+the thread that started it, so the fork server is always started from trio's main thread.
 """
 
 from __future__ import annotations
@@ -32,18 +32,19 @@ from grid.worker.processes.installation import replaced_note
 from grid.worker.processes.sandbox_spec import SandboxSpec, libraries
 
 END_S_MAX = 2.0
-"""The time that a zygote gets to exit once its socket is closed. After that, the zygote is
-killed.
+"""The time that a fork server gets to exit once its socket is closed. After that, the fork server
+is killed.
 """
 KILL_S_MAX = 30.0
 """The time limit between an order to kill a child and the report of its exit.
 
-A job's code could suspend the zygote, which would then not carry out the order. If the report is
-late, the job's whole sandbox is therefore killed. The limit is long because the kernel takes
+A job's code could suspend the fork server, which would then not carry out the order. If the report
+is late, the job's whole sandbox is therefore killed. The limit is long because the kernel takes
 seconds to free a large process.
 """
 STDERR_BYTES_MAX = 1 << 20
-"""The maximum number of bytes that are read from a zygote's stderr to find out why it failed."""
+"""The maximum number of bytes that are read from a fork server's stderr to find out why it failed.
+"""
 CHANNEL_BUFFER_BYTES = 1 << 20
 """The buffer size of a child's socket. It is large so that sending a batch of arguments takes only
 a few system calls.
@@ -56,7 +57,7 @@ class WorkerStartError(PeerError):
 
 
 def command(environment: Environment, control_fd: int) -> list[str]:
-    """Return the command line that starts a zygote (see `child/bootstrap.py`)."""
+    """Return the command line that starts a fork server (see `child/bootstrap.py`)."""
     argv = [environment.python, *environment.flags, "-S", "-s", "-P", "-X", "utf8"]
     argv += [str(BOOTSTRAP), f"control={control_fd}"]
     for name, folder in libraries().items():
@@ -71,9 +72,9 @@ def command(environment: Environment, control_fd: int) -> list[str]:
 
 
 class ForkServer:
-    """The peer's handle on one zygote.
+    """The peer's handle on one fork server.
 
-    Create it with `start`, and then call `run` in a nursery. `close` kills the zygote and its
+    Create it with `start`, and then call `run` in a nursery. `close` kills the fork server and its
     children.
     """
 
@@ -103,13 +104,13 @@ class ForkServer:
         self._found = trio.Event()
         self._present: tuple[bool, ...] = ()
         self.ready = trio.Event()
-        """An event that is set when the zygote accepts orders, or when it has died."""
+        """An event that is set when the fork server accepts orders, or when it has died."""
         self.gone = trio.Event()
-        """An event that is set when the zygote and all its children have exited."""
+        """An event that is set when the fork server and all its children have exited."""
         self.pid = process.pid
         """The id of the outermost process. With a sandbox, that process is bubblewrap, the tool
         that creates the sandbox. The child of bubblewrap is the sandbox's process 1, whose child is
-        the zygote.
+        the fork server.
         """
         self.sandbox_spec = sandbox_spec
         self.sandbox_info = sandbox_info
@@ -121,7 +122,7 @@ class ForkServer:
 
     @classmethod
     def start(cls, environment: Environment, sandbox_spec: SandboxSpec | None = None) -> ForkServer:
-        """Start a zygote. Raises WorkerStartError."""
+        """Start a fork server. Raises WorkerStartError."""
         ours, theirs = socket.socketpair()
         # Each worker may cause an order at the same moment. The default buffer holds 278 orders.
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, CHANNEL_BUFFER_BYTES)
@@ -157,7 +158,7 @@ class ForkServer:
         return cls(process, ours, stderr, sandbox_spec, sandbox_info, environment.open_files_max)
 
     async def run(self) -> None:
-        """Handle the zygote's reports until it exits. On cancellation, kill it and wait for it."""
+        """Handle the server's reports until it exits. On cancellation, kill it and wait for it."""
         try:
             await self._read_reports()
         finally:
@@ -165,7 +166,8 @@ class ForkServer:
             with trio.CancelScope(shield=True):
                 await self._end()
             self._forget_children()
-            # This call caches the zygote's output, which must happen before its file is closed.
+            # This call caches the fork server's output, which must happen before its file is
+            # closed.
             self.last_error_line()
             os.close(self._stderr)
             self.gone.set()
@@ -174,7 +176,7 @@ class ForkServer:
             self._socket.close()
 
     async def wait_ready(self) -> None:
-        """Wait until the zygote accepts orders. Raises WorkerStartError if it dies or times out."""
+        """Wait until the server accepts orders. Raises WorkerStartError if it dies or times out."""
         await while_progressing(self.pid, self.ready.wait)
         if not self.ready.is_set():
             self.close()
@@ -185,7 +187,7 @@ class ForkServer:
             )
 
     def last_error_line(self) -> str:
-        """Return the last line that the zygote wrote, or its exit status if it wrote nothing."""
+        """Return the last line that the server wrote, or its exit status if it wrote nothing."""
         if not self.gone.is_set():
             self._stderr_output = os.pread(self._stderr, STDERR_BYTES_MAX, 0)
         lines = self._stderr_output.decode(errors="replace").strip().splitlines()
@@ -239,9 +241,10 @@ class ForkServer:
         )
 
     async def missing(self, programs: tuple[str, ...], path: str) -> list[str]:
-        """Return those of the programs that the zygote's children can't run with this PATH.
+        """Return those of the programs that the fork server's children can't run with this PATH.
 
-        The zygote is asked because a sandbox hides most of the machine. Raises WorkerStartError.
+        The fork server is asked because a sandbox hides most of the machine. Raises
+        WorkerStartError.
         """
         self._found = trio.Event()
         self._present = ()
@@ -253,8 +256,8 @@ class ForkServer:
         return [name for at, name in enumerate(programs) if not self._present[at]]
 
     async def _await_answer(self, answered: trio.Event) -> None:
-        """Wait while the zygote itself makes progress. Busy workers say nothing about it."""
-        # In a sandbox, two processes of bubblewrap stand above the zygote.
+        """Wait while the fork server itself makes progress. Busy workers say nothing about it."""
+        # In a sandbox, two processes of bubblewrap stand above the fork server.
         await while_progressing(self.pid, answered.wait, 1 if self.sandbox_spec is None else 3)
 
     def _outer_pid(self, inner: int) -> int:
@@ -270,7 +273,7 @@ class ForkServer:
         return 0
 
     def kill(self, number: int) -> None:
-        """Order the zygote to send SIGKILL to a child and its descendants."""
+        """Order the fork server to send SIGKILL to a child and its descendants."""
         if self.sandbox_spec is not None and number in self._on_exit:
             self._kills_due_s.setdefault(number, trio.current_time() + KILL_S_MAX)
             self._waiting.cancel()
@@ -281,14 +284,14 @@ class ForkServer:
         try:
             orders.send_order(self._socket, order, [])
         except BlockingIOError:
-            # The zygote has stopped reading orders. Killing it kills its children too.
+            # The fork server has stopped reading orders. Killing it kills its children too.
             self._kill_server()
         except OSError:
-            # The zygote has already exited, and so have its children.
+            # The fork server has already exited, and so have its children.
             pass
 
     def close(self) -> None:
-        """Begin to shut down the zygote and its children. `gone` is set when all have exited.
+        """Begin to shut down the fork server and its children. `gone` is set when all have exited.
 
         A second call is harmless.
         """
@@ -325,7 +328,7 @@ class ForkServer:
                 return
             if trio.current_time() >= self._due_s():
                 return
-            # A compromised zygote could send data endlessly, so let other trio tasks run.
+            # A compromised fork server could send data endlessly, so let other trio tasks run.
             await trio.lowlevel.checkpoint()
 
     def _due_s(self) -> float:
@@ -357,9 +360,9 @@ class ForkServer:
                 on_exit(report.status if -signal.NSIG < report.status <= 0xFF else None)
 
     def _forget_children(self) -> None:
-        # A zygote that exits normally kills its children first, but a killed zygote can't. In that
-        # case Linux kills the children but not their subprocesses, and other systems kill no
-        # process at all. Each child's process group is therefore killed here.
+        # A fork server that exits normally kills its children first, but a killed fork server
+        # can't. In that case Linux kills the children but not their subprocesses, and other systems
+        # kill no process at all. Each child's process group is therefore killed here.
         for group in self._groups.values() if self._process.returncode < 0 else ():
             with contextlib.suppress(OSError):
                 os.killpg(group, signal.SIGKILL)
@@ -370,7 +373,7 @@ class ForkServer:
         self._on_exit.clear()
 
     async def _end(self) -> None:
-        """Wait for the zygote to exit, and kill it if it takes longer than `END_S_MAX`."""
+        """Wait for the fork server to exit, and kill it if it takes longer than `END_S_MAX`."""
         with trio.move_on_after(END_S_MAX):
             await _wait(self._process)
         if self._process.poll() is None:

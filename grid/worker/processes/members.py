@@ -1,4 +1,4 @@
-"""Defines how an installation turns to other members when this machine's index fails.
+"""The interface for getting packages from other peers when this machine's package index fails.
 
 The peer implements `Members` in `grid.peer.wheels`. This module also tells a failure of the index,
 with which other members can help, from all other failures of uv.

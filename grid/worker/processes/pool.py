@@ -2,7 +2,7 @@
 
 A worker runs a job's tasks, and the driver runs its script. Both are called children here. The
 peer has one `WorkerPool`, which has a `JobProcesses` for each job. A job's children are forked by
-its fork server (or zygote), a process that has already imported what they need. Cancelling
+its fork server, a process that has already imported what they need. Cancelling
 `WorkerPool.run` kills them all.
 
 A sandbox's devices can't change after it starts. If a job's tasks ask for a GPU later, the job

@@ -44,7 +44,15 @@ class Child(ChildChannel):
         self.status: int | None = None
         """The exit code, or the negated signal number. It is None while running, or if unknown."""
         self.why = ""
-        """The reason that was passed to `kill`, such as "memory", or "" if we did not kill it."""
+        """The reason that was passed to `kill`, or "" if we did not kill it.
+
+        These reasons are codes that decide what happens next. Any other is only shown to the user.
+
+        - "memory": the process used too much memory.
+        - "protocol": the process sent a malformed message.
+        - "idle" and "dropped": no task is at fault, so the worker's tasks are queued again.
+        - "given back": the job's leader reassigns the worker's tasks.
+        """
         self.root = ""
         """The path of the process's private copy of the job's files, or "" if it has none."""
         self.machine = ""

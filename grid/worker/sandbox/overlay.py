@@ -1,5 +1,6 @@
-"""Gives a new worker an overlay on the base snapshot, so that it needs no copy of it.
+"""Mounts an overlay file system on a new worker's folder, which saves copying the job's files.
 
+Each worker needs a private, writable version of the job's initial files (the base snapshot).
 `grid.platform.overlays` has the design. A worker that gets no overlay copies the snapshot.
 """
 

@@ -1,7 +1,7 @@
-"""Finds out where this machine's shared folders lead, and whether their file servers answer.
+"""Resolves the folders that `--share` shows to jobs, and checks that their file servers answer.
 
 A call on a dead NFS mount never returns. The peer therefore looks at each share in a thread of its
-own, which it can leave behind, so that one dead share delays nothing else.
+own, which it can abandon, so that one dead share delays nothing else.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ A worker that has run a task may hold a model that took minutes to load. It ther
 job's next task, however late that comes, until its memory is needed. The worker that has been idle
 longest goes first, whichever job it belongs to.
 
-A worker is *resting* once it has been idle for `limits.WORKER_IDLE_S`. Before that, its job is
-probably between two stages or waits for its turn, and ending it would soon cost a reload. Only a
+A worker counts as long idle once it has been idle for `limits.WORKER_IDLE_S`. Before that, its job
+is probably between two stages or waits for its turn, and ending it would soon cost a reload. Only a
 real lack of memory ends such a worker.
 
 Two other modules end idle workers too: `gpus.py` if a task needs their GPUs, and `Slots` if the
@@ -20,12 +20,12 @@ from typing import Final, Protocol
 from grid.protocol import limits
 
 RESTING_PER_SLOT_MAX: Final = 4
-"""The number of resting workers that a machine keeps for each slot. So many jobs can each keep a
-full set of workers. Each further one would hold processes and descriptors that we don't measure.
+"""The number of long-idle workers that a machine keeps for each slot. That many jobs can each keep
+a full set of workers. Each further one would hold processes and descriptors that we don't measure.
 """
 AVAILABLE_SHARE_LOW: Final = 0.15
-"""Resting workers end if less than this fraction of the machine's memory is available. That leaves
-room for programs that grow faster than we measure.
+"""Long-idle workers end if less than this fraction of the machine's memory is available. That
+leaves room for programs that grow faster than we measure.
 """
 AVAILABLE_SHARE_MIN: Final = 0.07
 """Any idle worker ends if less than this fraction is available. It is above the thresholds at which

@@ -3,7 +3,7 @@
 A queued job has neither tasks nor processes. Its *reservation* competes in `Slots` as one task of
 the job would, so owners' shares and priorities hold between queued and running jobs alike.
 
-- A granted reservation ends when a task of its job could use it, and that task is served first. A
+- An active reservation ends when a task of its job could use it, and that task is served first. A
   script therefore never keeps its own tasks from running.
 - A job that fits may overtake one that doesn't, which is called backfilling. After `OVERTAKES_MAX`
   times, resources are held back for the larger job as they are for a large task.

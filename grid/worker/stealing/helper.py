@@ -756,7 +756,7 @@ class Helper:
                 await self._watch(remote.job, helped, remote)
                 sending.cancel_scope.cancel()
         except BaseException:
-            # The tasks of a lost ticket may be running elsewhere, so nothing more is sent.
+            # The tasks of a lost lease may be running elsewhere, so nothing more is sent.
             if place.ticket is not None:
                 helped.remote = None
             raise

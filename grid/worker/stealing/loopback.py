@@ -1,4 +1,9 @@
-"""Carries the messages between a leader and the retired workspaces on its own machine."""
+"""Passes messages between a job's leader and a helper for the same job, within one peer.
+
+A peer may become a job's leader while it is still running tasks for the previous leader. Those
+tasks finish in their old workspace, which is called retired (see `helper.py`). That workspace
+reports to the leader as any helper does, but a peer has no network connection to itself.
+"""
 
 from __future__ import annotations
 

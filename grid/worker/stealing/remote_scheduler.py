@@ -1,4 +1,4 @@
-"""Stands in for a job's scheduler on a helper, which is a machine that only runs the job's tasks.
+"""The proxy for a job's scheduler on a helper, which is a machine that only runs the job's tasks.
 
 The real scheduler runs on the job's leader. On a helper, the `TaskRunner` reports to a
 `RemoteScheduler` instead. This object queues the tasks that arrive in grants (signed lists of
@@ -14,7 +14,7 @@ its stage and its index in that stage.
   the leader, and may be lost if the connection to the leader ends. The task's worker is killed in
   that case.
 - When the leader changes (see `follow`), queued and running tasks carry on, and unacknowledged
-  results are sent to the new leader. The exception is results that may rest on an actor's answers
+  results are sent to the new leader. The exception is results that may depend on an actor's answers
   (see `forget_answers`).
 """
 
@@ -143,7 +143,7 @@ class RemoteScheduler:
         self._claimed_s = -math.inf
         self._collecting = trio.lowlevel.ParkingLot()
         self._has_answers = False
-        """True if the current leader has told a task here something that may rest on an actor."""
+        """True if the current leader has told a task here something that may depend on an actor."""
         self._relays = Relays(data, self._relay, self._end_child)
 
     def attach(self, runner: TaskRunner) -> None:
@@ -233,7 +233,7 @@ class RemoteScheduler:
                 self.relay(worker, request, b"")
 
     def forget_answers(self) -> None:
-        """Drop everything that may rest on answers of actors. Call this when the leader changes.
+        """Drop everything that may depend on answers of actors. Call this when the leader changes.
 
         The old leader gave those answers before they were committed, so the new one may lack them.
         The tasks run again, and then get the answers that the log has.

@@ -6,10 +6,11 @@ It calls `next` to learn which request to send. The policy follows these rules:
 - Each job has at most one request in flight for its current leader.
 - Requests go to the job's leader. A leader with no tasks left may answer with hints, which name
   other peers that may have some. Those peers are asked before the leader is asked again.
-- A leader with many helpers also sends the peer away for a time. Until then, or until the leader
-  has tasks again, the peer asks a few random neighbours whenever it would have asked the leader.
+- A leader with many helpers also tells the peer not to ask again before a given time. Until then,
+  or until the leader has tasks again, the peer asks a few random neighbours whenever it would have
+  asked the leader.
 - When no peer has tasks, the policy backs off exponentially, with jitter. The backoff ends early if
-  the leader announces work, or if a peer sends a poke to say that it has tasks again.
+  the leader announces work, or if a peer sends a wake-up to say that it has tasks again.
 - Jobs take turns. The policy first asks for the job that has gone longest without providing tasks.
 
 The policy does no I/O and never blocks. Time and randomness are passed in, so it is deterministic.
@@ -44,7 +45,7 @@ class _Source:
     asking: bool = False
     asked_leader: bool = False
     again: bool = False
-    """True if the backoff was reset, for example by a poke, while the current request was in
+    """True if the backoff was reset, for example by a wake-up, while the current request was in
     flight. If that request is refused, the refusal may already be outdated, so the next request is
     sent at once.
     """
@@ -141,7 +142,7 @@ class StealPolicy:
     def sent_away(self, job: JobId, for_s: float, now_s: float) -> None:
         """Record that a refusal asks this peer to turn to its neighbours for about `for_s`.
 
-        Only the leader may ask that. Its refusal is outdated if it has sent a poke meanwhile.
+        Only the leader may ask that. Its refusal is outdated if it has sent a wake-up meanwhile.
         """
         source = self._sources.get(job)
         if for_s and source is not None and source.asked_leader and not source.again:
@@ -162,7 +163,7 @@ class StealPolicy:
     ) -> None:
         """Record that the current request was answered without tasks, and schedule the next one.
 
-        `hints` names other peers to try. `parked` means that the refusing peer will send a poke
+        `hints` names other peers to try. `parked` means that the refusing peer will send a wake-up
         when it has tasks, so there is less need to poll it.
         """
         source = self._sources.get(job)

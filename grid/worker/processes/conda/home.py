@@ -1,8 +1,8 @@
-"""Lists the links that stand in for a user's own conda in the home folder of a job's sandbox.
+"""Lists the links that replace a user's own conda in the home folder of a job's sandbox.
 
 A script that was written for a cluster loads its user's conda with a line such as
 `source ~/miniconda3/etc/profile.d/conda.sh`. A sandbox's home folder lacks that file, so under
-`set -e` the line would end the script. With these links, it finds the stand-ins that `tool.py` has
+`set -e` the line would end the script. With these links, it finds the shims that `tool.py` has
 put among the job's packages.
 """
 

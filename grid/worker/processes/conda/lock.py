@@ -46,7 +46,7 @@ class Lock(msgspec.Struct):
     solutions: dict[str, Solution]
     """The solutions by conda's name of their platform, such as "linux-64"."""
     runs_job: bool
-    """True if conda's Python runs the job's own processes. In a job of commands, only the commands
+    """True if conda's Python runs the job's own processes. In a batch job, only the commands
     use it, so it may be of any version.
     """
 

@@ -116,7 +116,7 @@ async def install(
         ) from None
     if linked.skipped:
         log.warning("no sandbox, so no post-link script is run for: %s", ", ".join(linked.skipped))
-    # A job of commands starts its Python scripts with this interpreter.
+    # A batch job starts its Python scripts with this interpreter.
     python = {"GRID_CONDA_PYTHON": prefix.python} if solution.python else {}
     return replace(prefix, variables=linked.variables | python)
 
