@@ -315,15 +315,15 @@ class Holdings:
             if not self.store.discard(blob):
                 self._unwanted[blob] = None
 
-    def lend(self, blob: BlobId) -> None:
+    def pin_for_reader(self, blob: BlobId) -> None:
         """Keep a blob's file until `tidy` has run twice, so that a reader has time to open it."""
         self.store.pin(f"read:{self._tidied}", blob)
 
     def tidy(self) -> None:
         """Do the periodic cleanup.
 
-        This unpins the blobs that were lent before the previous call. It also tries again to delete
-        the blobs that `release` could not delete because they were in use.
+        This unpins the blobs that were pinned for readers before the previous call. It also tries
+        again to delete the blobs that `release` could not delete because they were in use.
         """
         self.store.unpin(f"read:{self._tidied - 1}")
         self._tidied += 1

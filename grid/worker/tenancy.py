@@ -1,9 +1,16 @@
-"""Lets a workspace outlive the run that has opened it.
+"""Keeps a job's workspace (its folder and processes on this machine) open across Raft terms.
 
-A leader's run ends with its term, but its processes may have hours of work in them. The workspace
-therefore lives in a trio task of its own, and is used by one *tenant* at a time. To a tenant it
-behaves like `open_workspace`: an error in the workspace cancels the tenant's block and is raised
-there, and the processes are killed only after that block has ended.
+The trio task that leads a job ends with the leader's term. If it owned the workspace, that would
+kill processes that may have done hours of work. A `Tenancy` therefore holds the workspace open in a
+trio task of its own. One other task at a time, the tenant, uses it:
+
+    async with tenancy.enter():
+        workspace = await tenancy.opened()
+        ...
+        tenancy.pass_on()  # Without this call, the workspace closes after the block.
+
+An error in the workspace cancels the tenant's block and is raised there. The processes are killed
+only after that block has ended.
 """
 
 from __future__ import annotations
@@ -28,6 +35,7 @@ class Tenancy:
     """One workspace, which begins to open at once. Its first tenant must `enter` it."""
 
     place: Workspace
+    """The workspace. This attribute is set by the time that `opened` returns."""
     nursery: trio.Nursery
     """The nursery for work that lasts as long as the workspace."""
 
@@ -38,8 +46,8 @@ class Tenancy:
         self._opened = trio.Event()
         self._closing = trio.Event()
         self._scope = trio.CancelScope()
-        self._tenant = trio.CancelScope()
-        self._vacated = trio.Event()
+        self._tenant_scope = trio.CancelScope()
+        self._tenant_left = trio.Event()
         self._is_passed_on = False
         self._error: Exception = PeerError("the job's workspace was closed")
         data = JobData(
@@ -49,7 +57,7 @@ class Tenancy:
             lambda blob: self.find(blob),
             services.count_slots,
         )
-        services.nursery.start_soon(self._hold, opener, data)
+        services.nursery.start_soon(self._keep_open, opener, data)
 
     @property
     def is_open(self) -> bool:
@@ -62,18 +70,18 @@ class Tenancy:
 
         The block begins at once, and must wait for `opened` before it uses `place`.
         """
-        self._vacated = trio.Event()
+        self._tenant_left = trio.Event()
         self._is_passed_on = False
         try:
-            with trio.CancelScope() as self._tenant:
+            with trio.CancelScope() as self._tenant_scope:
                 if not self.is_open:
-                    self._tenant.cancel()
+                    self._tenant_scope.cancel()
                 yield
         finally:
-            self._vacated.set()
+            self._tenant_left.set()
             if not self._is_passed_on:
                 await self.aclose()
-        if self._tenant.cancelled_caught:
+        if self._tenant_scope.cancelled_caught:
             raise self._error
 
     async def opened(self) -> Workspace:
@@ -82,7 +90,7 @@ class Tenancy:
         return self.place
 
     def pass_on(self) -> None:
-        """Leave the workspace open after this tenant. Its heir must `enter` or `aclose` it."""
+        """Leave the workspace open after the block. The next tenant must `enter` or `aclose` it."""
         self._is_passed_on = True
 
     async def aclose(self) -> None:
@@ -93,7 +101,7 @@ class Tenancy:
         with trio.CancelScope(shield=True):
             await self.closed.wait()
 
-    async def _hold(self, opener: Opener, data: JobData) -> None:
+    async def _keep_open(self, opener: Opener, data: JobData) -> None:
         try:
             with self._scope:
                 async with trio.open_nursery() as self.nursery:
@@ -102,17 +110,17 @@ class Tenancy:
                         try:
                             await self._closing.wait()
                         finally:
-                            await self._evict()
+                            await self._cancel_tenant()
                     self._scope.cancel()
         except Exception as error:
             self._error = error
         finally:
-            await self._evict()
+            await self._cancel_tenant()
             self.closed.set()
 
-    async def _evict(self) -> None:
-        """End the tenant's block, which would otherwise take the kills for crashes."""
+    async def _cancel_tenant(self) -> None:
+        """Cancel the tenant's block and wait, so that it can't mistake our kills for crashes."""
         self._closing.set()
-        self._tenant.cancel()
+        self._tenant_scope.cancel()
         with trio.CancelScope(shield=True):
-            await self._vacated.wait()
+            await self._tenant_left.wait()

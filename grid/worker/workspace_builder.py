@@ -6,7 +6,7 @@ sandbox, installs the packages, places the files, starts the processes, and yiel
 - Each workspace gets a new folder, because a previous workspace of the same job may still be
   open. The job's log and records are stored elsewhere, because they have a different lifetime.
 - Paths from the job are untrusted, and none of them may lead outside that folder.
-- A job with `--in-place` works in the user's folder instead, and only while it has a ticket.
+- A job with `--in-place` works in the user's folder instead, and only while it has a folder lease.
 - The job's code never runs in the peer's own process.
 - Closing the workspace kills all of the job's processes on this machine.
 """
@@ -113,7 +113,7 @@ async def open_workspace(
         await marker.holders()
     if inherited is not None:
         spec = msgspec.structs.replace(spec, inputs=inherited.inputs, lay_out=True)
-    sealed = unseal(spec, key)
+    decrypted = unseal(spec, key)
     sandbox_spec, spare = await _choose_sandbox(spec, services, caller)
     builder = _Builder(job, spec, services, data, sandbox_spec, spare)
     workspace = None
@@ -134,8 +134,8 @@ async def open_workspace(
         if sandbox_spec is not None and any(map(visible.is_personal, environment.path)):
             caller = None
         await builder.place_files(leads, inherited)
-        variables = await builder.prepare_variables(environment, sealed)
-        setup = await builder.setup_message(epoch, caller, variables, sealed)
+        variables = await builder.prepare_variables(environment, decrypted)
+        setup = await builder.setup_message(epoch, caller, variables, decrypted)
         processes = await builder.start_processes(setup, environment)
         if marker and not is_trial:
             builder.ticket = Ticket(marker, services.me, leads)
@@ -207,8 +207,8 @@ class _Builder:
     async def place_files(self, leads: bool, inherited: Inherited | None) -> None:
         """Unpack the job's code, and place its input files where the script expects them."""
         spec, services, data = self._spec, self._services, self._data
-        # Models are lent even without a sandbox. ONNX Runtime requires the real files of a model to
-        # share a folder, as they do in Hugging Face's own cache.
+        # Models get links even without a sandbox. ONNX Runtime requires the real files of a model
+        # to share a folder, as they do in Hugging Face's own cache.
         if self._sandbox_spec is not None or self._models is not None:
             self._loans = data.loans = Loans(self.folder / "lent", services.relinked)
         tarball = await data.path(spec.code.id, spec.code.size)
@@ -243,7 +243,9 @@ class _Builder:
             place = partial(_input_path, self._code, os.path.dirname(spec.script).lstrip("/"))
             await inputs.lay_out(place, replaces=replaces)
 
-    async def prepare_variables(self, environment: Environment, sealed: _Variables) -> _Variables:
+    async def prepare_variables(
+        self, environment: Environment, decrypted: _Variables
+    ) -> _Variables:
         """Return the environment variables of the job's processes, and fill the model cache."""
         spec = self._spec
         # Nobody watches a notebook that a job executes, so it gets no progress bars.
@@ -251,15 +253,15 @@ class _Builder:
         if self._sandbox_spec is not None:
             variables = self._sandbox_spec.sandbox.variables(variables, environment.python)
         if spec.options.network:
-            given = [*dict(spec.env), *sealed]
+            given = [*dict(spec.env), *decrypted]
             variables |= network_settings.variables(self._services.trusts(spec), given)
         if self._models is not None:
             await model_cache.fill(self._models, self._data, self._services.name)
             variables |= model_cache.variables(self._models, spec.options.network)
-        return variables | dict(spec.env) | sealed
+        return variables | dict(spec.env) | decrypted
 
     async def setup_message(
-        self, epoch: int, caller: Caller | None, variables: _Variables, sealed: _Variables
+        self, epoch: int, caller: Caller | None, variables: _Variables, decrypted: _Variables
     ) -> wire.Setup:
         """Return the first message to each of the job's processes."""
         spec, services, data = self._spec, self._services, self._data
@@ -291,7 +293,7 @@ class _Builder:
             unsent_folders=spec.left,
             unsent=unsent,
             env=variables,
-            sealed=tuple(sealed),
+            sealed=tuple(decrypted),
             traces=True,
             epoch=epoch,
             verify=bool(spec.options.verify),

@@ -4,8 +4,8 @@ A worker that has run a task may hold a model that took minutes to load. It ther
 job's next task, however late that comes, until its memory is needed. The worker that has been idle
 longest goes first, whichever job it belongs to.
 
-A worker is *resting* once it has been idle for `limits.WORKER_IDLE_S`. Before that, its job is
-probably between two stages or waits for its turn, and ending it would soon cost a reload. Only a
+A worker counts as long idle once it has been idle for `limits.WORKER_IDLE_S`. Before that, its job
+is probably between two stages or waits for its turn, and ending it would soon cost a reload. Only a
 real lack of memory ends such a worker.
 
 Two other modules end idle workers too: `gpus.py` if a task needs their GPUs, and `Slots` if the
@@ -20,12 +20,12 @@ from typing import Final, Protocol
 from grid.protocol import limits
 
 RESTING_PER_SLOT_MAX: Final = 4
-"""The number of resting workers that a machine keeps for each slot. So many jobs can each keep a
-full set of workers. Each further one would hold processes and descriptors that we don't measure.
+"""The number of long-idle workers that a machine keeps for each slot. That many jobs can each keep
+a full set of workers. Each further one would hold processes and descriptors that we don't measure.
 """
 AVAILABLE_SHARE_LOW: Final = 0.15
-"""Resting workers end if less than this fraction of the machine's memory is available. That leaves
-room for programs that grow faster than we measure.
+"""Long-idle workers end if less than this fraction of the machine's memory is available. That
+leaves room for programs that grow faster than we measure.
 """
 AVAILABLE_SHARE_MIN: Final = 0.07
 """Any idle worker ends if less than this fraction is available. It is above the thresholds at which
@@ -60,10 +60,10 @@ def make_room(jobs: Sequence[Sequence[Worker]], slots: int, bytes_max: int, now_
     if not any(worker.idle for worker in workers):
         return
     for job in jobs:
-        for worker in _resting(job, now_s):
+        for worker in _long_idle(job, now_s):
             if not worker.has_worked or _shares_gpus(worker, job, jobs):
                 worker.end("idle")
-    for worker in _resting(workers, now_s)[::-1][RESTING_PER_SLOT_MAX * slots :]:
+    for worker in _long_idle(workers, now_s)[::-1][RESTING_PER_SLOT_MAX * slots :]:
         worker.end("idle")
     if bytes_max:
         free(workers, sum(worker.held_bytes for worker in workers) - bytes_max)
@@ -72,7 +72,7 @@ def make_room(jobs: Sequence[Sequence[Worker]], slots: int, bytes_max: int, now_
 def relieve(workers: Sequence[Worker], total: int, available: int, now_s: float) -> None:
     """End idle workers if little of the machine's `total` bytes is `available`."""
     low, least = (int(share * total) for share in (AVAILABLE_SHARE_LOW, AVAILABLE_SHARE_MIN))
-    free([*_resting(workers, now_s), *(each for each in workers if each.gone)], low - available)
+    free([*_long_idle(workers, now_s), *(each for each in workers if each.gone)], low - available)
     free(workers, least - available)
 
 
@@ -99,7 +99,7 @@ def _idle(workers: Iterable[Worker]) -> list[Worker]:
     return sorted((each for each in workers if each.idle), key=lambda each: each.idle_since_s)
 
 
-def _resting(workers: Iterable[Worker], now_s: float) -> list[Worker]:
+def _long_idle(workers: Iterable[Worker], now_s: float) -> list[Worker]:
     return [each for each in _idle(workers) if now_s - each.idle_since_s >= limits.WORKER_IDLE_S]
 
 
