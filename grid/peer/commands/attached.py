@@ -122,7 +122,7 @@ async def run_attached(
     # own process.
     if services.refusal(spec):
         services = replace(services, slots=Slots(services.slots.pool, 0))
-    stream = await call.takeover({"notes": [*notes, *submissions.notes(spec)]})
+    stream = await call.takeover({"notes": [*notes, *submissions.notes(spec, submission)]})
     try:
         run = AttachedJob(job_id(signed.payload), spec, services, led.connect)
         run.stream = stream

@@ -139,7 +139,7 @@ class Commands:
             )
             job = await self.hosted.found(spec, signed, blobs, pins, key)
         await call.event("accepted", Accepted(job.hex()))
-        for note in self.submissions.notes(spec):
+        for note in self.submissions.notes(spec, call.params["submission"]):
             await call.note(note)
         try:
             await self._follow(call, job, {})
@@ -170,7 +170,7 @@ class Commands:
         if warning:
             await call.note(warning)
         copies = [] if warning else [self.presence.name(peer) for peer in self.hosted.copies(job)]
-        notes = [*reasons, *self.submissions.notes(spec)]
+        notes = [*reasons, *self.submissions.notes(spec, submission)]
         if copies and where == "here":
             notes.append("if you close this machine, the script starts again on another one")
         accepted = Accepted(job.hex(), copies, notes, not warning)

@@ -53,6 +53,7 @@ from grid.protocol.job import (
     sign_spec,
 )
 from grid.protocol.policy import ALLOW_NETWORK, Refusal
+from grid.replication.raft.limits import MEMBERS_MAX
 from grid.storage.blobs.blob import BlobId, BlobMissing, StoreFull, blob_id_from_hex
 from grid.storage.blobs.manifest import names_in
 from grid.storage.blobs.store import BlobStore
@@ -66,6 +67,10 @@ if TYPE_CHECKING:
     from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
 
+REPLICAS_MAX: Final = MEMBERS_MAX - 1
+"""A larger `--replicas` is lowered to this. New members join a Raft group one at a time, as
+learners, so one place stays free.
+"""
 CANDIDATES_ASKED: Final = 2
 """The desired number of candidates for each replica of the job's log. A candidate is a connected
 peer that may run the job. If there are too few, this peer connects to more. The replicas preferably
@@ -218,9 +223,12 @@ class Submissions:
             raise ControlError("disk-full", str(error), MORE_ROOM) from None
         return spec, sign_spec(spec, self.membership.identity, self.membership.chain), blobs, key
 
-    def notes(self, spec: JobSpec) -> list[str]:
-        """Return notes for the submitter about what may keep the job from running safely."""
+    def notes(self, spec: JobSpec, submission: dict[str, Any]) -> list[str]:
+        """Return notes for the submitter about lowered options and risks to the job."""
         notes = [reason.text for reason in self.access.explain(spec)]
+        asked = job_options(submission.get("options") or {}).replicas
+        if asked > REPLICAS_MAX:
+            notes.append(f"--replicas {asked} was lowered to the maximum of {REPLICAS_MAX}")
         if problem := too_little_memory(spec.options.memory_bytes):
             notes.append(problem)
         hellos = filter(None, map(self.mesh.hello, self.mesh.connected()))
@@ -246,6 +254,8 @@ class Submissions:
                 text,
                 "update peergrid here, then type: grid set --restart",
             )
+        if spec.options.replicas > REPLICAS_MAX:
+            spec = replace(spec, options=replace(spec.options, replicas=REPLICAS_MAX))
         missing = CANDIDATES_ASKED * spec.options.replicas - len(
             self.access.runners(self.mesh.connected(), spec)
         )
