@@ -28,6 +28,7 @@ def answers_of(
         why_stalled=_no_reasons,
         send_announcement=lambda peer, announcement: None,
         why_leaderless=lambda job: "",
+        awaits_other_replicas=lambda job: False,
         wake=_absent,
         may_be_behind=lambda held: False,
         snapshot=_absent,

@@ -182,6 +182,7 @@ class Leadership:
             machines=functools.partial(net.inventory.machines, runs=self._may_run),
             why_stalled=self.file_servers.explain,
             why_leaderless=lambda job: self.replicas.waiting(job),
+            awaits_other_replicas=lambda job: self.replicas.awaits_other_replicas(job),
             send_announcement=self.gossip.send,
             wake=lambda job: self.hosted.wake(job),
             may_be_behind=lambda held: self.dormancy.may_be_behind(held),

@@ -110,6 +110,8 @@ class JobAnswers:
     """A function with the same arguments, which names the shares that don't answer."""
     why_leaderless: Callable[[JobId], str]
     """A function that explains to the user why a hosted job has no leader, or returns ""."""
+    awaits_other_replicas: Callable[[JobId], bool]
+    """A function that returns True if a job is held because this machine was off or asleep."""
     send_announcement: Callable[[PeerId, Announcement], None]
     wake: Callable[[JobId], Awaitable[None]]
     """A function that gives a dormant job a leader again."""
@@ -121,7 +123,10 @@ class JobAnswers:
     def __post_init__(self) -> None:
         for_progress = True
         self.reasons = RowReasons(
-            self.jobs, lambda run: self.machines(run, for_progress), self.why_leaderless
+            self.jobs,
+            lambda run: self.machines(run, for_progress),
+            self.why_leaderless,
+            self.awaits_other_replicas,
         )
 
     def declare(self, wiring: Wiring) -> None:

@@ -19,7 +19,6 @@ from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.phrases import plural
 from grid.protocol import queueing
 from grid.protocol.lifecycle import Phase
-from grid.replication import returning
 from grid.scheduler.obstacles import NOTHING, Machines, in_words
 from grid.scheduler.waiting import LACKS, RUNNING, explain
 
@@ -43,6 +42,7 @@ class RowReasons:
     machines: Callable[[JobRun], Awaitable[Machines]]
     """A function that asks the machines for their resources, at the rate of a progress line."""
     why_leaderless: Callable[[JobId], str]
+    awaits_other_replicas: Callable[[JobId], bool]
 
     async def add(self, rows: dict[JobId, JobRow]) -> None:
         """Replace the rows of waiting jobs. The rows themselves may be cached, and don't change."""
@@ -62,9 +62,10 @@ class RowReasons:
         """Return why a job waits, or "" if it doesn't, and whether it is stuck."""
         if not row.phase or (known := self.jobs.get(job)) is None:
             return "", False
+        if self.awaits_other_replicas(job):
+            return f"held until: grid start {short_id(job)}", True
         if text := self.why_leaderless(job):
-            is_held = text == returning.message(job)
-            return f"held until: grid start {short_id(job)}" if is_held else text, is_held
+            return text, False
         if row.waits_for:
             return f"waits for {row.waits_for[0]}", False
         needs = queueing.needs_of(known.spec)

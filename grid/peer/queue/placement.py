@@ -66,11 +66,17 @@ class Placer:
         return placed if self._could_hold(placed) else spec
 
     def _could_hold(self, spec: JobSpec) -> bool:
-        # A desk rests while its user types, and has no objection to that user's own scripts.
+        """Return True if some machine could reserve the job's resources, now or later."""
+        # This machine doesn't count while it rests. A workstation rests while its user types, and
+        # that user's own script should start at once rather than wait for it.
         resting = [self.services.me] if self.services.slots.rests_because else []
         return any(peer not in resting for peer in self.fitting(spec))
 
     def _placement(self, spec: JobSpec, script_on: str) -> Placement:
+        """Return the constraints on the machine that runs a script.
+
+        By default, it must have the shared folders and secrets that the script could use here.
+        """
         services = self.services
         if script_on == "here" or spec.options.replicas == 1:
             return Placement(services.me)
@@ -101,7 +107,7 @@ class Placer:
         hosts = [peer for peer in offers if _meets(peer, offers[peer], placement)]
         if placement.tags:
             # A machine shows its secrets only to jobs that it trusts.
-            hosts = [peer for peer in hosts if self._is_owners(peer, spec)]
+            hosts = [peer for peer in hosts if self._has_same_owner(peer, spec)]
         home = placement.on or first_leader(spec)
         is_gone = home != self.services.me and home not in self.candidates.mesh.connected()
         if is_gone and not any(offers[peer].slots for peer in hosts):
@@ -124,7 +130,7 @@ class Placer:
                 not self.offers.takes_reservations(peer),
                 is_avoided,
                 self.neighbours.reluctance(peer, spec),
-                not self._is_owners(peer, spec),
+                not self._has_same_owner(peer, spec),
                 peer not in spec.replicas,
                 -self.offers.latest[peer].free_slots,
             )
@@ -136,7 +142,7 @@ class Placer:
         """Record that a machine can't start the job."""
         self._unable_until_s.renew((peer, trial_key(spec)), trio.current_time() + UNABLE_S)
 
-    def _is_owners(self, peer: PeerId, spec: JobSpec) -> bool:
+    def _has_same_owner(self, peer: PeerId, spec: JobSpec) -> bool:
         return self.candidates.mesh.owner_of(peer) == spec.owner
 
 

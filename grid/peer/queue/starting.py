@@ -42,7 +42,7 @@ STARTING_S: Final = 10.0
 ELECTION_S: Final = 30.0
 """A reservation waits this long for its job's next leader, who may have to open a branch."""
 UNUSED_S: Final = 300.0
-"""A job of commands loses a reservation that none of them has used within this time."""
+"""A batch job loses a reservation that none of its commands has used within this time."""
 UNRESERVED: Final = (
     "warning: no machine that has the resources for the job can start it, so its script runs on "
     "{} without them. See: grid explain"
@@ -75,7 +75,7 @@ class Starts:
     waiters: dict[JobId, Waiter] = field(default_factory=dict, init=False)
     under_way: dict[JobId, Start] = field(default_factory=dict, init=False)
     detaching: list[JobId] = field(default_factory=list, init=False)
-    """The jobs that must keep their leader, because only that can tell when they are copied."""
+    """The jobs that can't move yet, because `grid submit -d` waits here for their files' copies."""
 
     @property
     def budget(self) -> int:
@@ -90,7 +90,7 @@ class Starts:
         self.dormancy.hosted.nursery.start_soon(self._start, start)
 
     def begin_unreserved(self, held: HostedJob) -> None:
-        """Start a job here that none of the machines which fit it can start.
+        """Start a job here, after all machines with enough resources have failed to prepare it.
 
         It then runs, or fails with their reasons. Jobs that are alike do so one at a time.
         """
@@ -110,6 +110,7 @@ class Starts:
         return placer.may_lead(machine, spec) and not (is_submitter or is_reluctant)
 
     async def _start(self, start: Start) -> None:
+        """Take the steps that this module's docstring lists. Returning frees the reservation."""
         held, machine, _ = start
         try:
             if (waiter := await self._lead(held)) is None:
@@ -128,9 +129,9 @@ class Starts:
                 return
             waiter.admitted.set()
             # An older peer holds nothing for the job, and must not seem to have room again.
-            is_real = machine is not None and self.placer.offers.takes_reservations(machine)
-            is_commands = kind_of(run.spec) is JobKind.COMMANDS
-            with trio.move_on_after(UNUSED_S if is_real and is_commands else math.inf):
+            is_reserved = machine is not None and self.placer.offers.takes_reservations(machine)
+            is_batch_job = kind_of(run.spec) is JobKind.COMMANDS
+            with trio.move_on_after(UNUSED_S if is_reserved and is_batch_job else math.inf):
                 await self._keep_reservation(run, machine)
         finally:
             del self.under_way[held.job]
@@ -200,6 +201,7 @@ class Starts:
                 replica.upkeep.unpark_all()
             await pause()
         replica.recruit = None
+        # Keep requesting the reservation until the log shows that the new leader has taken it.
         with trio.move_on_after(STARTING_S):
             while run.abandoned and replica.leader in (None, machine):
                 note = queueing.read_note(held.notes)
@@ -211,9 +213,10 @@ class Starts:
         """Return when the job no longer needs its reservation."""
         pause, is_script = _pauses(), kind_of(run.spec) is not JobKind.COMMANDS
         while run.search is None and not _has_slot(run):
-            heir = self.dormancy.hosted.jobs.led.get(run.job)
-            if isinstance(heir, ReplicatedRun) and run.script and heir.script is run.script:
-                run = heir
+            # After an election, a new run on this peer may have adopted the same process.
+            next_run = self.dormancy.hosted.jobs.led.get(run.job)
+            if isinstance(next_run, ReplicatedRun) and run.script and next_run.script is run.script:
+                run = next_run
             if is_script and (script := run.script) and script.is_independent:
                 # The reservation brings the job back here after an election, even if the script
                 # has exited. But a provisional branch may wait minutes to record that.
@@ -222,9 +225,11 @@ class Starts:
                     return
             elif _is_over(run) or (machine is not None and not self._may_go_on(run, machine)):
                 return
-            # The script's tasks may need another machine, whose own script waits for this one.
+            # A script that has submitted tasks frees its reservation. Otherwise two scripts could
+            # deadlock, each holding the machine that the other's tasks need.
             if is_script and run.replica.job_state.next_stage:
                 return
+            # The machine has reported that it can't run the job's tasks.
             if run.helpers is not None and machine in run.helpers.reasons:
                 self.placer.note_unable(machine, run.spec)
                 return
@@ -232,7 +237,7 @@ class Starts:
 
 
 def _pauses() -> Callable[[], Awaitable[None]]:
-    """Return a function that sleeps between two looks, briefly at first."""
+    """Return a function that sleeps between two polls, briefly at first."""
     backoff = Backoff(PAUSE_S_MIN / 4, limits.HEARTBEAT_S / 2)
 
     async def pause() -> None:

@@ -124,24 +124,28 @@ def is_placed_script(spec: JobSpec) -> bool:
 
 
 class ReplicatedRun(JobRun):
-    """The run of a job during one epoch (Raft term) in which this peer leads the job's log."""
+    """The run of a job during one epoch (Raft term) in which this peer leads the job's log.
+
+    `JobRun` runs the script, and this class overrides its hooks. Start reading at `_run`, which
+    calls `_attempt` to run the job here, and `_wait` while this machine can't.
+    """
 
     replica: Replica
     search: Search | None = None
     """The search for a successor while the job waits, and None otherwise."""
     held_up = ""
     """The reason why the job's steps, their files or its folder are out of reach, if they are."""
-    _own: Prepared | None = None
+    _own_readiness: Prepared | None = None
     """This machine's readiness while the job waits, or None if its policy refuses the job."""
     _was_running = False
     """True if, before this run began, an earlier leader had announced the job as running."""
     _has_timer = False
     _may_start: trio.Event | None = None
-    _code = ""
+    _error_code = ""
     """The error code of the outcome if the job fails for lack of a machine."""
     _exit_code: int | None = None
     """The exit status of the script, if it has failed here for lack of disk space."""
-    _has_opened = False
+    _has_attempted = False
     """True if a failed attempt in this epoch has written to the log and handed out tasks."""
 
     def __init__(
@@ -171,6 +175,7 @@ class ReplicatedRun(JobRun):
             self.announce()
 
     async def _run(self) -> Outcome:
+        """Wait for the job's turn, then alternate attempts and waits until it has an outcome."""
         self._was_running = self.output.state == RUNNING
         if self.replica.is_cancelled:
             self.end(CANCELLED, None, "")
@@ -179,17 +184,17 @@ class ReplicatedRun(JobRun):
         async with trio.open_nursery() as nursery:
             outcome = None
             while outcome is None:
-                must_wait = self._services.refusal(self.spec) or self.readiness.is_in_doubt(
-                    self.job
-                )
+                is_refused = self._services.refusal(self.spec)
+                must_wait = is_refused or self.readiness.is_in_doubt(self.job)
                 has_waited = queueing.read_note(self.replica.job_state.notes).counted_s > 0
                 if must_wait or has_waited or self.epoch > 1:
                     self._start_timer(nursery)
                 if must_wait:
                     await self._kept.kill(self.job)
-                if must_wait and (outcome := await self._wait()) is None:
-                    # The job has given up its reservation meanwhile.
-                    await self._await_turn(self)
+                    outcome = await self._wait()
+                    if outcome is None:
+                        # The job has given up its reservation meanwhile.
+                        await self._await_turn(self)
                 outcome = outcome or await self._attempt()
             nursery.cancel_scope.cancel()
         return outcome
@@ -205,6 +210,7 @@ class ReplicatedRun(JobRun):
 
     @property
     def _is_startable(self) -> bool:
+        """True if some machine is known to have started the job."""
         state = self.replica.job_state
         # A leader of an older release doesn't write the note. If the note is missing, an earlier
         # announcement that the job was running therefore counts as proof.
@@ -243,24 +249,35 @@ class ReplicatedRun(JobRun):
                 or not self._is_machines_fault(error)
             ):
                 raise
-            reason = reason_for(self.job, error)
-            is_workers = isinstance(cause_of(error), WorkerStartError)
-            is_pause = isinstance(cause_of(error), marker.Interruption)
+            reason, cause = reason_for(self.job, error), cause_of(error)
         self.readiness.failed(self.job, reason)
         had_script = self._execution.driver is not None
-        # A disk that is still full without the job's workspace was not filled by the job.
-        if had_script and not is_pause and (is_workers or has_room(self._services.store)):
+        if isinstance(cause, marker.Interruption):
+            # The folder of a job with `--in-place` is unavailable for now, which is not the job's
+            # fault.
+            await self._undo_start(is_startable=True)
+            if had_script:
+                self._tell_stopped(reason)
+        elif not had_script:
+            # The setup has failed, for example the installation of the job's packages.
+            await self._undo_start(is_startable=was_startable)
+        elif isinstance(cause, WorkerStartError):
+            # A script without workers doesn't prove that the job can start.
             self.readiness.interrupted(self.job)
-        if self.place is not None:
-            await self._undo_start(was_startable or is_pause or (had_script and not is_workers))
-        if had_script and not is_workers:
-            self._code = DiskError.code
-        if had_script and (is_pause or not is_workers):
+            await self._undo_start(is_startable=was_startable)
+        else:
+            # The disk has failed or filled up while the script ran. If it is still full without
+            # the job's workspace, the job didn't fill it, and the attempt is not counted.
+            if has_room(self._services.store):
+                self.readiness.interrupted(self.job)
+            await self._undo_start(is_startable=True)
+            self._error_code = DiskError.code
             self._tell_stopped(reason)
         self._execution = Execution()
         return None
 
     async def _before_start(self) -> None:
+        """Remove replicas that are too old, and record in which term a queued script starts."""
         lines = await floor.raise_floor(self.replica, self.copies, self.candidates)
         events = self.notice("floor", lines)
         if is_placed_script(self.spec) and self.script is None:
@@ -273,7 +290,7 @@ class ReplicatedRun(JobRun):
         return all(feature in hello.features for hello in hellos if hello is not None)
 
     async def _await_folder(self) -> None:
-        """Leave the folder of a job with `--in-place` to its leader, if this history is cut off."""
+        """In a minority partition, wait while another leader uses the folder of `--in-place`."""
         found = self._services.marker(self.job, self.spec)
         if found is not None and minority.unmet(self.replica, self.replica.voters):
             self.held_up = in_place.OTHER_LEADER
@@ -283,6 +300,7 @@ class ReplicatedRun(JobRun):
                 self.held_up = ""
 
     def _is_machines_fault(self, error: Exception) -> bool:
+        """Return True if the job might avoid this error on another machine."""
         cause = cause_of(error)
         if self._execution.driver is None or isinstance(cause, WorkerStartError):
             return True
@@ -309,16 +327,18 @@ class ReplicatedRun(JobRun):
         data = "".join(f"grid: {line}\n" for line in lines).encode(errors="backslashreplace")
         return [Told(key, state.output_length[2], data)] if data and key not in state.told else []
 
-    async def _undo_start(self, was_startable: bool) -> None:
-        """Undo an attempt that failed after opening the workspace and beginning the log."""
+    async def _undo_start(self, *, is_startable: bool) -> None:
+        """Undo a failed attempt if it has opened the workspace, and set the note `STARTABLE`."""
+        if self.place is None:
+            return
         if self._recorder is not None:
             self._recorder.lose()
-        self._has_opened = True
+        self._has_attempted = True
         self._execution = Execution()
         # Once this note is committed, all earlier events are committed too. We must wait for that,
         # because the job's outcome records the length of the script's output. That length is read
         # from the committed part of the log.
-        await self.commit([Noted(STARTABLE, YES if was_startable else NO)])
+        await self.commit([Noted(STARTABLE, YES if is_startable else NO)])
 
     async def _drive(
         self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery
@@ -353,6 +373,7 @@ class ReplicatedRun(JobRun):
         return [peer for peer in connected if peer not in (scheduler.me, *previous)]
 
     async def _await_previous_leader(self, scheduler: Scheduler) -> None:
+        """Give the previous leader time to report running tasks that must not run twice."""
         if all(stage.opened.options.pure for stage in self.replica.job_state.stages.values()):
             return
         with trio.move_on_after(CLAIMS_S):
@@ -376,10 +397,11 @@ class ReplicatedRun(JobRun):
             self.place.runner.fail(DiskError(why))
 
     def _exceeded(self, error: PeerError) -> None:
-        is_machines = self._execution.driver is None or (
+        """Handle an exceeded resource limit, by failing either this attempt or the whole job."""
+        is_machines_fault = self._execution.driver is None or (
             isinstance(error, DiskError) and self._can_move
         )
-        if is_machines and self.place is not None:
+        if is_machines_fault and self.place is not None:
             # This machine's limits are too tight even to start the job, or its disk is too small,
             # so another machine should try.
             self.place.runner.fail(error)
@@ -389,6 +411,7 @@ class ReplicatedRun(JobRun):
     # ---- processes that outlive a run ----
 
     def _workspace(self, scheduler: Scheduler) -> Tenancy:
+        """Reuse the workspace of a script that has survived an election, or make a new one."""
         if (kept := self._kept.by_job.pop(self.job, None)) is None:
             return super()._workspace(scheduler)
         self._execution.script = kept.script
@@ -396,6 +419,11 @@ class ReplicatedRun(JobRun):
         return kept.script.tenancy
 
     def _bequeath(self, tenancy: Tenancy) -> None:
+        """Keep useful processes running when this peer loses the leadership.
+
+        A script that has submitted no tasks may continue (see `kept_scripts.py`). Any other script
+        is killed, but this peer finishes its running tasks as a helper of the next leader.
+        """
         scheduler, script = self.scheduler, self.script
         is_over = self.is_ending or self.output.outcome or self._services.refusal(self.spec)
         if is_over or script is None or scheduler is None or tenancy.place.runner.closed:
@@ -489,8 +517,8 @@ class ReplicatedRun(JobRun):
         self.advance(Event.START_FAILED)
         while True:
             own = self.readiness.check(self.job, self.spec, self.key)
-            self._own = None if self._services.refusal(self.spec) else own
-            if own == READY and not self._has_opened:
+            self._own_readiness = None if self._services.refusal(self.spec) else own
+            if own == READY and not self._has_attempted:
                 self.search = replica.recruit = None
                 self.advance(Event.ADMITTED)
                 return None
@@ -508,21 +536,25 @@ class ReplicatedRun(JobRun):
                     # ready. If such a voter becomes the leader and can't start the job, the job
                     # fails. These voters are therefore the last resort.
                     await self.hand_over(search.untested_voters)
-                elif self._is_hopeless and (reasons := search.explain(self._own)):
+                elif self._should_fail and (reasons := search.explain(self._own_readiness)):
                     return Outcome(
-                        FAILED, self._exit_code, self._failure(search, reasons), code=self._code
+                        FAILED,
+                        self._exit_code,
+                        self._failure(search, reasons),
+                        code=self._error_code,
                     )
                 else:
                     await search.widen()
             await search.pause()
 
     @property
-    def _is_hopeless(self) -> bool:
+    def _should_fail(self) -> bool:
         """True if the job should fail rather than wait, given that no machine can start it now."""
         me, mesh = self._services.me, self.candidates.mesh
-        answers = [self._own, *(self.search.answers.values() if self.search else ())]
+        answers = [self._own_readiness, *(self.search.answers.values() if self.search else ())]
         reasons = [answer.reason for answer in answers if answer]
-        if any(marker.SILENT in reason for reason in reasons):
+        if any(map(marker.reports_timeout, reasons)):
+            # The file server may come back.
             return False
         # A queued job may lose its submitter before it has either started or been copied.
         submitter, store = first_leader(self.spec), self._services.store
@@ -530,7 +562,7 @@ class ReplicatedRun(JobRun):
         has_files = all(store.has(BlobId(blob)) for blob, _ in self.replica.info.blobs)
         if queueing.queues(self.spec) and is_away and not (has_files or self._is_startable):
             return False
-        if not self._is_startable or any(reason.endswith(marker.REMOVED) for reason in reasons):
+        if not self._is_startable or any(map(marker.reports_removal, reasons)):
             # The machines that are missing may be the only ones with the job's files. They may also
             # have finished the job, which removes its marker.
             return not minority.unmet(self.replica, self.replica.voters)
@@ -569,11 +601,11 @@ class ReplicatedRun(JobRun):
         always named with its machine.
         """
         if (
-            self._own is not None
-            and not self._code
-            and all(answer in (None, self._own) for answer in search.answers.values())
+            self._own_readiness is not None
+            and not self._error_code
+            and all(answer in (None, self._own_readiness) for answer in search.answers.values())
         ):
-            return self._own.reason
+            return self._own_readiness.reason
         return "; ".join(reason.text for reason in reasons)
 
     # ---- helpers (the peers that run the job's tasks) ----
@@ -598,11 +630,11 @@ class ReplicatedRun(JobRun):
             return []
         if self.search is None:
             return [Reason("dependency", self.held_up)] if self.held_up else []
-        if self._own is not None and self._own.reason.endswith(marker.REMOVED):
+        if self._own_readiness is not None and marker.reports_removal(self._own_readiness.reason):
             return leaderless(in_place.ENDED_ELSEWHERE, None)
         return leaderless(
             "the job waits for a machine that can run it", self.replica.job_state
-        ) + self.search.explain(self._own)
+        ) + self.search.explain(self._own_readiness)
 
     def describe(self, stages_max: int | None = None) -> Description:
         """Return the job's description. While no script runs, its progress is read from its log."""

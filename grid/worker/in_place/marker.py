@@ -50,7 +50,19 @@ LAST_RUN: Final = "last-run"
 REMOVED: Final = "was removed before the job had ended: leave such folders alone, and submit again"
 """The end of the message about a missing marker."""
 SILENT: Final = "has not answered for"
-"""The words by which a leader knows another machine's message about a silent file server."""
+"""A part of each message about a file server that doesn't answer."""
+
+
+# Release 0.11.0 sends nothing but the text of these two failures (in `Prepared.reason`), and
+# recognizes ours by their text too. `REMOVED` and `SILENT` must therefore keep their wording.
+def reports_removal(reason: str) -> bool:
+    """Return True if a machine's reason for not starting a job is that the marker is gone."""
+    return reason.endswith(REMOVED)
+
+
+def reports_timeout(reason: str) -> bool:
+    """Return True if a machine's reason for not starting a job is an unresponsive file server."""
+    return SILENT in reason
 
 
 class FolderError(WorkerStartError):
