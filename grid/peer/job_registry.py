@@ -73,7 +73,7 @@ ERRORS_KEPT_MAX: Final = 100
 """The tracebacks of at most this many failed tasks are kept after a job has ended."""
 ERROR_CHARS_MAX: Final = 4_096
 """A stored traceback is cut to this many characters. Its end is kept, since it names the error."""
-STEPS_SHOWN_MAX: Final = 8
+DEPENDENCIES_SHOWN_MAX: Final = 8
 """A description names at most this many of the jobs for which a job still waits."""
 log = logging.getLogger(__name__)
 
@@ -145,9 +145,13 @@ class HostedJob:
 
     def pending_dependencies(self) -> list[Step]:
         """Return the first few jobs of `--after` for which this one still waits."""
-        steps = self.waits_for if self.life.phase is Phase.AWAITING_DEPENDENCIES else []
-        pending = (step for step in steps if not self._registry.has_ended(JobId(step.job)))
-        return list(islice(pending, STEPS_SHOWN_MAX))
+        dependencies = self.waits_for if self.life.phase is Phase.AWAITING_DEPENDENCIES else []
+        pending = (
+            dependency
+            for dependency in dependencies
+            if not self._registry.has_ended(JobId(dependency.job))
+        )
+        return list(islice(pending, DEPENDENCIES_SHOWN_MAX))
 
     @property
     def dormant_row(self) -> JobRow | None:
@@ -190,7 +194,7 @@ class HostedJob:
             known.epoch, known.leader = record.term, (record.leader or b"").hex()
             known.replicas = [peer.hex() for peer in record.members]
         known.phase = self.life.phase.value
-        known.waits_for = [step.label for step in self.pending_dependencies()]
+        known.waits_for = [dependency.label for dependency in self.pending_dependencies()]
         if (final := self.shown) is not None:
             known = replace(
                 final, needs=final.needs or known.needs, branch=final.branch or known.branch
@@ -459,15 +463,15 @@ class JobRegistry:
         return sum(spec.owner == owner and queueing.rank_of(spec) < rank for spec in queued)
 
     def awaited(self) -> dict[bytes, dict[JobId, JobSpec]]:
-        """Map each step of a job that has yet to start to the jobs that wait for it."""
+        """Map each dependency of a job that has yet to start to the jobs that wait for it."""
         pending = {job: held.spec for job, held in self.hosted.items() if held.state == PENDING}
         for job, entry in self.board.entries():
             if entry.announcement.state == PENDING:
                 pending[job] = entry.spec
         found: dict[bytes, dict[JobId, JobSpec]] = {}
         for job, spec in pending.items():
-            for step in spec.after:
-                found.setdefault(step.job, {})[job] = spec
+            for dependency in spec.after:
+                found.setdefault(dependency.job, {})[job] = spec
         return found
 
     def get(self, job: JobId) -> KnownJob | None:

@@ -16,7 +16,7 @@ from grid.peer.kept.repair import Repair
 from grid.peer.members.membership import forget_grid
 from grid.peer.members.profile import Profile
 from grid.peer.rest.departure import Leave
-from grid.peer.usage.accounts import Accounts
+from grid.peer.usage.accounts import LedgerExchange
 from grid.protocol.job import FINAL
 
 HAND_OVER_S: Final = 10.0
@@ -34,7 +34,7 @@ class Leaving:
     home: Home
     profile: Profile
     hosted: HostedJobs
-    accounts: Accounts
+    ledgers: LedgerExchange
     repair: Repair
     leave_filesystem: Leave
 
@@ -95,4 +95,4 @@ class Leaving:
                             await remote.settled()
         for job_id in [*helper.jobs, *helper.retired.values()]:
             helper.over(job_id)
-        await self.accounts.send()
+        await self.ledgers.send()

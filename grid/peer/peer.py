@@ -142,7 +142,7 @@ class Peer:
             async with trio.open_nursery() as nursery:
                 net = await self._connect(nursery, local, bootstrap)
                 await self._start(nursery, local, net, limits)
-                await self._reports.ready(net.members, net.solitude)
+                await self._reports.ready(net.members, net.disconnection)
                 await trio.sleep_forever()
         if self.mesh.twins.displaced.is_set():
             (home.path / DISPLACED).touch()
@@ -233,7 +233,7 @@ class Peer:
         # The machine's tags and its reasons to rest must be known before a job is resumed.
         await parts.settings.secrets_changed()
         leaving = parts.leaving
-        await lead.manners.start(leaving.hand_over_files, leaving.leave, self.stop.cancel)
+        await lead.rest_controller.start(leaving.hand_over_files, leaving.leave, self.stop.cancel)
         await nursery.start(lead.replicas.run)
         self.router.ready.set()
         wiring.start(net.overseer)
@@ -248,7 +248,7 @@ class Peer:
 
             holdings, refused = work.files.node.holdings, parts.grid_commands.refused
             collector = PeerCollector(
-                local.slots, local.jobs, net.mesh, holdings, lead.manners, refused
+                local.slots, local.jobs, net.mesh, holdings, lead.rest_controller, refused
             )
             endpoint = Endpoint(local.profile.metrics, collector.render)
             await nursery.start(endpoint.run, options.metrics, local.network)

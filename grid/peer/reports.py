@@ -20,8 +20,8 @@ from grid.peer.home import ALWAYS, IF_ALONE, NEVER, JoinOptions
 from grid.peer.members.members import Members
 from grid.peer.members.membership import ALONE_NOTE, COMPANY_S
 from grid.peer.metrics_option import metrics_note
+from grid.peer.network.disconnection import Disconnection
 from grid.peer.network.listening import port_note
-from grid.peer.network.solitude import Solitude
 from grid.protocol import limits
 
 BOOTSTRAP_S: Final = 3.0
@@ -50,7 +50,7 @@ class Reports:
         """Report a line about the grid's machines or jobs."""
         self.report({"event": "news", "text": text})
 
-    async def ready(self, members: Members, solitude: Solitude) -> None:
+    async def ready(self, members: Members, disconnection: Disconnection) -> None:
         """Report that the peer is ready, with an invite if the options ask for one."""
         self._members, profile, node = members, members.profile, members.node
         with trio.move_on_after(BOOTSTRAP_S):
@@ -65,7 +65,7 @@ class Reports:
                     notes.append(ALONE_NOTE)
                     break
                 await trio.sleep(LOOK_S)
-        alone = await solitude.why_at_start()
+        alone = await disconnection.why_at_start()
         membership, me = profile.membership, profile.membership.identity.id
         roles = members.directory.roles()
         others = [peer for peer in roles if peer != me and peer not in members.out]

@@ -12,9 +12,9 @@ from grid.peer.members.inventory import Inventory
 from grid.peer.members.members import Members
 from grid.peer.members.presence import Presence
 from grid.peer.members.releases import Releases
+from grid.peer.network.disconnection import Disconnection
 from grid.peer.network.links import Links
 from grid.peer.network.relays import Relays
-from grid.peer.network.solitude import Solitude
 from grid.peer.policy.access import Access
 from grid.peer.reports import Reports
 from grid.peer.watching.load import LoadMeter
@@ -43,11 +43,11 @@ class Connections:
         self.outgoing = OutgoingQueue(mesh, overseer, local.wiring.lost, name=name)
         self.presence = Presence(local.names, node, mesh, jobs, reports.news)
         self.links = Links(mesh, node, name=name, tell=self.presence.tell)
-        self.solitude = Solitude(mesh, node, self.links, local.rng)
+        self.disconnection = Disconnection(mesh, node, self.links, local.rng)
         self.relays = Relays(local.network, mesh, node)
         load = LoadMeter(lambda: local.machine.counters(local.home), mesh.traffic)
         self.inventory = Inventory(
-            node, mesh, profile, overseer, self.solitude.why, load.read, name=name
+            node, mesh, profile, overseer, self.disconnection.why, load.read, name=name
         )
         self.releases = Releases(node, mesh, profile, self.presence, name, overseer)
         self.access = Access(local.membership, profile.trust, mesh, self.outgoing, jobs)

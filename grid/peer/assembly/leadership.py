@@ -33,10 +33,10 @@ from grid.peer.queue.job_queue import JobQueue
 from grid.peer.queue.offers import Offers
 from grid.peer.queue.placement import Placer
 from grid.peer.queue.reserving import Reserving
-from grid.peer.rest.manners import Manners
+from grid.peer.rest.controller import RestController
 from grid.peer.reuse.requests import ReuseRequests
 from grid.peer.reuse.retries import Retries
-from grid.peer.steps.waiting import Steps
+from grid.peer.steps.waiting import Dependencies
 from grid.peer.takeover.readiness import Readiness
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.successors import Candidates
@@ -77,7 +77,9 @@ class Leadership:
         verification = Verification(
             membership, mesh, net.node, self.quarantine, jobs.names, local.directory.roster.origin
         )
-        self.manners = Manners(local.home, local.profile, machine, mesh, net.outgoing, overseer)
+        self.rest_controller = RestController(
+            local.home, local.profile, machine, mesh, net.outgoing, overseer
+        )
         self.readiness = Readiness(
             work.services, jobs, overseer, lambda: local.profile.leaving, net.mesh.connected
         )
@@ -123,14 +125,18 @@ class Leadership:
             work.services, local.profile, self.queries.open_old_spec, self._send
         )
         self.offers = Offers(
-            jobs, mesh, net.inventory, overseer, self._send, lambda: self.job_queue.poke()
+            jobs, mesh, net.inventory, overseer, self._send, lambda: self.job_queue.request_round()
         )
         placer = Placer(
-            self.offers, work.services, self.led.candidates, self.manners.neighbours, self._may_run
+            self.offers,
+            work.services,
+            self.led.candidates,
+            self.rest_controller.neighbours,
+            self._may_run,
         )
         self.job_queue: JobQueue = JobQueue(placer, self.dormancy)
         self.holdings = Holdings(jobs, local.profile, mesh, net.node, net.fetcher)
-        self.steps = Steps(self.queries, self.holdings, self.job_list)
+        self.dependencies = Dependencies(self.queries, self.holdings, self.job_list)
         self.adoption = Adoption(self.hosted, self.holdings, net.access)
         self.repair = Repair(jobs, self.holdings, self.adoption, net.access)
         self.removals = Removals(self.hosted, self.holdings, membership)
@@ -152,14 +158,14 @@ class Leadership:
         )
 
     async def _await_turn(self, run: ReplicatedRun) -> None:
-        await self.steps.wait(run)
+        await self.dependencies.wait(run)
         if kept := await self.led.kept.check(run.replica):
             # The script has had its turn, and is still here.
             run.began_s = kept.began_s
             return
         # The queue chooses the leader of a job with a placement.
         if run.spec.placement is None or not self.job_queue.must_queue(run):
-            await self.manners.scripts.elected(run)
+            await self.rest_controller.scripts.elected(run)
         await self.job_queue.admit(run)
 
     def _send(self, peer: PeerId, message: Reserve | Offer) -> None:

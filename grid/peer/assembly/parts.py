@@ -19,12 +19,12 @@ from grid.peer.jobs.hubs import Hubs
 from grid.peer.jobs.job_messages import JobMessages, LogMessages
 from grid.peer.leaving import Leaving
 from grid.peer.members.newcomers import Newcomers
-from grid.peer.network.checkup import Checkup
+from grid.peer.network.diagnostics import Diagnostics
 from grid.peer.network.locations import Whereabouts
 from grid.peer.policy.refusals import refusals
 from grid.peer.router import MessageRouter
 from grid.peer.upkeep import Upkeep
-from grid.peer.usage.accounts import Accounts
+from grid.peer.usage.accounts import LedgerExchange
 from grid.peer.watching.polls import Polls
 from grid.peer.watching.stacks import Stacks
 from grid.peer.watching.traces import Traces
@@ -46,9 +46,9 @@ class Parts:
     ) -> None:
         self._local, self._net, self._work, self._lead = local, net, work, lead
         profile, mesh, node, wall_s = local.profile, net.mesh, net.node, local.machine.wall_s
-        self._accounts = Accounts(local.home, profile, net.members, node, mesh, wall_s)
+        self._ledgers = LedgerExchange(local.home, profile, net.members, node, mesh, wall_s)
         self.leaving = Leaving(
-            local.home, profile, lead.hosted, self._accounts, lead.repair, work.files.leave
+            local.home, profile, lead.hosted, self._ledgers, lead.repair, work.files.leave
         )
         self.grid_commands = GridCommands(
             node,
@@ -68,8 +68,10 @@ class Parts:
             ),
             net.releases,
             net.links,
-            net.solitude,
-            Checkup(local.network, mesh, node, net.links, net.solitude, net.relays, profile),
+            net.disconnection,
+            Diagnostics(
+                local.network, mesh, node, net.links, net.disconnection, net.relays, profile
+            ),
             net.inventory,
             work.services.shares,
         )
@@ -90,12 +92,12 @@ class Parts:
                 lead.hosted,
                 lead.led.candidates,
                 net.inventory,
-                lead.manners.neighbours,
+                lead.rest_controller.neighbours,
                 lead.job_queue,
             ),
         )
         self.settings = Settings(
-            local.home, profile, work.services, work.helper, lead.manners.apply
+            local.home, profile, work.services, work.helper, lead.rest_controller.apply
         )
         self.in_order = [router, *self._list()]
 
@@ -130,7 +132,7 @@ class Parts:
             lead.led,
             lead.hosted,
             lead.holdings,
-            lead.steps,
+            lead.dependencies,
             lead.job_queue,
             lead.dormancy,
             lead.offers,
@@ -139,15 +141,15 @@ class Parts:
             lead.adoption,
             lead.repair,
             lead.removals,
-            lead.manners,
+            lead.rest_controller,
             lead.quarantine,
             FileCommands(work.files, Exchange(home.staging, home.staging)),
             net.relays,
             Traces(jobs, lead.queries, work.services, mesh),
             Upkeep(lead.hosted, lead.retention),
             net.links,
-            net.solitude,
-            self._accounts,
+            net.disconnection,
+            self._ledgers,
             Whereabouts(net.node, mesh, net.relays, profile),
             Newcomers(home, local.membership, local.network, net.node, mesh),
             net.inventory,
@@ -161,6 +163,12 @@ class Parts:
             lead.submissions,
             Notifications(home.path, lead.queries, net.overseer, net.presence.tell),
             self.settings,
-            Polls(jobs, lead.job_list, lead.queries, net.inventory, lambda: lead.manners.is_paused),
+            Polls(
+                jobs,
+                lead.job_list,
+                lead.queries,
+                net.inventory,
+                lambda: lead.rest_controller.is_paused,
+            ),
             Stacks(jobs, lead.queries, local.slots, mesh),
         ]

@@ -1,6 +1,6 @@
 """Handles the commands that this machine's user sends to the peer over the control socket.
 
-- `job_commands.py` submits, follows, lists and cancels jobs. It uses `follower.py` to stream a
+- `job_commands.py` submits, follows, lists and cancels jobs. It uses `output_stream.py` to stream a
   job's output and progress, and `attached.py` to serve `grid.connect()`.
 - `downloads.py` fetches a job's large output files straight to the user's disk.
 - `detaching.py` prepares a job for the loss of the machine whose user detaches from it.

@@ -104,10 +104,10 @@ class Detaching:
         reasons = []
         for peer in self.candidates.mesh.connected():
             if self.candidates.may_run(peer, spec):
-                account = await self.inventory.account(peer)
-                if account is None or (account.slots and not account.rests_because):
+                occupancy = await self.inventory.occupancy(peer)
+                if occupancy is None or (occupancy.slots and not occupancy.rests_because):
                     return []
-                why = account.rests_because or "it has no slots, as with --no-work"
+                why = occupancy.rests_because or "it has no slots, as with --no-work"
                 reasons.append(f"{self.inventory.name(peer)} runs no tasks: {why}")
         return reasons[:REASONS_MAX]
 

@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from grid.peer.jobs.job_list import JobList
     from grid.peer.members.members import Members
     from grid.peer.members.presence import Presence
-    from grid.peer.network.checkup import Checkup
+    from grid.peer.network.diagnostics import Diagnostics
+    from grid.peer.network.disconnection import Disconnection
     from grid.peer.network.links import Links
-    from grid.peer.network.solitude import Solitude
     from grid.peer.policy.quarantine import Quarantine
     from grid.peer.rest.departure import Leave
     from grid.peer.wiring import Wiring
@@ -80,8 +80,8 @@ class GridCommands:
     """A function that returns the counts of the traffic that this peer has rejected."""
     releases: Releases
     links: Links
-    solitude: Solitude
-    checkup: Checkup
+    disconnection: Disconnection
+    diagnostics: Diagnostics
     inventory: Inventory
     shares: tuple[Share, ...]
 
@@ -96,7 +96,7 @@ class GridCommands:
         """
         me = self.jobs.me
         jobs = [] if call and call.params.get("without_jobs") else [*self.jobs.known().values()]
-        rows, accounts = await self._survey(jobs)
+        rows, occupancies = await self._survey(jobs)
         unreachable = self.links.unreachable()
         self._add_absent(rows, unreachable)
         rows = {
@@ -107,7 +107,7 @@ class GridCommands:
         own = read_info(self.profile.info(), me)
         own.address = self.profile.address
         updates = self.releases.annotate(own, rows)
-        self._add_details(rows | {me: own}, accounts, unreachable)
+        self._add_details(rows | {me: own}, occupancies, unreachable)
         # A peer reports an ended job as removed once it has deleted its own copy of the job. We
         # leave such jobs out instead of showing that state, which could be wrong. Only the peers
         # that ran the jobs' scripts were asked, and another machine may still have a copy.
@@ -124,7 +124,7 @@ class GridCommands:
             peers=[own, *sorted(rows.values(), key=lambda row: (row.name, row.id))],
             jobs=known[:STATUS_JOBS_MAX],
             jobs_known=self.jobs.archived.count_listed({row.id for row in known}),
-            alone=self.solitude.why(),
+            alone=self.disconnection.why(),
             updates=updates,
             news=[News(wall_s - (now_s - at_s), text) for at_s, text in self.presence.news],
             metrics=self.profile.metrics,
@@ -134,20 +134,20 @@ class GridCommands:
     async def _survey(
         self, jobs: list[JobRow]
     ) -> tuple[dict[PeerId, Machine], dict[PeerId, Occupancy | None]]:
-        """Return the rows and the accounts that other machines tell within `STATUS_S`.
+        """Return the rows and the occupancies that other machines tell within `STATUS_S`.
 
         The contents of `jobs` are replaced if their leaders' lists arrive in that time.
         """
         contacts = [each for each in await self.node.crawl() if each.id != self.jobs.me]
         rows: dict[PeerId, Machine] = {}
-        accounts: dict[PeerId, Occupancy | None] = {}
+        occupancies: dict[PeerId, Occupancy | None] = {}
 
         async def ask_jobs() -> None:
             if jobs:
                 jobs[:] = await self.job_list.rows({row.leader for row in jobs})
 
         async def ask_resources() -> None:
-            accounts.update(await self.inventory.survey())
+            occupancies.update(await self.inventory.survey())
 
         async def ask(contact: Contact) -> None:
             with suppress(OSError, Unanswered, CodecError):
@@ -164,7 +164,7 @@ class GridCommands:
                     name, address = self.presence.name(contact.id), format_address(contact.address)
                     rows[contact.id] = Machine(contact.id.hex(), name, address, state="silent")
                     nursery.start_soon(ask, contact)
-        return rows, accounts
+        return rows, occupancies
 
     def _add_absent(self, rows: dict[PeerId, Machine], unreachable: dict[PeerId, str]) -> None:
         """Add or correct the rows of the machines that are unreachable or gone."""
@@ -186,7 +186,7 @@ class GridCommands:
     def _add_details(
         self,
         rows: dict[PeerId, Machine],
-        accounts: dict[PeerId, Occupancy | None],
+        occupancies: dict[PeerId, Occupancy | None],
         unreachable: dict[PeerId, str],
     ) -> None:
         """Fill in each machine's role, link, resources, copy and quarantines."""
@@ -201,7 +201,7 @@ class GridCommands:
             else:
                 row.link = "relayed"
                 row.relay, row.relay_name = path.relay.hex(), self.links.name(path.relay)
-            add_resources(row, accounts.get(peer))
+            add_resources(row, occupancies.get(peer))
         for peer, owner, job, until_s in self.quarantine.findings():
             if peer in rows:
                 finding = Quarantined(owner.hex(), job.hex(), until_s)
@@ -269,7 +269,7 @@ class GridCommands:
         )
         return Checks(
             [
-                *await self.checkup.run(incompatible),
+                *await self.diagnostics.run(incompatible),
                 *self.profile.trust.checks([share.text for share in self.shares]),
                 *await trio.to_thread.run_sync(shares.checks, self.shares, abandon_on_cancel=True),
                 *gpus,

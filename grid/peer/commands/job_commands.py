@@ -44,7 +44,7 @@ from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import BATCH_JOBS
 from grid.peer.commands.detaching import Detaching
 from grid.peer.commands.downloads import Download, Holders
-from grid.peer.commands.follower import Follower
+from grid.peer.commands.output_stream import OutputStream
 from grid.peer.control import Call, job_in
 from grid.peer.jobs import snapshots
 from grid.peer.jobs.submission import script_on
@@ -209,9 +209,9 @@ class Commands:
 
         `params` may have the starting positions "from_stdout", "from_stderr" and "from_print". If
         its "prints" is false, the text that tasks print is omitted. The parameters "by" and "shown"
-        are described in the class `Follower`.
+        are described in the class `OutputStream`.
         """
-        follower = Follower(
+        stream = OutputStream(
             call,
             self.queries,
             job,
@@ -221,7 +221,7 @@ class Commands:
             by=params.get("by", ""),
             shown=params.get("shown", ()),
         )
-        await call.event("final", await follower.to_end())
+        await call.event("final", await stream.to_end())
 
     async def logs(self, call: Call) -> Logs:
         """Send the script's stdout and stderr, and return the job's outcome if it has one.
@@ -240,14 +240,14 @@ class Commands:
             elif note := task_log.note:
                 await call.note(note)
             return Logs()
-        follower = Follower(call, self.queries, job, stdout=0, stderr=0)
-        return Logs(await (follower.to_end() if params.get("follow") else follower.now()))
+        stream = OutputStream(call, self.queries, job, stdout=0, stderr=0)
+        return Logs(await (stream.to_end() if params.get("follow") else stream.now()))
 
     async def wait(self, call: Call) -> Ending:
         """Wait for the job to end and return its outcome. On a timeout, return only its state."""
         timeout_s = call.params.get("timeout_s")
-        follower = Follower(call, self.queries, job_in(call.params))
-        return await follower.to_end(float("inf") if timeout_s is None else float(timeout_s))
+        stream = OutputStream(call, self.queries, job_in(call.params))
+        return await stream.to_end(float("inf") if timeout_s is None else float(timeout_s))
 
     async def result(self, call: Call) -> Result:
         """Wait for the job to end, and return its outcome with the list of its output files.
@@ -255,7 +255,7 @@ class Commands:
         If "stdout" is set, the script's stdout is streamed in the meantime.
         """
         job = job_in(call.params)
-        ending = await Follower(
+        ending = await OutputStream(
             call, self.queries, job, stdout=0 if call.params.get("stdout") else -1
         ).to_end()
         files = await self._files(job)

@@ -93,8 +93,8 @@ class Gossip:
 
     def send(self, peer: PeerId, announcement: Announcement) -> None:
         """Send an announcement to a peer, unless that peer's release would misread it."""
-        knows_lone = self.mesh.supports(peer, features.LONE_FAILURES)
-        if knows_lone or not isinstance(announcement, LoneFailure):
+        knows_minority_failures = self.mesh.supports(peer, features.LONE_FAILURES)
+        if knows_minority_failures or not isinstance(announcement, LoneFailure):
             self.outgoing.post(peer, announcement)
 
     def hear(self, announcement: Announcement, by: PeerId | None) -> None:

@@ -309,8 +309,8 @@ class HostedJobs:
         most of the reserve, however. A leader stops its script only when it reaches the reserve,
         and must still store the output that it has logged by then.
         """
-        floor = FREE_BYTES_MIN // 4
-        if at + len(data) > OUTPUT_KEPT_BYTES and self.store.leave_free(floor) < floor:
+        reserve = FREE_BYTES_MIN // 4
+        if at + len(data) > OUTPUT_KEPT_BYTES and self.store.leave_free(reserve) < reserve:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         output.write_at(fd, at, data)
 

@@ -235,8 +235,8 @@ class LedJobs:
         `work` is True if the job has queued tasks that other peers could take.
         """
         job = job_id(signed.payload)
-        is_lone = output.outcome is not None and output.outcome.alone_in is not None
-        announcement = (LoneFailure if is_lone else Announcement)(
+        is_minority_failure = output.outcome is not None and output.outcome.alone_in is not None
+        announcement = (LoneFailure if is_minority_failure else Announcement)(
             signed,
             epoch,
             self.identity.id,

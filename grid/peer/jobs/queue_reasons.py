@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 def why_queued(held: HostedJob, jobs: JobRegistry, machines: Machines) -> list[Reason]:
     """Return the reasons why a job without processes waits."""
     if held.life.phase is Phase.AWAITING_DEPENDENCIES:
-        texts = [f"the job waits for {step.label} to end" for step in held.pending_dependencies()]
+        texts = [
+            f"the job waits for {dependency.label} to end"
+            for dependency in held.pending_dependencies()
+        ]
         return [Reason("dependency", text) for text in texts]
     needs = queueing.needs_of(held.spec)
     wanted = in_words(needs)
@@ -33,8 +36,8 @@ def why_queued(held: HostedJob, jobs: JobRegistry, machines: Machines) -> list[R
     if home in suitable:
         suitable = [home]
     # A job that asks for more cores than a machine has takes all of them.
-    accounts = filter(None, map(machines.accounts.get, suitable))
-    cpus = needs.within(max(account.slots for account in accounts)).cpus
+    occupancies = filter(None, map(machines.accounts.get, suitable))
+    cpus = needs.within(max(occupancy.slots for occupancy in occupancies)).cpus
     text = "the job waits for " + ("a free slot" if cpus == 1 else f"{cpus} free slots")
     if wanted:
         text += f" with {wanted}"

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from grid.scheduler.job_run import JobRun
 
 SURVEY_S: Final = 0.8
-"""The time that one list waits for the machines' accounts. Its asker waits at least a second."""
+"""The time that one list waits for the machines' occupancies. Its asker waits at least a second."""
 STUCK: Final = "no-machine", "no-room", "too-few-owners"
 """The codes of the reasons that last until somebody acts."""
 

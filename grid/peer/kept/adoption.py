@@ -1,8 +1,8 @@
-"""Makes a machine a keeper of an ended job, at the request of another keeper.
+"""Makes a machine a holder of an ended job, at the request of another holder.
 
-The new keeper archives the job as a replica would, so restarts, retention and `grid forget` treat
-all keepers alike. It takes the outcome only from a peer that proves to have been a replica or a
-keeper of the job's record, and it stores only blobs that this outcome names. With the record it
+The new holder archives the job as a replica would, so restarts, retention and `grid forget` treat
+all holders alike. It takes the outcome only from a peer that proves to have been a replica or a
+holder of the job's record, and it stores only blobs that this outcome names. With the record it
 gets such a proof of its own. It counts the job's retention period from the same moment as the
 sender, because a job would otherwise live on by moving from one machine to the next.
 """
@@ -91,7 +91,7 @@ class Adoption:
             return None
         if entry is None:
             return None
-        # A replica that has missed the end may one day find no other keeper than this new one.
+        # A replica that has missed the end may one day find no other holder than this new one.
         if (end := self._jobs.archived.end_of(job)) is not None:
             self.hosted.led.gossip.send(order.peer, end)
         identity = self.access.membership.identity

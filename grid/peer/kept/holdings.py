@@ -1,10 +1,10 @@
 """Finds out which machines have the parts of ended jobs, and answers the same question from others.
 
 A job's parts are the blobs with its output files, and its *record*. The record consists of the
-outcome, the script's printed output, and the proof that its keeper may answer for the job. It takes
+outcome, the script's printed output, and the proof that its holder may answer for the job. It takes
 the job's id in place of a blob's name, so that all parts can be counted and copied alike.
 
-No list of keepers is stored, because it would be outdated whenever a machine is lost.
+No list of holders is stored, because it would be outdated whenever a machine is lost.
 """
 
 from __future__ import annotations

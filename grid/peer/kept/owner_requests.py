@@ -149,8 +149,8 @@ class OwnerRequests:
         if not missing:
             del self._missing[job]
             # Large output files are also kept by machines that are not replicas.
-            keepers = self.queries.holders(job)[:MACHINES_ASKED_MAX]
-            for peer in (self.jobs.me, *filter(self._understands, keepers)):
+            holders = self.queries.holders(job)[:MACHINES_ASKED_MAX]
+            for peer in (self.jobs.me, *filter(self._understands, holders)):
                 self.nursery.start_soon(self._send_fetched, peer, job)
 
     async def _send_fetched(self, peer: PeerId, job: JobId) -> None:

@@ -36,10 +36,10 @@ async def add_reach(shown: Description, holdings: Holdings, held_files: HeldFile
     parts = [(job, name) for name in (job, *blobs)]
     census = await holdings.census(parts, lambda found: not missing(found), machines_in(shown))
     elsewhere = await holdings.on_earlier_peers(missing(census))
-    keepers = {peer for states in census.states.values() for peer in states}
-    keepers.update(elsewhere.values())
-    keepers.update(peer for peer in holdings.earlier_peers() if peer.hex() in shown.replicas)
-    shown.kept_on = sorted(peer.hex() for peer in keepers)
+    holders = {peer for states in census.states.values() for peer in states}
+    holders.update(elsewhere.values())
+    holders.update(peer for peer in holdings.earlier_peers() if peer.hex() in shown.replicas)
+    shown.kept_on = sorted(peer.hex() for peer in holders)
     if files_by_blob is None:
         shown.unreachable_files = shown.files
     else:

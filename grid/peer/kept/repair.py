@@ -1,9 +1,9 @@
 """Keeps two copies of each part of an ended job, and hands the last ones over before leaving.
 
-Each keeper looks after the parts that it has itself, so no leader or shared record is needed. It
+Each holder looks after the parts that it has itself, so no leader or shared record is needed. It
 takes a census when a job has ended, when a machine that it counts on is lost, and now and then in
 any case. If a part has too few copies, `CopyPlan` chooses the machines for further ones. It ranks
-them alike on every keeper, so two keepers that repair the same part choose the same machine.
+them alike on every holder, so two holders that repair the same part choose the same machine.
 
 - A part should have two copies, of which one is on a machine that is not borrowed.
 - New copies go only to machines that may run the job. Borrowed machines come last, and before them
@@ -43,7 +43,7 @@ PAUSE_S: Final = 5.0
 """The pause before a census. By then, a restarting peer is back, and a job is archived."""
 RETRY_S: Final = 10.0
 RECHECK_S: Final = 3_600.0
-"""All jobs are checked every `RECHECK_S`, because a keeper may remove a job or lose a blob without
+"""All jobs are checked every `RECHECK_S`, because a holder may remove a job or lose a blob without
 leaving. Jobs that still lack copies are checked after pauses that double from `RETRY_S` to that.
 """
 BATCH_JOBS: Final = 500
@@ -75,7 +75,7 @@ class Goal(NamedTuple):
 
 SAFE: Final = (Goal(1, counts_borrowed=False), Goal(FILE_COPIES, counts_borrowed=True))
 HANDED_OVER: Final = (Goal(1, counts_borrowed=True),)
-"""The goal of a leaving machine, whose own copies don't count. The new keepers do the rest."""
+"""The goal of a leaving machine, whose own copies don't count. The new holders do the rest."""
 
 
 @dataclass
@@ -89,7 +89,7 @@ class Repair:
     _due: dict[JobId, None] = field(default_factory=dict, init=False)
     _short: dict[JobId, None] = field(default_factory=dict, init=False)
     """The jobs that lacked copies after their last check."""
-    _keepers: dict[PeerId, None] = field(default_factory=dict, init=False)
+    _holders: dict[PeerId, None] = field(default_factory=dict, init=False)
     """The machines whose copies have been counted."""
     _changed: trio.Event = field(default_factory=trio.Event, init=False)
 
@@ -97,7 +97,7 @@ class Repair:
         """Check the jobs in the background, whenever one ends or the machines change."""
         self.jobs.on_archived.append(lambda job: self._check_soon([job]))
         wiring.on_up.append(lambda peer, hello: self._check_soon(self._short))
-        wiring.on_down.append(lambda peer: peer in self._keepers and self._changed.set())
+        wiring.on_down.append(lambda peer: peer in self._holders and self._changed.set())
         wiring.task(self._run)
 
     def _check_soon(self, jobs: Collection[JobId]) -> None:
@@ -114,23 +114,23 @@ class Repair:
                 backoff.reset()
             await trio.sleep(PAUSE_S)
             self._changed = trio.Event()
-            if await self._has_lost_keeper() or trio.current_time() >= recheck_s:
+            if await self._has_lost_holder() or trio.current_time() >= recheck_s:
                 recheck_s = trio.current_time() + RECHECK_S
                 self._due.update(dict.fromkeys(self.jobs.archived))
             due, self._due = [*{**self._due, **self._short}], {}
             if not self.holdings.is_leaving:
                 self._short = dict.fromkeys(job for job, _ in await self._meet(SAFE, due))
 
-    async def _has_lost_keeper(self) -> bool:
-        """Return True if a keeper is gone. Its connection may also have ended for being idle."""
-        count = len(self._keepers)
+    async def _has_lost_holder(self) -> bool:
+        """Return True if a holder is gone. Its connection may also have ended for being idle."""
+        count = len(self._holders)
 
         async def probe(peer: PeerId) -> None:
             if not await self.holdings.reaches(peer):
-                del self._keepers[peer]
+                del self._holders[peer]
 
-        await for_each(probe, list(self._keepers))
-        return len(self._keepers) < count
+        await for_each(probe, list(self._holders))
+        return len(self._holders) < count
 
     async def hand_over(self, note: SendNote, strict: bool) -> None:
         """Have other machines keep all that only this one has, and tell `note` of any rest.
@@ -169,14 +169,14 @@ class Repair:
             if not parts:
                 continue
             census = await self.holdings.census(
-                parts, lambda found: not any(goal.unmet(found) for goal in goals), self._keepers
+                parts, lambda found: not any(goal.unmet(found) for goal in goals), self._holders
             )
             for goal in goals:
                 if len(goal.machines(census)) >= goal.copies:
                     await self._copy_all(goal, census, note)
                 left += goal.unmet(census)
             for states in census.states.values():
-                self._keepers.update(dict.fromkeys(peer for peer in states if peer != self.jobs.me))
+                self._holders.update(dict.fromkeys(peer for peer in states if peer != self.jobs.me))
         return left
 
     async def _own_parts(self, jobs: Sequence[JobId]) -> list[Part]:

@@ -66,7 +66,7 @@ CRAWL_AGE_S: Final = 60.0
 which happens only in a grid of hundreds.
 """
 SURVEY_S: Final = 1.5
-"""The time that a command waits for the machines' accounts. It is below the time limits of
+"""The time that a command waits for the machines' occupancies. It is below the time limits of
 `grid status` and of the progress line.
 """
 COUNT_S: Final = 5.0
@@ -96,7 +96,7 @@ class Inventory:
         self._far: dict[PeerId, Contact] = {}
         """The members that the last crawl found, but that are not in the routing table."""
         self._crawls: Poll[bool] = Poll(self._crawl, self.nursery)
-        self._accounts: Poll[Occupancy] = Poll(self._connect_and_ask, self.nursery)
+        self._occupancies: Poll[Occupancy] = Poll(self._connect_and_ask, self.nursery)
         self._counts: Poll[Occupancy] = Poll(self._ask, self.nursery)
 
     def declare(self, wiring: Wiring) -> None:
@@ -106,7 +106,7 @@ class Inventory:
     # ---- this machine ----
 
     async def answer(self, peer: PeerId, message: Describe) -> Described:
-        """Answer another member's request for this machine's account."""
+        """Answer another member's request for this machine's occupancy."""
         return Described(await self._own())
 
     async def _own(self) -> Occupancy:
@@ -143,33 +143,33 @@ class Inventory:
     # ---- the whole grid ----
 
     async def survey(self, rate: float = REQUESTS_PER_S) -> dict[PeerId, Occupancy | None]:
-        """Return the account of each running member, with this machine's first.
+        """Return the occupancy of each running member, with this machine's first.
 
         The value is None for a machine that has not answered yet. On average, `rate` machines are
         asked per second. This method returns after about `SURVEY_S` at the latest.
         """
         with trio.move_on_after(SURVEY_S):
-            await self._refresh(self._accounts, rate, SURVEY_S)
+            await self._refresh(self._occupancies, rate, SURVEY_S)
         found: dict[PeerId, Occupancy | None] = {self.mesh.id: await self._own()}
         for peer in self._members():
-            found[peer] = account = self._accounts.get(peer)
-            if account is not None:
-                age_s = trio.current_time() - self._accounts.answered_s(peer)
-                holders = [replace(each, held_s=each.held_s + age_s) for each in account.holders]
-                found[peer] = replace(account, holders=tuple(holders))
+            found[peer] = occupancy = self._occupancies.get(peer)
+            if occupancy is not None:
+                age_s = trio.current_time() - self._occupancies.answered_s(peer)
+                holders = [replace(each, held_s=each.held_s + age_s) for each in occupancy.holders]
+                found[peer] = replace(occupancy, holders=tuple(holders))
         return found
 
     async def machines(
         self, run: JobRun | HostedJob, for_progress: bool, runs: Callable[[PeerId, JobSpec], bool]
     ) -> Machines:
         """Survey the machines for a job that this peer keeps. `runs` says which accept the job."""
-        accounts = await self.survey(PROGRESS_REQUESTS_PER_S if for_progress else REQUESTS_PER_S)
+        occupancies = await self.survey(PROGRESS_REQUESTS_PER_S if for_progress else REQUESTS_PER_S)
         helpers = None if isinstance(run, HostedJob) else run.helpers
         unfit = helpers.reasons if helpers is not None else {}
         return Machines(
             run.job,
             run.spec,
-            accounts,
+            occupancies,
             lambda peer: runs(peer, run.spec) and peer not in unfit,
             self.name,
             self.profile.jobs.board.spec,
@@ -188,11 +188,16 @@ class Inventory:
         total, silent, members = self.profile.slots.working, [], self._members()
         # A machine may have been dropped from the members during the wait, for being too slow.
         for peer in dict.fromkeys([*asked, *members]):
-            account = self._counts.get(peer) or self._accounts.get(peer)
-            if account is None and not self.node.has_left(peer):
+            occupancy = self._counts.get(peer) or self._occupancies.get(peer)
+            if occupancy is None and not self.node.has_left(peer):
                 silent.append(peer)
-            elif account and peer in members and account.is_shared and not account.rests_because:
-                total += account.slots
+            elif (
+                occupancy
+                and peer in members
+                and occupancy.is_shared
+                and not occupancy.rests_because
+            ):
+                total += occupancy.slots
         if silent:
             why = (
                 f"{names_or_count(silent, lambda few: series(map(self.name, few)))} did not answer"
@@ -233,8 +238,8 @@ class Inventory:
 
     # ---- one other machine ----
 
-    async def account(self, peer: PeerId) -> Occupancy | None:
-        """Ask one machine for its current account. Return None if it doesn't answer in time."""
+    async def occupancy(self, peer: PeerId) -> Occupancy | None:
+        """Ask one machine for its current occupancy. Return None if it doesn't answer in time."""
         with trio.move_on_after(SURVEY_S):
             return await self._ask(peer)
         return None
@@ -271,19 +276,21 @@ class Inventory:
         )
 
 
-def add_resources(row: Machine, account: Occupancy | None) -> None:
-    """Fill in the resources in a machine's row of `grid status`, if its account tells them."""
-    if account is not None and (account.is_whole or account.tags):
-        row.tags = [tag for tag in account.tags if not tag.startswith(AUTOMATIC_TAGS)]
-        row.memory_bytes, row.until_s = account.memory_bytes, account.until_s
-        row.gpus = [Gpu(each.id, each.name, each.memory_bytes) for each in account.gpus]
-        row.gpus_busy = account.gpus_busy
+def add_resources(row: Machine, occupancy: Occupancy | None) -> None:
+    """Fill in the resources in a machine's row of `grid status`, if its occupancy tells them."""
+    if occupancy is not None and (occupancy.is_whole or occupancy.tags):
+        row.tags = [tag for tag in occupancy.tags if not tag.startswith(AUTOMATIC_TAGS)]
+        row.memory_bytes, row.until_s = occupancy.memory_bytes, occupancy.until_s
+        row.gpus = [Gpu(each.id, each.name, each.memory_bytes) for each in occupancy.gpus]
+        row.gpus_busy = occupancy.gpus_busy
 
 
-def change_of(account: Occupancy) -> MachineChange:
+def change_of(occupancy: Occupancy) -> MachineChange:
     """Return the parts of a machine's row of `grid status` that change quickly."""
-    slots = SlotUse(0 if account.rests_because else account.slots, account.busy)
-    return MachineChange(slots, account.gpus_busy if account.gpus else None, account.idle_because)
+    slots = SlotUse(0 if occupancy.rests_because else occupancy.slots, occupancy.busy)
+    return MachineChange(
+        slots, occupancy.gpus_busy if occupancy.gpus else None, occupancy.idle_because
+    )
 
 
 def _devices(ids: Iterable[str]) -> tuple[Device, ...]:

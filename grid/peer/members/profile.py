@@ -75,8 +75,8 @@ class Profile:
         """The terms on which this machine serves the grid."""
         if self.options.until_s:
             return placement.Tenure.BORROWED
-        is_desk = self.options.when_idle or self.options.hours not in (None, "off")
-        return placement.Tenure.DESK if is_desk else placement.Tenure.STEADY
+        is_workstation = self.options.when_idle or self.options.hours not in (None, "off")
+        return placement.Tenure.DESK if is_workstation else placement.Tenure.STEADY
 
     @property
     def address(self) -> str:

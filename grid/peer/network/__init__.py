@@ -7,7 +7,7 @@ connects them with the DHT, and decides how they are used.
 - `relays.py` chooses the relays that this peer stays connected to.
 - `locations.py` publishes this peer's addresses and relays in the DHT, and finds those of others.
 - `links.py` finds out which members are running but can't be reached, and why.
-- `solitude.py` finds out why this peer reaches no member at all.
-- `checkup.py` has the checks of `grid doctor`.
+- `disconnection.py` finds out why this peer reaches no member at all.
+- `diagnostics.py` has the checks of `grid doctor`.
 - `tunnel.py` lets the DHT use the mesh where UDP doesn't get through.
 """

@@ -132,7 +132,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Dismissed: Who.WORKER,
     messages.Endorse: Who.WORKER,
     messages.Prepare: Who.WORKER,
-    # The keepers of ended jobs send these. The handlers check the signatures that matter.
+    # The holders of ended jobs send these. The handlers check the signatures that matter.
     messages.Adopt: Who.WORKER,
     messages.PartsWanted: Who.MEMBER,
     messages.NoticesWanted: Who.MEMBER,

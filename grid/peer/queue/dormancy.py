@@ -73,9 +73,9 @@ class Dormancy:
     def has_news_of_dependencies(self, held: HostedJob) -> bool:
         """Return True if a job that `held` still waits for has ended, or any was removed."""
         jobs = self.hosted.jobs
-        if any(jobs.archived.was_removed(JobId(step.job)) for step in held.spec.after):
+        if any(jobs.archived.was_removed(JobId(dependency.job)) for dependency in held.spec.after):
             return True
-        for job in (JobId(step.job) for step in held.waits_for):
+        for job in (JobId(dependency.job) for dependency in held.waits_for):
             is_seen = job in jobs.hosted or recently_live(jobs.board.get(job))
             is_due = held.dormant and trio.current_time() > held.life.since_s + UNSEEN_S
             if jobs.has_ended(job) or (is_due and not is_seen):

@@ -68,7 +68,7 @@ class JobQueue:
     """The waiting jobs for which this peer is responsible."""
 
     def __init__(self, placer: Placer, dormancy: Dormancy) -> None:
-        self.starts = Starts(placer, dormancy, self.poke)
+        self.starts = Starts(placer, dormancy, self.request_round)
         self._placer, self._offers, self._dormancy = placer, placer.offers, dormancy
         self._jobs, self._replicas = dormancy.hosted.jobs, dormancy.hosted.replicas
         self._entries: dict[JobId, Entry] = {}
@@ -85,7 +85,7 @@ class JobQueue:
         """Make rounds in the background."""
         wiring.task(self._run)
 
-    def poke(self) -> None:
+    def request_round(self) -> None:
         """Have a round made soon."""
         self._changed.set()
 
@@ -99,7 +99,7 @@ class JobQueue:
         notes = run.replica.job_state.notes
         if self.must_queue(run):
             waiter = self.starts.waiters[run.job] = Waiter(run, trio.Event())
-            self.poke()
+            self.request_round()
             try:
                 await waiter.admitted.wait()
             finally:

@@ -1,7 +1,7 @@
 """Asks the connected machines for reservations, and keeps their latest offers.
 
 Machines are asked only while jobs are queued on this peer. One with a release before 0.12.0 takes
-no reservations, so its offer is made up from the account that it gives for `grid status`.
+no reservations, so its offer is made up from the occupancy that it gives for `grid status`.
 """
 
 from __future__ import annotations
@@ -143,19 +143,19 @@ class Offers:
         One is granted even without a free slot. Only tasks take turns on such a machine, so queued
         jobs would otherwise never get their share of it.
         """
-        account = await self.inventory.account(peer)
-        if account is None or peer not in self._asked:
+        occupancy = await self.inventory.occupancy(peer)
+        if occupancy is None or peer not in self._asked:
             return
-        free_slots = 0 if account.rests_because else max(1, account.slots - account.busy)
+        free_slots = 0 if occupancy.rests_because else max(1, occupancy.slots - occupancy.busy)
         granted = self._asked[peer].message.jobs[:free_slots]
         offer = Offer(
-            slots=account.slots,
-            memory_bytes=account.memory_bytes,
-            gpus=len(account.gpus),
-            tags=account.tags,
+            slots=occupancy.slots,
+            memory_bytes=occupancy.memory_bytes,
+            gpus=len(occupancy.gpus),
+            tags=occupancy.tags,
             free_slots=free_slots - len(granted),
-            free_memory_bytes=account.memory_bytes or UNLIMITED_BYTES,
-            free_gpus=len(account.gpus),
+            free_memory_bytes=occupancy.memory_bytes or UNLIMITED_BYTES,
+            free_gpus=len(occupancy.gpus),
             granted=granted,
         )
         self.heard(peer, offer)

@@ -68,8 +68,8 @@ def _status(held: HostedJob, placer: Placer) -> str:
         return _ending(held, held.output.outcome)
     match held.life.phase:
         case Phase.AWAITING_DEPENDENCIES:
-            steps = held.pending_dependencies() or held.spec.after
-            return f"waits for {series(step.name for step in steps)}"
+            dependencies = held.pending_dependencies() or held.spec.after
+            return f"waits for {series(dependency.name for dependency in dependencies)}"
         case Phase.QUEUED:
             ahead = placer.candidates.jobs.count_ahead(held)
             return f"is queued behind {plural(ahead, 'job')}" if ahead else "is queued, and is next"

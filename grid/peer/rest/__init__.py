@@ -5,7 +5,7 @@ leave. It then runs no tasks and counts as having no slots (see `Slots.rest`). I
 and keeps its replicas and files. A *desk* is a machine that joined with `--when-idle` or `--hours`,
 and a *borrowed* machine is one that joined with `--until`.
 
-- `manners.py` connects the other files to the peer. Start here.
+- `controller.py` connects the other files to the peer. Start here.
 - `reasons.py` decides whether this machine rests, and stores its pause.
 - `neighbours.py` tells connected peers that this machine rests, and knows which of them do.
 - `scripts.py` hands a job's script to a machine that is better suited to run it.

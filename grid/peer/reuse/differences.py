@@ -2,8 +2,8 @@
 
 Files are compared by their path from the working folder, their content and whether they are
 executable. A copy of a project in another folder, or on another machine, thus counts as the same.
-In a job with steps, a file's time counts too, because it decides whether a step's file replaces it.
-The functions block, so use a thread.
+In a job with dependencies, a file's time counts too, because it decides whether a dependency's file
+replaces it. The functions block, so use a thread.
 """
 
 from __future__ import annotations

@@ -152,7 +152,7 @@ class ReuseRequests:
     async def with_results(self, found: Kept, pins: str) -> Kept:
         """Go back to the job that `found` has reused, if it has ended before its first result.
 
-        That happens after a second typo, or if a step has failed.
+        That happens after a second typo, or if a dependency has failed.
         """
         for _ in range(STEPS_BACK_MAX):
             reused = found.earlier.reused or found.spec.reuses
@@ -231,7 +231,7 @@ class ReuseRequests:
             in_manifests = partial(differences.in_manifests, with_times=bool(new.after))
             edits, adds = await compare(in_manifests, old.inputs, new.inputs)
             differs, has_more = differs or edits, has_more or adds
-        # Any file that is sent may take the place of one that a step has written, even a module.
+        # Any file that is sent may take the place of one that a dependency has written, even a module.
         if new.after and (has_more or differs):
             return replace(known, changed=known.changed or book.FILES)
         inputs = ""

@@ -1,15 +1,18 @@
-"""Merges the output files of a job's steps with the files that were sent with the job.
+"""Merges the output files of a job's dependencies with the files that were sent with the job.
 
-The job should see what it would see if all steps had run in the user's folders, one after another:
+The job should see what it would see if all dependencies had run in the user's folders, one after
+another:
 
-- A step's file replaces the sent file of that path, which is probably left from an earlier run. The
-  exception is a file that the user has changed since the step ended.
-- A later step's file replaces an earlier one's. If neither waited for the other, the user is told.
-- What a step has removed is gone, with the same exception.
+- A dependency's file replaces the sent file of that path, which is probably left from an earlier
+  run. The exception is a file that the user has changed since the dependency ended.
+- A later dependency's file replaces an earlier one's. If neither waited for the other, the user is
+  told.
+- What a dependency has removed is gone, with the same exception.
 - A symbolic link becomes a copy of its target, as it does when a file is sent.
 
 Paths are names in the job's tarball, whose root stands for "/" on the user's machine. Every file
-that a step can have written thus has a place. The functions block, and raise ValueError or OSError.
+that a dependency can have written thus has a place. The functions block, and raise ValueError or
+OSError.
 """
 
 from __future__ import annotations
@@ -54,9 +57,9 @@ LEFT_OVER: Final = (
 
 
 class Ended(NamedTuple):
-    """A step that has ended, and what it has left."""
+    """A dependency that has ended, and what it has left."""
 
-    step: Step
+    dependency: Step
     shown: Description
     files: Sequence[File]
     targets: Mapping[str, str]
@@ -66,7 +69,7 @@ class Ended(NamedTuple):
 
 
 class Inheritance:
-    """The files of a job with steps. Call `add` for each step in order, and then `manifest`."""
+    """The files of a job with dependencies. Call `add` for each dependency in order, and then `manifest`."""
 
     def __init__(self, spec: JobSpec, tarball: Path, manifest: Path | None) -> None:
         """`tarball` and `manifest` hold the job's own code and its own list of inputs."""
@@ -85,17 +88,17 @@ class Inheritance:
         self._folders: dict[str, None] = {}
         self._removed: set[str] = set()
         self._writers: dict[str, str] = {}
-        """The id of the step that has last written each path. Any other file was sent."""
+        """The id of the dependency that has last written each path. Any other file was sent."""
         self._remarks: dict[str, dict[str, None]] = {}
 
     def add(self, ended: Ended) -> None:
-        """Apply the removals and the files of the next step."""
-        folder = _joined(self._spec.cwd, ended.step.folder)
+        """Apply the removals and the files of the next dependency."""
+        folder = _joined(self._spec.cwd, ended.dependency.folder)
         if ended.removed is None:
             self._remark(UNKNOWN_REMOVALS, folder)
         elif ended.removed:
             self._remove({_joined(folder, name) for name in ended.removed}, ended)
-        before = {step.id for step in ended.shown.after or ()}
+        before = {dependency.id for dependency in ended.shown.after or ()}
         for file in ended.files:
             path, mode = _joined(folder, file.name), file.mode or 0o644
             if stat.S_ISDIR(mode):
@@ -121,7 +124,7 @@ class Inheritance:
                     table.pop(path, None)
 
     def _is_edited(self, path: str, ended: Ended) -> bool:
-        """Return True, and tell the user, if the sent file at `path` is newer than a step."""
+        """Return True, and tell the user, if the sent file at `path` is newer than a dependency."""
         if path in self._writers or path not in self._files or ended.shown.ended_s is None:
             return False
         if is_edited := ended.shown.ended_s < self._files[path].changed_s < self._spec.created_s:
@@ -130,12 +133,12 @@ class Inheritance:
             self._files[path] = replace(self._files[path], name=path)
         return is_edited
 
-    def compare(self, step: Step, files: Sequence[File]) -> list[str]:
-        """Return those `files` of another run of `step` that the job lacks.
+    def compare(self, dependency: Step, files: Sequence[File]) -> list[str]:
+        """Return those `files` of another run of `dependency` that the job lacks.
 
         The ones that it gets from the user's folder are noted as leftovers.
         """
-        folder, lacked = _joined(self._spec.cwd, step.folder), []
+        folder, lacked = _joined(self._spec.cwd, dependency.folder), []
         for file in files:
             path = _joined(folder, file.name)
             if path in self._writers or stat.S_ISDIR(file.mode or 0):
@@ -148,7 +151,7 @@ class Inheritance:
 
     def manifest(self) -> bytes:
         """Return the list of all the job's inputs, in the format of `Manifest`."""
-        self._find_leftovers()
+        self._find_stale_outputs()
         copies: dict[str, InputFile] = {}
         for link in self._links:
             behind = dict(self._behind(link))
@@ -179,10 +182,11 @@ class Inheritance:
             if path.startswith(f"{target}/"):
                 yield link + path.removeprefix(target), file
 
-    def _find_leftovers(self) -> None:
-        """Note the sent files that look like output of an earlier run of the steps.
+    def _find_stale_outputs(self) -> None:
+        """Note the sent files that look like output of an earlier run of the dependencies.
 
-        A step can't remove a file that it was not sent, although `rm -rf parts` would at home.
+        A dependency can't remove a file that it was not sent, although `rm -rf parts` would at
+        home.
         """
         kinds = {_kind(path) for path in self._writers}
         for path in self._files:

@@ -1,12 +1,14 @@
-"""Holds a job on its leader until its steps have ended, and then gets their files ready.
+"""Holds a job on its leader until its dependencies have ended, and then gets their files ready.
 
-- The job fails as soon as a step that must succeed has failed or was cancelled, or if a step has
-  been removed. It never fails because a machine can't be reached. It then waits, and says for what.
+- The job fails as soon as a dependency that must succeed has failed or was cancelled, or if a
+  dependency has been removed. It never fails because a machine can't be reached. It then waits, and
+  says for what.
 - A lone failure may still be withdrawn (see `grid.replication.minority`). It counts only against a
   job that lacks its majority too, so that the job's own failure is withdrawn with it.
-- Every machine keeps the steps of an unfinished job from expiring (see `JobRegistry.awaited`).
+- Every machine keeps the dependencies of an unfinished job from expiring (see
+  `JobRegistry.awaited`).
 - The result of the wait is noted in the job's log, and the inherited blobs get copies like the
-  job's own inputs. From then on, the job doesn't depend on its steps being kept.
+  job's own inputs. From then on, the job doesn't depend on its dependencies being kept.
 """
 
 from __future__ import annotations
@@ -54,22 +56,22 @@ if TYPE_CHECKING:
 NOTE: Final = queueing.DEPENDENCIES_NOTE
 """The key of the note in the job's log that holds its `_Start`."""
 AGAIN_S: Final = 2.0
-"""The pause before other machines are asked again for a step's outcome or its files."""
+"""The pause before other machines are asked again for a dependency's outcome or its files."""
 LOST_FILES: Final = "the job waits for a machine that has the earlier jobs' files: switch those on"
 
 
-_EndedStep = tuple[Step, Description, Outcome]
+_EndedDependency = tuple[Step, Description, Outcome]
 
 
-class StepFailed(PeerError):
-    """The job can't start, because of one of its steps."""
+class DependencyFailed(PeerError):
+    """The job can't start, because of one of its dependencies."""
 
     code = "dependency"
 
 
-def _fail_if_removed(step: Step, error: Exception) -> None:
+def _fail_if_removed(dependency: Step, error: Exception) -> None:
     if isinstance(error, ControlError) and error.code == REMOVED:
-        raise StepFailed(f"{step.label} has been removed: submit both again") from None
+        raise DependencyFailed(f"{dependency.label} has been removed: submit both again") from None
 
 
 class _Start(NamedTuple):
@@ -80,8 +82,8 @@ class _Start(NamedTuple):
 
 
 @dataclass
-class Steps:
-    """Serves the jobs with steps that this peer leads."""
+class Dependencies:
+    """Serves the jobs with dependencies that this peer leads."""
 
     queries: JobQueries
     holdings: Holdings
@@ -103,7 +105,7 @@ class Steps:
             return
         try:
             await _Wait(run, self).run()
-        except StepFailed as error:
+        except DependencyFailed as error:
             run.end(FAILED, None, f"the job did not start, because {error}", error.code)
             await trio.sleep_forever()
         except (OSError, StoreFull) as error:
@@ -117,15 +119,15 @@ class Steps:
 
 
 class _Wait:
-    """One leader's wait for the steps of one job."""
+    """One leader's wait for the dependencies of one job."""
 
-    def __init__(self, run: ReplicatedRun, steps: Steps) -> None:
+    def __init__(self, run: ReplicatedRun, dependencies: Dependencies) -> None:
         self._run, self._copies = run, run.copies
-        self._queries, self._holdings = steps.queries, steps.holdings
-        self._job_list = steps.job_list
+        self._queries, self._holdings = dependencies.queries, dependencies.holdings
+        self._job_list = dependencies.job_list
 
     async def run(self) -> None:
-        """Raises StepFailed, or OSError or StoreFull if this machine's disk fails."""
+        """Raises DependencyFailed, or OSError or StoreFull if this machine's disk fails."""
         run = self._run
         if (start := await self._noted_start()) is None:
             try:
@@ -141,7 +143,7 @@ class _Wait:
         run.began_s, run.inherited = start
 
     async def _first_start(self) -> _Start:
-        """Wait for the steps, and for machines that have their files."""
+        """Wait for the dependencies, and for machines that have their files."""
         ended = await self._outcomes()
         inherited = None if self._run.spec.in_place else await self._inherit(ended)
         if inherited is not None:
@@ -149,16 +151,16 @@ class _Wait:
         return _Start(time.time(), inherited)
 
     async def _watch_for_removals(self) -> None:
-        """Raise StepFailed once a step has been removed, even if its outcome is already known."""
+        """Raise DependencyFailed once a dependency has been removed, even if its outcome is already known."""
         run, archive = self._run, self._holdings.jobs.archived
         while True:
             await next_tick(AGAIN_S)
-            for step in run.spec.after:
-                if run.held_up == LOST_FILES or archive.was_removed(JobId(step.job)):
+            for dependency in run.spec.after:
+                if run.held_up == LOST_FILES or archive.was_removed(JobId(dependency.job)):
                     try:
-                        await self._queries.show(JobId(step.job))
+                        await self._queries.show(JobId(dependency.job))
                     except ControlError as error:
-                        _fail_if_removed(step, error)
+                        _fail_if_removed(dependency, error)
 
     async def _noted_start(self) -> _Start | None:
         """Return what an earlier leader has noted, unless the lists that it names are lost."""
@@ -171,38 +173,38 @@ class _Wait:
                 return None
         return start
 
-    # ---- the steps' outcomes ----
+    # ---- the dependencies' outcomes ----
 
-    async def _outcomes(self) -> list[_EndedStep]:
-        """Wait until all steps have ended, and return them in order. Raises StepFailed."""
+    async def _outcomes(self) -> list[_EndedDependency]:
+        """Wait until all dependencies have ended, and return them in order. Raises DependencyFailed."""
         run, found = self._run, dict[Step, tuple[Description, Outcome]]()
         held = self._holdings.jobs.hosted[run.job]
         held.waits_for = list(reversed(run.spec.after))
 
-        async def watch(step: Step) -> None:
-            found[step] = await self._outcome(step)
-            held.waits_for.remove(step)
+        async def watch(dependency: Step) -> None:
+            found[dependency] = await self._outcome(dependency)
+            held.waits_for.remove(dependency)
 
         await for_each(watch, run.spec.after)
-        return [(step, *found[step]) for step in run.spec.after]
+        return [(dependency, *found[dependency]) for dependency in run.spec.after]
 
-    async def _outcome(self, step: Step) -> tuple[Description, Outcome]:
-        run, job = self._run, JobId(step.job)
+    async def _outcome(self, dependency: Step) -> tuple[Description, Outcome]:
+        run, job = self._run, JobId(dependency.job)
         while True:
             while recently_live(self._holdings.jobs.board.get(job)):
                 with trio.move_on_after(AGAIN_S):
                     await self._queries.announced.park()
             try:
-                if found := await self._final_outcome(step):
+                if found := await self._final_outcome(dependency):
                     return found
             except (ControlError, codec.CodecError) as error:
-                _fail_if_removed(step, error)
-                run.held_up = f"nothing can be learned about {step.label}: {error}"
+                _fail_if_removed(dependency, error)
+                run.held_up = f"nothing can be learned about {dependency.label}: {error}"
             await trio.sleep(AGAIN_S)
 
-    async def _final_outcome(self, step: Step) -> tuple[Description, Outcome] | None:
-        """Return a step's outcome if the job can go on from it. Raises as `_outcome` expects."""
-        run, job = self._run, JobId(step.job)
+    async def _final_outcome(self, dependency: Step) -> tuple[Description, Outcome] | None:
+        """Return a dependency's outcome if the job can go on from it. Raises as `_outcome` expects."""
+        run, job = self._run, JobId(dependency.job)
         is_over = (await self._queries.show(job)).state in FINAL
         run.held_up = ""
         if not is_over:
@@ -210,53 +212,57 @@ class _Wait:
         shown, data = await self._queries.ask(job, "outcome", {})
         outcome = codec.decode(data, Outcome)
         is_final = outcome.alone_in is None
-        if step.must_succeed and outcome.state != FINISHED:
+        if dependency.must_succeed and outcome.state != FINISHED:
             if is_final or minority.unmet(run.replica, run.replica.voters):
                 how = "has failed" if outcome.state == FAILED else "was cancelled"
-                raise StepFailed(f"{step.label} {how}. See: grid status {short_id(job)}")
+                raise DependencyFailed(
+                    f"{dependency.label} {how}. See: grid status {short_id(job)}"
+                )
         elif is_final:
             return shown, outcome
         run.held_up = (
-            f"{step.label} has failed without most of its machines, and may still be running on "
+            f"{dependency.label} has failed without most of its machines, and may still be running on "
             "those: switch them on"
         )
         return None
 
-    # ---- the steps' files ----
+    # ---- the dependencies' files ----
 
-    async def _inherit(self, steps: Sequence[_EndedStep]) -> Inherited:
+    async def _inherit(self, dependencies: Sequence[_EndedDependency]) -> Inherited:
         """Store the lists of the job's files and folders. Raises as `run` does."""
         spec, in_thread = self._run.spec, trio.to_thread.run_sync
         own_inputs = await self._path(spec.inputs) if spec.inputs else None
         try:
             merged = await in_thread(Inheritance, spec, await self._path(spec.code), own_inputs)
-            for step, shown, outcome in steps:
+            for dependency, shown, outcome in dependencies:
                 files = await self._files_of(outcome)
                 links = (file for file in files if stat.S_ISLNK(file.mode or 0))
                 targets = {file.name: await self._target_of(file) for file in links}
                 removed = listing.unpack_removed(outcome.removed)
-                await in_thread(merged.add, Ended(step, shown, files, targets, removed))
+                await in_thread(merged.add, Ended(dependency, shown, files, targets, removed))
             inputs = await self._store(await in_thread(merged.manifest))
             await in_thread(Manifest.read, await self._path(inputs))
         except (ValueError, RefusedError) as error:
-            raise StepFailed(f"the earlier jobs' files can't be merged: {error}") from None
-        partial = await self._about_namesakes(steps, merged)
+            raise DependencyFailed(f"the earlier jobs' files can't be merged: {error}") from None
+        partial = await self._partial_rerun_warnings(dependencies, merged)
         if notice := self._run.notice(NOTE, [*merged.warnings(), *partial]):
             await self._run.commit(notice)
         return Inherited(inputs, await self._store(merged.layout()))
 
-    async def _about_namesakes(self, steps: Sequence[_EndedStep], merged: Inheritance) -> list[str]:
-        """Return a warning for each step that has only some items of an earlier job of its name.
+    async def _partial_rerun_warnings(
+        self, dependencies: Sequence[_EndedDependency], merged: Inheritance
+    ) -> list[str]:
+        """Return a warning for each dependency that has only some items of an earlier job of its name.
 
         On a cluster, users repeat the failed items of an array as a new job, and the files of both
         lie in one folder. Here the job would get only those of the second. `merged` also learns
         which of the files that were sent are left from such a job.
         """
-        warnings, ids = [], {shown.id for _, shown, _ in steps}
-        for step, shown, _ in {each[0].name: each for each in steps}.values():
+        warnings, ids = [], {shown.id for _, shown, _ in dependencies}
+        for dependency, shown, _ in {each[0].name: each for each in dependencies}.values():
             earlier = [
                 row
-                for row in await self._job_list.matching(step.name)
+                for row in await self._job_list.matching(dependency.name)
                 if (row.name, row.owner) == (shown.name, shown.owner)
                 and row.submitted_s < shown.submitted_s
                 and row.id not in ids
@@ -265,17 +271,17 @@ class _Wait:
                 continue
             total = sum(stage.total for stage in shown.stages)
             row = next((each for each in earlier if each.total > total), earlier[0])
-            lacked = merged.compare(step, await self._listed_files(row.id))
+            lacked = merged.compare(dependency, await self._listed_files(row.id))
             if lacked and row.total > total:
                 warnings.append(
-                    f"{step.label} has run {total:,} of the {row.total:,} items of an earlier job "
+                    f"{dependency.label} has run {total:,} of the {row.total:,} items of an earlier job "
                     f"of that name, so this job lacks {first_few(lacked, SHOWN_MAX)}. To get those "
                     f"too, write: --dependency afterany:{row.id[:8]},afterok:{shown.id[:8]}"
                 )
         return warnings
 
     async def _listed_files(self, job: str) -> list[File]:
-        """Return the files of a job that is no step, or [] if they can't be listed soon."""
+        """Return the files of a job that is no dependency, or [] if they can't be listed soon."""
         with trio.move_on_after(limits.CONTROL_TIMEOUT_S), suppress(ControlError, codec.CodecError):
             _, data = await self._queries.ask(JobId(bytes.fromhex(job)), "outcome", {})
             return await self._files_of(codec.decode(data, Outcome))

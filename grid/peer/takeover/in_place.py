@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 NAME_BYTES: Final = 16
 """The length of the random name of a run."""
 QUIET_S: Final = 5.0
-"""A leader's ticket counts as abandoned if its time has not changed for this long. Some file
+"""A leader's lease counts as abandoned if its time has not changed for this long. Some file
 systems keep times in steps of two seconds.
 """
 OTHER_LEADER: Final = "the job waits while a machine that can't be reached leads it in its folder"
@@ -59,7 +59,7 @@ def always_starts_afresh(spec: JobSpec) -> bool:
 
 
 async def await_other_leaders(marker: Marker, me: bytes = b"") -> None:
-    """Wait for as long as another leader renews its ticket. Raises FolderError."""
+    """Wait for as long as another leader renews its lease. Raises FolderError."""
     times: dict[str, int] = {}
     changed_s = trio.current_time()
     while leaders := [
@@ -74,21 +74,21 @@ async def await_other_leaders(marker: Marker, me: bytes = b"") -> None:
 
 
 async def take_folder(
-    replica: Replica, scheduler: Scheduler, ticket: Ticket, nursery: trio.Nursery
+    replica: Replica, scheduler: Scheduler, lease: Ticket, nursery: trio.Nursery
 ) -> None:
     """Return once the script may start, and guard its tasks from then on. Raises FolderError.
 
     If the record has to be dropped, this peer begins a new term without it, which cancels the call.
     """
-    fence, recorder = Fence(scheduler, ticket), scheduler.recorder
+    fence, recorder = Fence(scheduler, lease), scheduler.recorder
     starts_afresh = always_starts_afresh(replica.spec)
     await fence.roll_call(starts_afresh)
-    last_run, _ = await ticket.marker.read(LAST_RUN, NAME_BYTES)
+    last_run, _ = await lease.marker.read(LAST_RUN, NAME_BYTES)
     if last_run != replica.job_state.notes.get(LAST_RUN, b""):
         starts_afresh = True
         await fence.roll_call(starts_afresh)
     name = secrets.token_bytes(NAME_BYTES)
-    await ticket.marker.write(LAST_RUN, name)
+    await lease.marker.write(LAST_RUN, name)
     must_drop = starts_afresh and scheduler.replayer is not None
     if must_drop:
         if features.RECORDS not in replica.spec.needs:

@@ -17,7 +17,7 @@ waiting job from installing packages nonstop. Its limit lets the job continue so
 is fixed.
 
 A workflow tool or a loop submits hundreds of jobs that need the same things, and a trial costs as
-much as such a job. One successful trial therefore vouches for all jobs like it for `VOUCHES_S`.
+much as such a job. One successful trial therefore vouches for all jobs like it for `TRIAL_VALID_S`.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ INTERRUPTIONS_MAX: Final = 3
 script is already running when its workers stop starting, or when it runs out of disk space. The
 machine passes a trial after each one, so repeated interruptions are probably due to the job.
 """
-VOUCHES_S: Final = 60.0
+TRIAL_VALID_S: Final = 60.0
 """The time for which a successful trial stands for those of similar jobs."""
 REASON_CHARS_MAX: Final = 1_000
 """The reason for a failure is cut to this length. That is enough for the few lines of an error from
@@ -114,7 +114,7 @@ class Readiness:
 
     def __post_init__(self) -> None:
         self._records = BoundedTable[JobId, _StartAttempts](limits.JOBS_KNOWN_MAX, _cancel_trial)
-        self._vouched_until_s = BoundedTable[Hashable, float](limits.JOBS_KNOWN_MAX)
+        self._valid_until_s = BoundedTable[Hashable, float](limits.JOBS_KNOWN_MAX)
         self.jobs.board.listeners.append(self._forget_if_over)
 
     def declare(self, wiring: Wiring) -> None:
@@ -147,8 +147,8 @@ class Readiness:
             return unable(refusal.reason)
         if self.is_leaving():
             return unable("the machine is leaving the grid")
-        is_vouched = trio.current_time() < self._vouched_until_s.get(trial_key(spec), -math.inf)
-        if is_vouched and job not in self._records and has_room(self.services.store):
+        has_valid_trial = trio.current_time() < self._valid_until_s.get(trial_key(spec), -math.inf)
+        if has_valid_trial and job not in self._records and has_room(self.services.store):
             return READY
         record = self._records.setdefault(job, _StartAttempts())
         if (
@@ -167,7 +167,7 @@ class Readiness:
     def failed(self, job: JobId, reason: str) -> None:
         """Record that the job could not be started here, and postpone the next trial."""
         log.warning("job %s can't start here: %s", short_id(job), reason)
-        self._vouched_until_s.clear()
+        self._valid_until_s.clear()
         record = self._records.setdefault(job, _StartAttempts())
         record.answer = unable(reason)
         # A successful trial doesn't reset the pause. A fault may occur only in a real start, and
@@ -198,7 +198,7 @@ class Readiness:
             with scope:
                 await self._start_a_worker(job, spec, key)
                 record.answer = READY
-                self._vouched_until_s.renew(trial_key(spec), trio.current_time() + VOUCHES_S)
+                self._valid_until_s.renew(trial_key(spec), trio.current_time() + TRIAL_VALID_S)
         except Exception as error:
             self.failed(job, reason_for(job, error))
         finally:

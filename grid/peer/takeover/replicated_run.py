@@ -134,7 +134,7 @@ class ReplicatedRun(JobRun):
     search: Search | None = None
     """The search for a successor while the job waits, and None otherwise."""
     held_up = ""
-    """The reason why the job's steps, their files or its folder are out of reach, if they are."""
+    """The reason why the job's dependencies, their files or its folder are out of reach, if they are."""
     _own_readiness: Prepared | None = None
     """This machine's readiness while the job waits, or None if its policy refuses the job."""
     _was_running = False
@@ -646,6 +646,6 @@ class ReplicatedRun(JobRun):
             unfit = list(self.helpers.reasons.items())[:PEERS_MAX]
             shown.left_out = {peer.hex(): why[:REASON_CHARS_MAX] for peer, why in unfit}
         held = self.candidates.jobs.hosted.get(self.job)
-        if held and not self.is_ending and (steps := held.pending_dependencies()):
-            shown.waits_for = [step.label for step in steps]
+        if held and not self.is_ending and (dependencies := held.pending_dependencies()):
+            shown.waits_for = [dependency.label for dependency in dependencies]
         return shown

@@ -1,7 +1,7 @@
 """Exchanges ledgers with other machines, and adds them up for `grid usage`.
 
 A machine may be off when somebody asks, or gone for good like a node of a Slurm allocation. Each
-machine therefore sends its ledger, whenever that has changed, to its *keepers*, the few connected
+machine therefore sends its ledger, whenever that has changed, to its *holders*, the few connected
 machines that are most likely to stay. The command asks all members for their own ledgers and for
 their copies. It prefers a machine's own answer, and otherwise uses the most recent copy.
 """
@@ -47,7 +47,7 @@ SAVE_S: Final = 60.0
 """The interval at which the own ledger is saved and sent. A kill loses at most this much of it."""
 COPIES_SAVE_TURNS: Final = 10
 """The copies are larger and exist elsewhere too, so they are saved only at every tenth turn."""
-KEEPERS: Final = 3
+HOLDERS: Final = 3
 """The number of machines to which this machine sends its ledger."""
 ASK_S: Final = 5.0
 """The time that other machines have to answer. It is short because a user may be waiting."""
@@ -58,7 +58,7 @@ ANSWER_BYTES_MAX: Final = 1 << 19
 
 
 @dataclass
-class Accounts:
+class LedgerExchange:
     """The peer's part of `grid usage`."""
 
     home: Home
@@ -68,7 +68,7 @@ class Accounts:
     mesh: Mesh
     wall_s: Clock
     _sent: dict[PeerId, Ledger | None] = field(default_factory=dict)
-    """The current keepers, each with the ledger that it has last received."""
+    """The current holders, each with the ledger that it has last received."""
 
     def __post_init__(self) -> None:
         membership, name = self.profile.membership, self.profile.name[:NAME_CHARS_MAX]
@@ -106,7 +106,7 @@ class Accounts:
         return spec.owner_name if spec else ""
 
     async def send(self) -> None:
-        """Give this machine's ledger to those of its keepers that lack it. Failures are ignored."""
+        """Give this machine's ledger to those of its holders that lack it. Failures are ignored."""
         self._update()
         ledger, now_s = self._books.own, self.wall_s()
         ranks = {
@@ -114,7 +114,7 @@ class Accounts:
             for peer in self.mesh.connected()
             if (hello := self.mesh.hello(peer)) and features.USAGE in hello.features
         }
-        self._sent = {peer: self._sent.get(peer) for peer in placement.by_rank(ranks)[:KEEPERS]}
+        self._sent = {peer: self._sent.get(peer) for peer in placement.by_rank(ranks)[:HOLDERS]}
 
         async def send_to(peer: PeerId) -> None:
             if await self._request(peer, messages.KeepUsage(ledger)) is not None:

@@ -77,9 +77,9 @@ class Polls:
         async with trio.open_nursery() as nursery:
             for peer in due:
                 nursery.start_soon(ask, peer)
-            accounts = await self.inventory.survey(REQUESTS_PER_S)
+            occupancies = await self.inventory.survey(REQUESTS_PER_S)
         loads, changes = {}, {}
-        for peer, each in accounts.items():
+        for peer, each in occupancies.items():
             if each is None:
                 continue
             changes[peer.hex()] = change_of(each)

@@ -114,7 +114,7 @@ class Wanted:
         return record.sha256 in self.hashes or record.voucher in self.vouchers
 
 
-class Shelf:
+class WheelCache:
     """The list of this peer's wheels, which is stored in the file `path`."""
 
     def __init__(self, path: Path, store: BlobStore) -> None:

@@ -30,7 +30,7 @@ from dht.core.identity import PeerId
 from grid.ipc import sql_parser
 from grid.peer.wheels import own_package
 from grid.peer.wheels.index import AGAIN_S, Index, Lacking
-from grid.peer.wheels.shelf import Ranks, Shelf, StoredWheel, Wanted, ranks_of, sha256_of
+from grid.peer.wheels.shelf import Ranks, StoredWheel, Wanted, WheelCache, ranks_of, sha256_of
 from grid.protocol.errors import RefusedError, in_one_line
 from grid.protocol.job import BlobRef, JobId, JobSpec, WheelRef, first_leader
 from grid.protocol.messages import Wheels, WheelsWanted
@@ -82,7 +82,7 @@ class Supplier:
         self._jobs = jobs
         self._access = access
         folder = services.environments / "wheels"
-        self.shelf = Shelf(folder / "shelf", services.store)
+        self.shelf = WheelCache(folder / "shelf", services.store)
         self.index = Index()
         self.last_good: PeerId | None = None
         """The member that has most recently supplied a wheel to this peer."""

@@ -8,19 +8,19 @@ ask it to stop, and nobody can tell whether it has.
 
 The approach. The folder itself is the one thing that all those machines can reach, so they agree
 through it. The submitter's peer creates a *marker* in it, which is a subfolder named after the job.
-Before a machine starts any of the job's processes, it puts a *ticket* into the marker, which is an
-empty file. It renews the ticket every second, and removes it when its processes are dead. A ticket
+Before a machine starts any of the job's processes, it puts a *lease* into the marker, which is an
+empty file. It renews the lease every second, and removes it when its processes are dead. A lease
 is a lease: a machine that has not renewed it for `ticket.LEASE_S` kills its processes. The leader
-can *revoke* a ticket by putting a second file beside it, after which no renewal succeeds.
+can *revoke* a lease by putting a second file beside it, after which no renewal succeeds.
 
-The invariant. A machine runs the job's processes only while its ticket exists and has not expired.
-The leader starts the script, or repeats a lost task, only when each other ticket belongs to a
+The invariant. A machine runs the job's processes only while its lease exists and has not expired.
+The leader starts the script, or repeats a lost task, only when each other lease belongs to a
 helper that has just listed its tasks (see `grid.scheduler.tasks.fence`).
 
-An example. B runs task 7, and loses its connection to the leader A. A revokes B's ticket. If B
-still reaches the file server, it sees that within a second, kills the task and removes the ticket.
-Otherwise its ticket expires, and A removes it a little later. Only then does A queue task 7 again.
+An example. B runs task 7, and loses its connection to the leader A. A revokes B's lease. If B
+still reaches the file server, it sees that within a second, kills the task and removes the lease.
+Otherwise its lease expires, and A removes it a little later. Only then does A queue task 7 again.
 
 - `marker.py` finds out whether this machine has the very same folder, and works on the marker.
-- `ticket.py` holds this machine's ticket.
+- `ticket.py` holds this machine's lease.
 """

@@ -42,9 +42,9 @@ THREADS_MAX: Final = 8
 FOLDERS_MAX: Final = 256
 """The number of folders for which those threads are counted."""
 TICKET: Final = re.compile(r"(leader|helper)\.([0-9a-f]{40})\.[0-9a-f]+")
-"""Matches a ticket's name, which has the machine's role, its id and a random number."""
+"""Matches a lease's name, which has the machine's role, its id and a random number."""
 REVOKED: Final = ".revoked"
-"""The suffix of the file that revokes the ticket of the same name."""
+"""The suffix of the file that revokes the lease of the same name."""
 LAST_RUN: Final = "last-run"
 """The file that identifies the latest run of the job that has worked in the folder."""
 REMOVED: Final = "was removed before the job had ended: leave such folders alone, and submit again"
@@ -74,7 +74,7 @@ class Interruption(FolderError):
 
 
 class Holder(NamedTuple):
-    """A ticket in the marker."""
+    """A lease in the marker."""
 
     name: str
     peer: PeerId
@@ -106,7 +106,7 @@ class Marker:
         await self._in_folder(create)
 
     async def remove(self) -> None:
-        """Remove the marker if this machine can, which ends all tickets. This raises nothing."""
+        """Remove the marker if this machine can, which ends all leases. This raises nothing."""
 
         def remove(folder: int) -> None:
             # Other machines may be removing the same files.
@@ -117,7 +117,7 @@ class Marker:
             await self._in_folder(remove)
 
     async def holders(self) -> list[Holder]:
-        """Return all tickets."""
+        """Return all leases."""
         names = set(await self._in_marker(os.listdir))
         return [
             Holder(name, peer_from_hex(m[2]), m[1] == "leader", name + REVOKED in names)
@@ -139,24 +139,24 @@ class Marker:
 
         return await self._in_marker(read)
 
-    async def renew(self, ticket: str) -> bool:
-        """Touch a ticket. Return False if it has been revoked or removed."""
+    async def renew(self, lease: str) -> bool:
+        """Touch a lease. Return False if it has been revoked or removed."""
 
         def renew(marker: int) -> bool:
             names = os.listdir(marker)
-            if ticket not in names or ticket + REVOKED in names:
+            if lease not in names or lease + REVOKED in names:
                 return False
-            os.utime(ticket, dir_fd=marker, follow_symlinks=False)
+            os.utime(lease, dir_fd=marker, follow_symlinks=False)
             return True
 
         return await self._in_marker(renew)
 
-    async def discard(self, ticket: str) -> None:
-        """Remove a ticket whose machine runs none of the job's processes any more."""
+    async def discard(self, lease: str) -> None:
+        """Remove a lease whose machine runs none of the job's processes any more."""
 
         def discard(marker: int) -> None:
-            _unlink(marker, ticket)
-            _unlink(marker, ticket + REVOKED)
+            _unlink(marker, lease)
+            _unlink(marker, lease + REVOKED)
 
         await self._in_marker(discard)
 

@@ -1,4 +1,4 @@
-"""Holds the ticket by which this machine may run the processes of a job with `--in-place`."""
+"""Holds the lease by which this machine may run the processes of a job with `--in-place`."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from dht.core.identity import PeerId
 from grid.worker.in_place.marker import SILENT, FolderError, Interruption, Marker
 
 RENEW_S: Final = 1.0
-"""The interval between renewals. A revoked ticket is noticed within this time."""
+"""The interval between renewals. A revoked lease is noticed within this time."""
 LEASE_S: Final = 20.0
-"""A ticket expires this long after its last successful renewal began. A busy file server may stall
+"""A lease expires this long after its last successful renewal began. A busy file server may stall
 for several seconds, but the tasks of a lost machine have to wait for this time.
 """
 KILL_S: Final = 3.0
-"""The time that a machine gets to kill its processes after its ticket has expired."""
+"""The time that a machine gets to kill its processes after its lease has expired."""
 RETURN_S: Final = 3.0
-"""The time limit for removing this machine's own ticket. After that, it is left to the leader."""
+"""The time limit for removing this machine's own lease. After that, it is left to the leader."""
 
 
 class TicketLost(Interruption):
-    """This machine's ticket was revoked or has expired."""
+    """This machine's lease was revoked or has expired."""
 
 
 class Ticket:
-    """This machine's ticket for one workspace."""
+    """This machine's lease for one workspace."""
 
     def __init__(self, marker: Marker, me: PeerId, leads: bool) -> None:
         self.marker = marker
@@ -40,41 +40,41 @@ class Ticket:
         self._renewing = trio.CancelScope()
 
     async def take(self, in_use: Sequence[str] = ()) -> None:
-        """Create the ticket. `in_use` has the ids of this peer's other ones. Raises FolderError."""
+        """Create the lease. `in_use` has the ids of this peer's other ones. Raises FolderError."""
         for holder in await self.marker.holders():
-            # This peer has crashed since it took that ticket, and its processes died with it.
+            # This peer has crashed since it took that lease, and its processes died with it.
             if holder.peer == self._me and not holder.name.endswith(tuple(in_use)):
                 await self.marker.discard(holder.name)
         self._expires_s = trio.current_time() + LEASE_S
         await self.marker.write(self.name)
 
     async def keep(self, allow: Callable[[float], None]) -> None:
-        """Renew the ticket until `give_back` is called. Raises TicketLost.
+        """Renew the lease until `give_back` is called. Raises TicketLost.
 
         `allow` gets the seconds for which the job's processes may run. They must then end even if
         this peer is frozen.
         """
         with self._renewing:
             why = f"the file server {SILENT} {LEASE_S:g} s, or this machine was asleep"
-            with trio.CancelScope(deadline=self._expires_s) as lease:
+            with trio.CancelScope(deadline=self._expires_s) as expiry:
                 while True:
-                    allow(lease.deadline - trio.current_time() + RENEW_S)
+                    allow(expiry.deadline - trio.current_time() + RENEW_S)
                     await trio.sleep(RENEW_S)
                     began_s = trio.current_time()
                     if why_not := await self._renew():
                         why = why_not
                         break
-                    lease.deadline = began_s + LEASE_S
+                    expiry.deadline = began_s + LEASE_S
             raise TicketLost(f"the job's processes were stopped: {why}")
 
     def step_down(self) -> None:
-        """Have the next renewal exchange a leader's ticket for a helper's."""
+        """Have the next renewal exchange a leader's lease for a helper's."""
         self._next_name = f"helper.{self.id}"
 
     async def _renew(self) -> str:
-        """Renew the ticket once. Return why that has failed, or ""."""
+        """Renew the lease once. Return why that has failed, or ""."""
         try:
-            # The new ticket comes first, so that a roll call always finds one of the two.
+            # The new lease comes first, so that a roll call always finds one of the two.
             if (name := self._next_name) != self.name:
                 await self.marker.write(name)
             is_valid = await self.marker.renew(self.name)
@@ -86,7 +86,7 @@ class Ticket:
         return "" if is_valid else "another machine has taken over the work in the job's folder"
 
     async def give_back(self) -> None:
-        """Remove the ticket. Call this when all of the job's processes here are dead."""
+        """Remove the lease. Call this when all of the job's processes here are dead."""
         self._renewing.cancel()
         with trio.move_on_after(RETURN_S), suppress(FolderError):
             for name in dict.fromkeys((self.name, self._next_name)):

@@ -23,7 +23,7 @@ from grid.protocol.job import CANCELLED, FAILED, FINISHED, PENDING, RUNNING
 if TYPE_CHECKING:
     from grid.filesystem.holdings import Holdings
     from grid.peer.job_registry import JobRegistry
-    from grid.peer.rest.manners import Manners
+    from grid.peer.rest.controller import RestController
     from grid.transport.mesh import Mesh
     from grid.worker.slots import Slots
 
@@ -38,7 +38,7 @@ class PeerCollector(Collector):
     jobs: JobRegistry
     mesh: Mesh
     holdings: Holdings
-    manners: Manners
+    rest_controller: RestController
     refused: Callable[[], dict[str, dict[str, int]]]
 
     def __post_init__(self) -> None:
@@ -63,7 +63,7 @@ class PeerCollector(Collector):
         slots, totals = self.slots, self.slots.totals
         yield _gauge("slots", "Slots that this machine offers unless it rests.", slots.total)
         yield _gauge("slots_busy", "Slots that running tasks take.", slots.busy)
-        yield _gauge("paused", "1 if grid pause is in effect.", self.manners.is_paused)
+        yield _gauge("paused", "1 if grid pause is in effect.", self.rest_controller.is_paused)
         yield _gauge(
             "resting", "1 if this machine rests for any reason.", bool(slots.rests_because)
         )

@@ -1,8 +1,8 @@
 """Puts this machine's rest into effect, and answers `grid pause` and `grid resume`.
 
-`Manners.apply` is the only place where a rest takes effect. It is called after each command and
-each message, and every `CHECK_S` while anything depends on the time, or any machine rests. A grid
-in which no machine ever rests polls nothing.
+`RestController.apply` is the only place where a rest takes effect. It is called after each command
+and each message, and every `CHECK_S` while anything depends on the time, or any machine rests. A
+grid in which no machine ever rests polls nothing.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ ENDED_S: Final = 2.0
 """`grid pause` waits at most this long for the workers to exit, before it answers."""
 
 
-class Manners:
+class RestController:
     """The part of a peer that makes it rest, and that reacts when other machines rest."""
 
     def __init__(

@@ -1,11 +1,11 @@
 """Streams a job's output and progress to a command such as `grid submit` or `grid logs -f`.
 
-A `Follower` runs in the peer on the user's machine. It long-polls the peer that leads or stores the
-job, and forwards each answer to the command as events. The events are the script's stdout and
+A `OutputStream` runs in the peer on the user's machine. It long-polls the peer that leads or stores
+the job, and forwards each answer to the command as events. The events are the script's stdout and
 stderr, the text that tasks print ("prints"), the job's progress, and the reasons why the job is
 waiting.
 
-Each poll names the byte offsets that the follower has reached. If the job moves to another leader,
+Each poll names the byte offsets that the stream has reached. If the job moves to another leader,
 the new leader can therefore continue at the same place. A poll also includes hashes of the output
 shown so far. While the network is split, each side can continue the job with its own history,
 called a branch. The answering peer uses the hashes to detect whether the user has seen output from
@@ -40,9 +40,9 @@ if TYPE_CHECKING:
     from grid.protocol.job import JobId
 
 QUIET_S: Final = 1.0
-"""After this long without output or progress, the follower asks why the job is waiting."""
+"""After this long without output or progress, the stream asks why the job is waiting."""
 QUIET_SHARE: Final = 0.1
-"""The pause before the follower asks again why the job is waiting. It is given as a fraction of the
+"""The pause before the stream asks again why the job is waiting. It is given as a fraction of the
 time for which the job has been quiet.
 """
 EXPLAIN_S: Final = 3.0
@@ -53,7 +53,7 @@ checks the hashes of the output that was already shown.
 """
 
 
-class Follower:
+class OutputStream:
     """Follows one job on behalf of one command."""
 
     def __init__(

@@ -42,7 +42,7 @@ REFUSED: Final = os.strerror(errno.ECONNREFUSED).lower()
 
 
 @dataclass
-class Solitude:
+class Disconnection:
     """The reasons why this peer is alone, if it is."""
 
     mesh: Mesh

@@ -30,13 +30,13 @@ from grid.transport.limits import CONNECT_S
 if TYPE_CHECKING:
     from dht.network import Network
     from grid.peer.members.profile import Profile
+    from grid.peer.network.disconnection import Disconnection
     from grid.peer.network.links import Links
     from grid.peer.network.relays import Relays
-    from grid.peer.network.solitude import Solitude
     from grid.transport.mesh import Mesh
     from grid.transport.paths.messages import DialledBack
 
-CHECKUP_S: Final = CONNECT_S + 3.0
+DIAGNOSTICS_S: Final = CONNECT_S + 3.0
 """The time limit of all tests together."""
 WITNESSES_MAX: Final = 2
 """The number of near members, and of far members, that are asked to dial back."""
@@ -49,14 +49,14 @@ REJOIN: Final = (
 
 
 @dataclass
-class Checkup:
+class Diagnostics:
     """Tests this peer's connectivity on request."""
 
     network: Network
     mesh: Mesh
     node: Node
     links: Links
-    solitude: Solitude
+    disconnection: Disconnection
     relays: Relays
     profile: Profile
 
@@ -68,10 +68,10 @@ class Checkup:
         """
         near, far = self._witnesses()
         answers: dict[PeerId, DialledBack] = {}
-        with trio.move_on_after(CHECKUP_S):
+        with trio.move_on_after(DIAGNOSTICS_S):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.links.test, self.links.unconnected()[:TESTED_MAX])
-                nursery.start_soon(self.solitude.knock)
+                nursery.start_soon(self.disconnection.knock)
                 for peer in near:
                     nursery.start_soon(self._dial_back, peer, self._port, answers)
                 for peer in far:
@@ -126,9 +126,9 @@ class Checkup:
         connected, unreachable = self.mesh.connected(), self.links.unreachable()
         contacts = [contact.id for contact in self.node.contacts()]
         known = {*contacts, *connected, *unreachable} - {self.mesh.id}
-        if not known and (why := self.solitude.why()):
+        if not known and (why := self.disconnection.why()):
             # A machine that refuses the connection can be reached, and its peer is just stopped.
-            ok = None if self.solitude.are_others_stopped() else False
+            ok = None if self.disconnection.are_others_stopped() else False
             return Check("reach", ok, f"no other member found: {why}", REJOIN)
         if not known:
             return Check("reach", None, "no other member found", REJOIN)
