@@ -6,7 +6,7 @@ also answers the user's commands. A *blob* is a stored file that is named by its
 
 - `assembly/` builds the parts. Each part declares its messages, commands and background tasks in
   the tables of `wiring.py`.
-- `reports.py` tells the user that the peer is ready. `upkeep.py` does its periodic chores, and
+- `reports.py` tells the user that the peer is ready. `upkeep.py` does its periodic maintenance, and
   `leaving.py` hands over its work before it leaves.
 - `control.py` is the Unix socket on which the commands of this machine's user arrive. `params.py`
   checks their parameters, and `commands/` handles them.
@@ -20,7 +20,7 @@ also answers the user's commands. A *blob* is a stored file that is named by its
 - `wheels/` gets packages from other members for a machine without an index, and supplies them.
 - `rest/` stops the work of a machine that is paused, in use, or about to be taken away.
 - `members/` joins a grid, and invites, renews and revokes its members.
-- `usage/` counts the work that this machine does for each owner, and `owners.py` spells owners.
+- `usage/` counts the work that this machine does for each owner, and `owners.py` labels owners.
 - `offered.py` describes the settings that can change while the peer runs.
 - `notification.py` is the file that holds the command of `grid submit --notify`.
 - `reuse/` prepares a job that takes an earlier job's results.

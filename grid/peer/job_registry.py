@@ -260,7 +260,7 @@ class JobRegistry:
         - A folder with a journal is left unchanged, because the job's replica will resume the job.
         - A damaged folder is reported.
         - An interrupted `grid.connect()` job is given a failed outcome.
-        - Any other folder is a leftover and is cleared.
+        - Any other folder is stale and is cleared.
 
         Return True if the job was given an outcome.
         """

@@ -1,6 +1,6 @@
 """Describes the settings that change without a restart: a machine's slots, memory, GPUs and tags.
 
-The command uses this module itself if no peer is running. `commands/settings.py` applies a change
+`grid set` uses this module itself if no peer is running. `commands/settings.py` applies a change
 to a running peer.
 """
 

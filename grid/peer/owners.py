@@ -1,4 +1,4 @@
-"""The labels by which all commands, errors and the page call the grid's owners.
+"""The labels by which all commands, errors and `grid ui` call the grid's owners.
 
 A certificate names its owner by the id of that person's first machine. The label is the name of the
 user who runs the peer there, such as "ada", even for a laptop on which she has another user name.

@@ -110,7 +110,7 @@ class Reports:
 
         While the grid has no other member, the invite gives this machine's owner, because people
         add their own machines first. Its role is member and not admin, so that a stolen laptop
-        can't revoke the desk.
+        can't revoke the workstation.
         """
         is_alone = not self._ready.members
         if when == ALWAYS or (when == IF_ALONE and is_alone):

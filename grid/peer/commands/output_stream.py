@@ -1,9 +1,9 @@
 """Streams a job's output and progress to a command such as `grid submit` or `grid logs -f`.
 
-A `OutputStream` runs in the peer on the user's machine. It long-polls the peer that leads or stores
-the job, and forwards each answer to the command as events. The events are the script's stdout and
-stderr, the text that tasks print ("prints"), the job's progress, and the reasons why the job is
-waiting.
+An `OutputStream` runs in the peer on the user's machine. It long-polls the peer that leads or
+stores the job, and forwards each answer to the command as events. The events are the script's
+stdout and stderr, the text that tasks print ("prints"), the job's progress, and the reasons why the
+job is waiting.
 
 Each poll names the byte offsets that the stream has reached. If the job moves to another leader,
 the new leader can therefore continue at the same place. A poll also includes hashes of the output

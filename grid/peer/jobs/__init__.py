@@ -21,7 +21,7 @@ Questions about jobs:
 - `job_answers.py` answers questions about the jobs that this peer has.
 - `queue_reasons.py` says why a job waits in the queue (`grid.peer.queue`).
 - `row_reasons.py` adds a short reason to each waiting job in a list.
-- `file_servers.py` finds the shares that hold a job up.
+- `file_servers.py` finds the unresponsive shared folders that block a job.
 - `snapshots.py` collects the files of a running job from its machines.
 - `queries.py` finds the peer that can answer a question about any job.
 - `job_list.py` merges the peers' lists for `grid jobs`.

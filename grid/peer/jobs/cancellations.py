@@ -1,9 +1,10 @@
-"""Makes `grid cancel` last until every history of the job has obeyed it.
+"""Repeats a `grid cancel` until the job has stopped on every side of a network partition.
 
-A machine that is cut off can only cancel its own branch of a job, and the other side may not accept
-that branch. A machine that reaches no replica can't cancel anything. This peer therefore remembers
-the jobs that its user has cancelled. Whenever it hears that one of them is running, it asks the
-leader again, which checks this machine's rights as it does for any other request.
+A machine that is cut off can only cancel its own branch (its diverged copy of the job's log), and
+the other side may not accept that branch. A machine that reaches no replica can't cancel anything.
+This peer therefore remembers the jobs that its user has cancelled. Whenever it hears that one of
+them is running, it asks the leader again, which checks this machine's rights as it does for any
+other request.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Finds the shares that don't answer on the machines of a running job, for `grid status JOB`."""
+"""Finds the shared folders that hang on a running job's machines, for `grid status JOB`.
+
+A folder of `grid set --share` may be on a file server. If that stops answering, tasks block without
+an error, so the job's leader asks the machines in order to tell the user why.
+"""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ FIRST_CHECK_S: Final = 1 / 16
 `NEIGHBOUR_CHECK_S`, so a new peer finds neighbours quickly.
 """
 RECHOOSE_S: Final = 60.0
-"""The interval for choosing new random neighbours, which mends a badly connected graph."""
+"""The interval for choosing new random neighbours, which repairs a badly connected graph."""
 CORRECTED_MAX: Final = 1_024
 """The number of (peer, job) pairs for which the time of the last correction is remembered."""
 

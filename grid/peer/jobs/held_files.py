@@ -92,7 +92,11 @@ class HeldFiles:
                         await self._archive(job, end, owner)
                     return
                 except (ControlError, OSError, *BLOB_ERRORS) as error:
-                    log.debug("job %s: its output files are not sorted: %s", short_id(job), error)
+                    log.debug(
+                        "job %s: can't tell which of its output files to keep: %s",
+                        short_id(job),
+                        error,
+                    )
                     if self.jobs.archived.was_removed(job) or getattr(error, "code", "") == REMOVED:
                         return
                 await trio.sleep(backoff.take())
@@ -104,7 +108,7 @@ class HeldFiles:
         """Archive a job without a replica here, if this machine has some of its spread files."""
         shown, outcome = await self.outcome(job)
         held = await self._held(job, outcome, owner) if features.OUTPUTS in shown.needs else {}
-        # Meanwhile the job may have been forgotten, or its lone failure may have been overruled.
+        # Meanwhile the job may have been forgotten, or its minority failure overruled.
         if held and not (self.jobs.archived.was_removed(job) or entry.live):
             if job not in self.jobs.hosted and job not in self.jobs.archived:
                 self.jobs.adopt(job, entry.announcement.spec, entry.spec, outcome, shown)

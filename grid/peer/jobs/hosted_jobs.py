@@ -591,7 +591,7 @@ class HostedJobs:
             self.jobs.keep_end(job)
         self._compare_soon(job)
         if entry.live and not self.is_final(job):
-            # The job may have seemed to end with a lone failure.
+            # The job may have seemed to end with a minority failure.
             self.copy_holder.reopen(job)
         if not entry.live and job not in self.jobs.hosted:
             self.held_files.heard_end(job, entry)
@@ -647,7 +647,7 @@ class HostedJobs:
             self._replacing.discard(job)
 
     async def _withdraw_failure(self, job: JobId, entry: Entry) -> bool:
-        """Delete a lone failure, or return False if the announced branch's leader doesn't answer.
+        """Delete a minority failure, or return False if the announced branch's leader doesn't answer.
 
         This peer can then become a replica again. The leader repeats its announcement, so nothing
         is lost if the failure has to stay for now.
@@ -658,7 +658,9 @@ class HostedJobs:
         if answer is None or not answer.led:
             return False
         if answer.incarnation and is_unchanged:
-            log.warning("job %s has gone on elsewhere, so its failure here is void", short_id(job))
+            log.warning(
+                "job %s has gone on elsewhere, so its failure here is discarded", short_id(job)
+            )
             self.jobs.archived.delete(job)
             self.copy_holder.reopen(job)
         return True
@@ -691,7 +693,8 @@ class HostedJobs:
     def is_final(self, job: JobId, position: Position | None = None) -> bool:
         """Return whether this peer has the job's outcome, or had it before removing the job.
 
-        If `position` is given, a lone failure counts only if its history includes that position.
+        If `position` is given, a minority failure counts only if its history includes that
+        position.
         """
         known = self.jobs.archived.get(job) or self.jobs.hosted.get(job)
         if known is None or known.output.outcome is None:
@@ -783,7 +786,7 @@ class HostedJobs:
 
 
 def _counts_at(outcome: Outcome, position: Position) -> bool:
-    """Return True unless `outcome` is a lone failure whose history lacks this position."""
+    """Return True unless `outcome` is a minority failure whose history lacks this position."""
     return outcome.alone_in is None or outcome.alone_in.has(*position)
 
 

@@ -4,10 +4,10 @@
 thousand helpers, the leader would handle thousands of tiny messages a second.
 
 **The approach.** The leader names its `HUBS_MAX` longest-serving helpers as *hubs*, and offers one
-to each other helper. The two then send their messages as letters through that hub. Every peer sends
-at most one bundle of letters to the same peer in `BUNDLE_S`, so the number of the leader's messages
-depends on the number of hubs. This happens below `OutgoingQueue.post` and above
-`JobMessages.deliver`, and neither the scheduler nor the helper knows of it.
+to each other helper. The leader and that helper then relay their messages (*letters*) through the
+hub. Every peer sends at most one bundle of letters to the same peer in `BUNDLE_S`, so the number of
+the leader's messages depends on the number of hubs. This happens below `OutgoingQueue.post` and
+above `JobMessages.deliver`, and neither the scheduler nor the helper knows of it.
 
 **The invariant.** A hub is trusted with nothing. Messages arrive once and in order, whatever the
 hub does (`grid.protocol.detour`). An end that gets no receipt in time sends them directly.

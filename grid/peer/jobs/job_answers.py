@@ -8,7 +8,7 @@ this peer itself. An answer consists of JSON and an optional body of raw bytes.
 A running job's leader knows more than the peers that only store a replica of the job's log. A
 replica therefore answers for a running job only if the question allows that with "replica": true.
 
-The most frequent question is "poll", a long poll for new output. It comes from a follower, which is
+The most frequent question is "poll", a long poll for new output. It comes from an `OutputStream`,
 the part of a peer that streams a job's output to a command.
 """
 
@@ -305,7 +305,7 @@ class JobAnswers:
 
     async def _poll(self, run: JobRun | None, source: KnownJob, params: QueryParams) -> Reply:
         """Return the new output and progress of a job that this peer leads or that has ended."""
-        # Followers ask many times a second, so the cost must not grow with the number of stages.
+        # Clients poll many times a second, so the cost must not grow with the number of stages.
         describe = (
             run.describe
             if run is not None and run is source
@@ -316,7 +316,7 @@ class JobAnswers:
         answer, body = await source.output.poll(params)
         answer.history = params.get("history", history)
         # "history" remains in the parameters if `_verify_shown_output` could not finish its check
-        # yet. The follower must then poll again, so this answer is not the last.
+        # yet. The client must then poll again, so this answer is not the last.
         answer.final &= "history" not in params
         if source.output.held_from is not None and run is not None:
             answer.held = why_held(run, self.jobs.names)
@@ -404,16 +404,16 @@ def _with_outcome(answer: Poll, output: JobOutput) -> Poll:
 
 
 async def _verify_shown_output(output: JobOutput, history: str, params: QueryParams) -> QueryParams:
-    """Check that a follower has so far shown the same output as this peer has stored.
+    """Check that a client has so far shown the same output as this peer has stored.
 
-    Return the parameters with which to serve the follower's poll.
+    Return the parameters with which to serve the client's poll.
 
     After a network split, a job can have several branches (separate histories) with different
     output. `history` names the branch that this peer has. If the poll names another branch, the
     hashes in the parameter "shown" are compared with this peer's output.
 
     - If the branch or the output matches, the parameters are returned without "history".
-    - The follower may have shown more output than this peer has so far. The returned parameters
+    - The client may have shown more output than this peer has so far. The returned parameters
       then keep "history" and request no output. The check is then repeated at the next poll.
     - If the output differs, or this peer lacks a part of it, ControlError is raised.
     """

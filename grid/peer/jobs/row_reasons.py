@@ -1,7 +1,7 @@
-"""Adds to the rows of a list of jobs why each job waits, and its place in the queue.
+"""Fills in why each job waits, and its place in the queue, when this peer lists its jobs.
 
-These are short forms of what `grid explain` says. No dormant job is woken for them, and other
-machines are asked only about tasks that their leader can't run itself.
+The reasons are short forms of what `grid explain` says. Listing must be cheap, so it opens no
+closed Raft group, and asks other machines only about tasks that the leader can't run itself.
 """
 
 from __future__ import annotations

@@ -408,7 +408,7 @@ def _wheels(submission: dict[str, Any]) -> list[Path]:
     paths = sorted(map(Path, submission.get("wheels") or ()), key=lambda path: path.name)
     if len(paths) > WHEELS_MAX:
         raise bad_request(
-            f"{len(paths)} wheels would travel with the job: at most {WHEELS_MAX} can"
+            f"{len(paths)} wheels would be uploaded with the job, but the limit is {WHEELS_MAX}"
         )
     for path in paths:
         if not WHEEL_NAME.fullmatch(path.name):

@@ -1,7 +1,7 @@
 """Looks after ended jobs across the grid, for as long as they are kept.
 
-An ended job has no leader. Each machine that keeps some of it, a *holder*, therefore answers for
-its own part, and acts on what the other machines say at that moment.
+An ended job has no leader. Each machine that keeps some of it, a *holder*, is therefore responsible
+for its own part, and acts on what the other machines say at that moment.
 
 - `holdings.py` finds out which machines have which part of a job, and `reach.py` tells
   `grid show`.

@@ -1,4 +1,4 @@
-"""Makes a machine a holder of an ended job, at the request of another holder.
+"""Stores a copy of an ended job here, at the request of a holder (a machine that has one).
 
 The new holder archives the job as a replica would, so restarts, retention and `grid forget` treat
 all holders alike. It takes the outcome only from a peer that proves to have been a replica or a

@@ -61,7 +61,7 @@ class Census:
 
 @dataclass
 class Holdings:
-    """Takes a census of the parts of ended jobs."""
+    """Asks the other machines which parts of ended jobs they have. The result is a `Census`."""
 
     jobs: JobRegistry
     profile: Profile

@@ -1,11 +1,13 @@
 """Keeps two copies of each part of an ended job, and hands the last ones over before leaving.
 
-Each holder looks after the parts that it has itself, so no leader or shared record is needed. It
-takes a census when a job has ended, when a machine that it counts on is lost, and now and then in
-any case. If a part has too few copies, `CopyPlan` chooses the machines for further ones. It ranks
-them alike on every holder, so two holders that repair the same part choose the same machine.
+A job's parts are its outcome and the blobs of its output files (see `holdings.py`). Each machine
+that has some, a *holder*, repairs those itself, so no leader or shared record is needed. It counts
+the copies when a job has ended, when a machine that it counts on is lost, and now and then in any
+case. If a part has too few copies, `CopyPlan` chooses the machines for further ones. It ranks them
+alike on every holder, so two holders that repair the same part choose the same machine.
 
-- A part should have two copies, of which one is on a machine that is not borrowed.
+- A part should have two copies, of which one is on a machine that is not borrowed (joined with
+  `--until`).
 - New copies go only to machines that may run the job. Borrowed machines come last, and before them
   the job's submitter, which is often a laptop.
 - Surplus copies stay, for example when a lost machine returns. They go with the job.

@@ -18,7 +18,8 @@ set of signed statements that admit, extend and revoke members, and every peer h
 - `directory.py` remembers the machines' names, even while they are offline. `names.py` looks them
   up for messages to the user.
 - `profile.py` describes this peer to other peers.
-- `inventory.py` finds out what each machine offers and who holds it, with the help of `polling.py`.
+- `inventory.py` finds out each machine's resources and the jobs that use them, with the help of
+  `polling.py`.
 - `releases.py` finds the peers that need a newer release.
 - `presence.py` reports to the user when machines and jobs come and go.
 """

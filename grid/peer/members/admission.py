@@ -1,9 +1,9 @@
 """Makes, lists and withdraws invites, and admits the machines that present them.
 
 An *invite* is a secret that a user copies to a new machine. No peer stores it. The inviter instead
-signs a *grant*, which holds the invite's public key and its terms: the role, the number of uses and
-the expiry time. The grant is saved on the inviter's disk and published in the DHT, so that any
-member that is allowed to invite can admit the invite's holder.
+signs the invite's public key and its terms: the role, the number of uses and
+the expiry time. This signed record (a `Grant`) is saved on the inviter's disk and published in the
+DHT, so that any member that is allowed to invite can admit the invite's holder.
 
 Admitting a machine means signing a certificate for it and recording that in the roster, the grid's
 shared list of membership statements. The roster thus shows how often each invite was used. An
@@ -142,7 +142,7 @@ class Admission:
                 lifetime_s,
                 random.SystemRandom(),
             )
-            # The grants of recently expired, used or withdrawn invites are kept, so that a machine
+            # The terms of recently expired, used or withdrawn invites are kept, so that a machine
             # that presents such an invite gets a precise error.
             closed = [each for each in self._grants if each not in still_open]
             self._grants = [*closed[-INVITES_MAX:], *still_open, grant]
@@ -153,7 +153,7 @@ class Admission:
         return invite.encode()
 
     async def republish(self) -> None:
-        """Publish the grants of the open invites again after the peer has restarted."""
+        """Publish the terms of the open invites again after the peer has restarted."""
         for grant in self._open():
             await self._publish(grant)
 
@@ -172,11 +172,11 @@ class Admission:
         return [grant for grant in self._grants if self.is_open(grant)]
 
     def uses(self, grant: Grant) -> list[Admitted]:
-        """Return the admissions of the machines that have joined with this grant's invite."""
+        """Return the admissions of the machines that have joined with this invite."""
         return self.sync.roster.uses(grant.key, grant.terms)
 
     def is_open(self, grant: Grant) -> bool:
-        """Return whether a machine could still join with this grant's invite."""
+        """Return whether a machine could still join with this invite."""
         return (
             grant.expires_s > self.sync.wall_s()
             and not self.sync.roster.withdrawals(grant.key, grant.chain[-1].key)
@@ -198,7 +198,7 @@ class Admission:
         ]
 
     async def find(self, prefix: str, key: bytes, terms: bytes) -> Grant:
-        """Return the grant of the invite that the user wants to withdraw. Raises ControlError.
+        """Return the terms of the invite that the user wants to withdraw. Raises ControlError.
 
         `prefix` is the start of the invite's id. `key` is the invite's public key, and `terms` is
         the hash of its terms. Both are empty unless the user has given the invite's whole text.
@@ -275,7 +275,7 @@ class Admission:
             ) from None
 
     async def _look_up(self, invite: bytes, terms: bytes) -> Grant | None:
-        """Search the DHT for an invite's grant, within the rate limit. Return it, or None."""
+        """Search the DHT for an invite's terms, within the rate limit. Return them, or None."""
         wait_s = self._lookup_limiter.wait_s(None, trio.current_time())
         self._lookup_limiter.take(None, trio.current_time())
         self._lookups += 1
@@ -288,7 +288,7 @@ class Admission:
         return None
 
     def _admit(self, grant: Grant, claim: Claim) -> Chain:
-        """Check the grant, and record the admission.
+        """Check the invite's terms, and record the admission.
 
         This method must not await, because two concurrent admissions could then both take the
         invite's last use.

@@ -1,4 +1,4 @@
-"""Tells other machines what this one offers and who holds it, and finds out the same about them.
+"""Tells other machines this one's occupancy (its resources and their users), and asks for theirs.
 
 `grid status`, `grid explain` and `grid.slots()` use the answers. A job's leader can't learn them
 from requests for tasks, because a busy machine sends none until it is that job's turn.

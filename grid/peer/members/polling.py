@@ -1,7 +1,7 @@
 """Asks many machines one question, and remembers the answers, for callers that can't wait long.
 
 A question runs in the background, so a slow answer is not lost when its caller stops waiting. All
-callers share it, and their patience is counted from its start. Nobody waits for a machine that
+callers share it, and their timeouts are counted from its start. Nobody waits for a machine that
 failed to answer the last time. A dead machine therefore delays at most the callers of one moment,
 however many calls follow.
 """

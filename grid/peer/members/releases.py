@@ -9,7 +9,7 @@
 - A connection to a machine with another protocol version fails, and the failure includes that
   version's number.
 
-One old release needs special treatment. The early 0.1.0 (named by its commit) uses protocol 1, so
+One old release needs special treatment. The early 0.1.0 uses protocol 1, so
 we can't connect to it, but it still exchanges DHT messages with us. Its rows of `grid status` have
 eight fields, and it shows a machine as "silent" if the machine's row has any other number of
 fields. This peer therefore answers that release with a row of eight fields. The row's state field
@@ -73,7 +73,7 @@ def read_any_info(info: bytes, peer: bytes = b"") -> Machine:
             info, tuple[str, bytes, Count, Count, tuple[bytes, ...], str, str, str]
         )
         name, owner, _, _, _, version, _, user = fields
-        # A newer peer may wrongly believe that our machine still runs 19180a6. It then sends the
+        # A newer peer may wrongly believe that our machine is the early 0.1.0. It then sends the
         # old format too. Such a sender is not itself old, so its row must not be marked as
         # incompatible.
         if version != release.UNNUMBERED:

@@ -13,7 +13,7 @@ jobs. These things differ:
   `format1_restart.py`.
 - Format 1 stores the trusted machines in the settings file. See `format1_trust.py`.
 
-The next release, 871222d, had no migration and treated the jobs of format 1 as damaged. When a peer
+The next release, 0.1.0, had no migration and treated the jobs of format 1 as damaged. When a peer
 of that release first started, it marked each such job as failed. When the peer started again, it
 moved the job to the folder `aside/`. That release also deleted the file `log` from those jobs'
 journals. This step therefore identifies every file's format by its content, also looks in `aside/`,

@@ -2,10 +2,10 @@
 
 Such a machine would otherwise look just like a healthy grid of one. The DHT keeps trying the known
 addresses, but a datagram that is lost gives no reason. A TCP connection does, so this module
-*knocks* at those addresses: it connects, runs the handshake and hangs up.
+probes those addresses with `Mesh.knock`, which connects, runs the handshake and hangs up.
 
-Knocking is also how a revoked machine learns of its fate. The DHT ignores such a machine, but a
-peer that refuses its connection sends it the signed revocation.
+Such a probe is also how a revoked machine learns that it was revoked. The DHT ignores such a
+machine, but a peer that refuses its connection sends it the signed revocation.
 """
 
 from __future__ import annotations
@@ -52,10 +52,10 @@ class Disconnection:
 
     def __post_init__(self) -> None:
         self._errors: dict[Address, str] = {}
-        """The error at each address of the last round of knocks, if all of them failed."""
+        """The error at each address of the last round of probes, if all of them failed."""
 
     def declare(self, wiring: Wiring) -> None:
-        """Knock in the background."""
+        """Probe the known addresses in the background."""
         wiring.task(self.run)
 
     def why(self) -> str:
@@ -94,7 +94,7 @@ class Disconnection:
         return f"UDP works with {names}, but no TCP connection gets through so far"
 
     async def knock(self) -> None:
-        """Knock at some of the known addresses, unless this peer has found a member."""
+        """Probe some of the known addresses, unless this peer has found a member."""
         if self.node.contacts() or self.mesh.connected():
             self._errors = {}
             return
@@ -110,7 +110,7 @@ class Disconnection:
         self._errors = errors if len(errors) == len(chosen) else {}
 
     async def run(self) -> None:
-        """Knock now and then while this peer is alone, until cancelled."""
+        """Probe periodically while this peer is alone, until cancelled."""
         while True:
             await trio.sleep(KNOCK_EVERY_S)
             await self.knock()

@@ -245,7 +245,8 @@ class Access:
     def _left_out(self, spec: JobSpec) -> list[Reason]:
         """Return the lines of `grid explain` about machines that lack a feature the job needs.
 
-        The machines below the floor lack one for every job, so they are named among the updates.
+        The machines below the minimum version lack one for every job, so they are reported
+        separately.
         """
         lacking: dict[tuple[str, ...], list[PeerId]] = {}
         for peer in (self.jobs.me, *sorted(self.mesh.connected())):

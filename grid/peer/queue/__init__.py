@@ -1,7 +1,8 @@
 """The admission queue, which decides when and where a job starts.
 
 A workflow tool or a shell loop submits hundreds of jobs. A job that has started holds processes,
-and an open replica has files and heartbeats, so most of them must wait as mere records.
+and an open replica has files and heartbeats, so most of them must wait *dormant*, with their Raft
+groups closed.
 
 Each waiting job is *queued on* one peer: its leader, or its last leader while it is dormant, or
 else the connected member with the lowest id. That peer asks machines to reserve the job's

@@ -1,7 +1,12 @@
-"""The rules by which the replicas of waiting jobs close and open (see `grid.replication.dormant`).
+"""Closes the Raft groups of waiting jobs, and opens them again when they are needed.
 
-Whether a dormant group needs repair follows from a comparison of its members with the peers that
-are here now. No event marks a group, so none can be missed.
+An open replica costs file descriptors and heartbeats, and thousands of jobs may be queued. Most of
+them are therefore *dormant*: their replicas exist only on disk (see `grid.replication.dormant`).
+`JobQueue` calls this module to wake a job for one of two reasons:
+
+- The job is near the front of the queue (`keep_awake`).
+- It needs a leader briefly, for example to replace a lost replica (`check`). The need for a repair
+  is found by comparing the group's members with the connected peers, so no event can be missed.
 
 A job with `--strict` stays awake, because its group must shrink while a member is leaving.
 """
@@ -89,7 +94,7 @@ class Dormancy:
             self.hosted.nursery.start_soon(self.hosted.replicas.wake, held.job)
 
     def keep_awake(self, held: HostedJob) -> None:
-        """Wake a job at the front of the queue. It may stay there for days, so it is no check."""
+        """Wake a job at the front of the queue. It may stay there for days, so it isn't counted."""
         self._checks.pop(held.job, None)
         self.wake(held)
 

@@ -1,7 +1,8 @@
-"""This peer's admission queue, for scripts and commands alike.
+"""This peer's admission queue, in which scripts and batch jobs wait for resources.
 
 The queue stores nothing: its order follows from the jobs' specs, so a job keeps its place when its
-leader changes. Whenever an offer or a job changes, a *round* compares what is with what should be:
+leader changes. Whenever a job or a machine's offer (its free resources) changes, a scheduling
+*round* runs:
 
 1. It finds out for which waiting jobs this peer is responsible, and which machines fit them.
 2. It starts the jobs whose reservations were granted, and requests the next ones.

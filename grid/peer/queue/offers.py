@@ -1,7 +1,8 @@
 """Asks the connected machines for reservations, and keeps their latest offers.
 
-Machines are asked only while jobs are queued on this peer. One with a release before 0.12.0 takes
-no reservations, so its offer is made up from the occupancy that it gives for `grid status`.
+An `Offer` lists a machine's free resources and the reservations that it has granted. Machines are
+asked only while jobs are queued on this peer. One with a release before 0.12.0 takes no
+reservations, so its offer is derived from the occupancy that it gives for `grid status`.
 """
 
 from __future__ import annotations

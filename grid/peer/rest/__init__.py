@@ -2,8 +2,8 @@
 
 A machine *rests* for a reason: it is paused, outside its hours, in use, on battery, or about to
 leave. It then runs no tasks and counts as having no slots (see `Slots.rest`). It stays a member,
-and keeps its replicas and files. A *desk* is a machine that joined with `--when-idle` or `--hours`,
-and a *borrowed* machine is one that joined with `--until`.
+and keeps its replicas and files. A *workstation* is a machine that joined with `--when-idle` or
+`--hours`, and a *borrowed* machine is one that joined with `--until`.
 
 - `controller.py` connects the other files to the peer. Start here.
 - `reasons.py` decides whether this machine rests, and stores its pause.

@@ -1,8 +1,9 @@
-"""Puts this machine's rest into effect, and answers `grid pause` and `grid resume`.
+"""Stops and resumes this machine's work, and handles `grid pause` and `grid resume`.
 
-`RestController.apply` is the only place where a rest takes effect. It is called after each command
-and each message, and every `CHECK_S` while anything depends on the time, or any machine rests. A
-grid in which no machine ever rests polls nothing.
+A machine *rests*, which means that it runs no tasks, while it is paused, outside its hours, in use,
+on battery or about to leave. Only `RestController.apply` puts that into effect. It is called after
+each command and each message, and every `CHECK_S` while anything depends on the time, or any
+machine rests. A grid in which no machine ever rests polls nothing.
 """
 
 from __future__ import annotations

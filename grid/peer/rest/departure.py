@@ -1,4 +1,4 @@
-"""Drains a borrowed machine, and makes it leave the grid before it is taken away.
+"""Drains a borrowed machine (one that joined with `--until`), and makes it leave in time.
 
 The departure has two steps. With `--until 17:00`:
 

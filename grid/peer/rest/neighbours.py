@@ -1,8 +1,8 @@
-"""Tells the connected peers whether this machine rests, and keeps track of which of them rest.
+"""Tells the connected peers whether this machine rests (runs no tasks), and tracks which do.
 
-A peer's hello says whether it is a desk or borrowed, which does not change while it runs. The
-message `Resting` follows each change of its state. A peer of an earlier release sends neither, and
-counts as a machine that always works.
+A peer's hello says whether it is a workstation or borrowed (joined with `--until`), which does not
+change while it runs. The message `Resting` follows each change of its state. A peer of an earlier
+release sends neither, and counts as a machine that always works.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ class Neighbours:
     def reluctance(self, peer: PeerId, spec: JobSpec) -> int:
         """Return a number that is lower for a machine that is better suited to run a job's script.
 
-        It is 0 for a machine that has no objection. A desk has none to the scripts of its own
-        owner, even while it rests, and no machine has any to a script that it has submitted.
+        It is 0 for a machine that has no objection. A workstation has none to the scripts of its
+        own owner, even while it rests, and no machine has any to a script that it has submitted.
         """
         state = self.states.get(peer, WORKING)
         if peer == self.mesh.id:

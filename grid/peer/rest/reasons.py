@@ -1,4 +1,4 @@
-"""Decides whether this machine rests, and why.
+"""Decides whether this machine rests (runs no tasks for now), and why.
 
 - All times are Unix times, so a pause also passes while the machine is suspended or off.
 - A pause is stored in the peer's home, and survives a restart.
@@ -82,7 +82,7 @@ class Reasons:
         except OSError as error:
             raise ControlError(
                 "home-unusable",
-                f"that holds only until the peer restarts, because {self._path} can't be written: "
+                f"the change lasts only until the peer restarts, because {self._path} can't be written: "
                 f"{error.strerror}",
                 "free some space on that disk, and type the command again",
             ) from None

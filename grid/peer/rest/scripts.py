@@ -1,14 +1,15 @@
 """Hands a job's script to a machine that is better suited to run it than this one.
 
-Raft elects a job's leader without regard to desks (see `grid.peer.takeover.replicated_run`). A
-reluctant leader therefore passes the job on. It tries right after its election, before the script
-starts, and again for as long as it rests. A desk that is working keeps a script that it has begun,
-because each change of leader restarts the script.
+Raft elects a job's leader without regard to workstations (see `grid.peer.takeover.replicated_run`).
+A leader that should not run scripts, such as a workstation or a paused machine, therefore passes
+the job on. It tries right after its election, before the script starts, and again for as long as it
+rests. A workstation that is working keeps a script that it has begun, because each change of leader
+restarts the script.
 
 - The leader resigns only in favour of a voter that has shown that it can start the job. Without
   such a voter it keeps the job, so the job is never left without a leader.
-- The successor must be strictly less reluctant (`Neighbours.reluctance`), so no two machines pass a
-  job back and forth.
+- The successor must have a strictly lower penalty (`Neighbours.reluctance`), so no two machines
+  pass a job back and forth.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Prepares a job that is submitted with `--reuse`, and answers other machines that do so.
 
 The submitting peer asks the earlier job's replicas for what they have kept (`archive/keeping.py`).
-It compares the two jobs, and writes the findings into a *book* (`grid.ipc.reuse.book`). The book is
-one of the new job's files, so any of the new job's leaders can read it.
+It compares the two jobs, and writes which results can be reused into a file, the *book*
+(`grid.ipc.reuse.book`). The book is one of the new job's files, so any of the new job's leaders can
+read it.
 """
 
 from __future__ import annotations

@@ -3,9 +3,10 @@
 The new job is a copy of the old job's spec with `--reuse`. It has the files that were sent with the
 old job, so it needs none on this machine. `requests.py` decides which results are kept.
 
-A job in place has no copies of its files. Their times show which have changed since the job ended.
-The commands that name such a file run again. Any command might have read a file that none names, so
-the user must then vouch for the finished ones.
+A job with `--in-place` has no copies of its files. Their times show which have changed since the
+job ended. The commands that name such a file run again. Any command might have read a file that
+none names, so the user must then confirm with `--keep-finished` that the finished commands are
+still valid.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ class Retries:
         """Return the unsigned spec of a retry, and its blobs. Raises ControlError."""
         old = await self.reuse.find(JobId(bytes.fromhex(submission["retry"])), pins)
         if old.spec.sealed_env and not submission["env"]:
-            text = f"job {short_id(old.job)} had variables, whose values are not kept"
+            text = f"job {short_id(old.job)} had --env variables, whose values are not kept"
             raise ControlError("not-reusable", text, "add each as --env NAME=VALUE")
         paths = await self._fetch(old, pins)
         spec = replace(

@@ -5,8 +5,9 @@ It therefore survives the loss of machines while it waits. Its spec lists the ea
 are called its *dependencies*. Unless it works in place, the list includes the dependencies of those
 jobs too.
 
-An output file is a range of a blob, and so is an input file. The job inherits the dependencies'
-files by getting a longer list of inputs, and no file is copied for that.
+The spec's type for a dependency is `Step`. An output file is a range of a blob, and so is an input
+file. The job inherits the dependencies' files by getting a longer list of inputs, and no file is
+copied for that.
 
 - `waiting.py` holds the job on its leader until its dependencies have ended. Read it first.
 - `inheritance.py` merges the dependencies' files with the files that were sent with the job.

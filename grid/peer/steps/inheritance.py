@@ -136,7 +136,7 @@ class Inheritance:
     def compare(self, dependency: Step, files: Sequence[File]) -> list[str]:
         """Return those `files` of another run of `dependency` that the job lacks.
 
-        The ones that it gets from the user's folder are noted as leftovers.
+        The ones that it gets from the user's folder are noted as probably stale.
         """
         folder, lacked = _joined(self._spec.cwd, dependency.folder), []
         for file in files:
@@ -185,8 +185,8 @@ class Inheritance:
     def _find_stale_outputs(self) -> None:
         """Note the sent files that look like output of an earlier run of the dependencies.
 
-        A dependency can't remove a file that it was not sent, although `rm -rf parts` would at
-        home.
+        A dependency can't remove a file that it was not sent, although `rm -rf parts` would
+        locally.
         """
         kinds = {_kind(path) for path in self._writers}
         for path in self._files:

@@ -3,8 +3,8 @@
 - The job fails as soon as a dependency that must succeed has failed or was cancelled, or if a
   dependency has been removed. It never fails because a machine can't be reached. It then waits, and
   says for what.
-- A lone failure may still be withdrawn (see `grid.replication.minority`). It counts only against a
-  job that lacks its majority too, so that the job's own failure is withdrawn with it.
+- A minority failure may still be withdrawn (see `grid.replication.minority`). It counts only
+  against a job that lacks its majority too, so that the job's own failure is withdrawn with it.
 - Every machine keeps the dependencies of an unfinished job from expiring (see
   `JobRegistry.awaited`).
 - The result of the wait is noted in the job's log, and the inherited blobs get copies like the
@@ -71,7 +71,9 @@ class DependencyFailed(PeerError):
 
 def _fail_if_removed(dependency: Step, error: Exception) -> None:
     if isinstance(error, ControlError) and error.code == REMOVED:
-        raise DependencyFailed(f"{dependency.label} has been removed: submit both again") from None
+        raise DependencyFailed(
+            f"{dependency.label} has been removed: submit it and this job again"
+        ) from None
 
 
 class _Start(NamedTuple):
@@ -199,7 +201,7 @@ class _Wait:
                     return found
             except (ControlError, codec.CodecError) as error:
                 _fail_if_removed(dependency, error)
-                run.held_up = f"nothing can be learned about {dependency.label}: {error}"
+                run.held_up = f"can't get the state of {dependency.label}: {error}"
             await trio.sleep(AGAIN_S)
 
     async def _final_outcome(self, dependency: Step) -> tuple[Description, Outcome] | None:
@@ -281,7 +283,7 @@ class _Wait:
         return warnings
 
     async def _listed_files(self, job: str) -> list[File]:
-        """Return the files of a job that is no dependency, or [] if they can't be listed soon."""
+        """Return the files of a job that is not a dependency, or [] if they can't be listed soon."""
         with trio.move_on_after(limits.CONTROL_TIMEOUT_S), suppress(ControlError, codec.CodecError):
             _, data = await self._queries.ask(JobId(bytes.fromhex(job)), "outcome", {})
             return await self._files_of(codec.decode(data, Outcome))

@@ -6,7 +6,8 @@ that this release makes, and any replica may become the leader. The script there
 only after these steps:
 
 1. The job's files are copied to the replicas that stay.
-2. The floor is added to the job's needs, so that no older machine gets a replica or a task.
+2. The minimum version is added to the job's needs, so that no older machine gets a replica or a
+   task.
 3. `grid.replication.repair` removes the older replicas, and then writes the need to the log.
 
 This happens only once the job's packages are installed here. A leader that can't run the job thus

@@ -5,7 +5,7 @@ therefore be used only if the task's files are sure to be still in the folder:
 
 - A Python script runs again from its first line, and may begin by clearing its output folder. It
   never gets recorded results. All machines stop, the record is dropped, and all tasks run again.
-- The script of a job of commands touches no file, so finished commands stay finished, and running
+- The script of a batch job touches no file, so finished commands stay finished, and running
   ones go on. The exception is a folder in which another branch of the job has worked since. That
   branch may have begun a command again that is finished in this one. Each run therefore writes a
   random name both to the folder and to its log, and the record is dropped if the two differ.
@@ -42,7 +42,9 @@ QUIET_S: Final = 5.0
 """A leader's lease counts as abandoned if its time has not changed for this long. Some file
 systems keep times in steps of two seconds.
 """
-OTHER_LEADER: Final = "the job waits while a machine that can't be reached leads it in its folder"
+OTHER_LEADER: Final = (
+    "the job waits, because an unreachable machine is still running it in its folder"
+)
 ENDED_ELSEWHERE: Final = (
     "the job's marker is gone, so the job has probably ended on the machines that can't be "
     "reached. Its outcome is shown when they are back"

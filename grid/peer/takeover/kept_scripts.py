@@ -1,13 +1,16 @@
-"""Keeps a queued script that has made no call running while its job has no run on this peer.
+"""Keeps a script's process running through a Raft election, if it has submitted no tasks.
 
-The problem. A replay saves nothing of such a script, which may have trained a model for hours. Its
-run ends whenever the job has an election, although nothing is wrong with its own machine.
+A new leader normally restarts the script, and replays its tasks' results from the log. A script
+without tasks, such as one that has trained a model for hours, would lose all its work that way,
+although nothing is wrong with its machine.
 
-The approach. The process and its reservation stay. Another peer that wins the election finds the
-reservation, and moves the job back (see `grid.peer.queue`). The next run here adopts the process.
+When this peer loses the leadership, it therefore keeps the process and its reservation in the
+queue. If another peer wins the election, that peer finds the reservation and moves the job back
+(see `grid.peer.queue`). The next run here (a `ReplicatedRun`, one for each term) adopts the
+process.
 
-The invariant. A process is adopted only if the new run's log shows no later start of the script,
-and has all of its output but the part that is still in memory. Otherwise the script starts again.
+A process is adopted only if the new run's log shows no later start of the script, and has all of
+its output but the part that is still in memory. Otherwise the script starts again.
 """
 
 from __future__ import annotations

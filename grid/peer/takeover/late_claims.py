@@ -1,10 +1,12 @@
 """Makes a new leader wait for slow machines that may still be running the job's long tasks.
 
-A replay starts the tasks that nobody has claimed within a fraction of a second. That suits short
-tasks. For a long one, a second run costs far more than a few seconds of waiting.
+The log doesn't say where a task runs. After an election, each machine therefore *claims* its
+running tasks in its heartbeats, and the leader restarts those that nobody has claimed within a
+fraction of a second. For a long task, that second run costs far more than a few seconds of waiting.
 
-The log doesn't say where a task runs. The leader therefore waits until all long tasks are claimed,
-or until each machine has spoken. One that has neither tasks nor free slots stays silent.
+The leader therefore waits until all long tasks are claimed, or until it has heard from every
+machine. The wait has a time limit, because a machine with neither tasks nor free slots sends
+nothing.
 """
 
 from __future__ import annotations

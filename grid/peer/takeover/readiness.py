@@ -17,7 +17,7 @@ waiting job from installing packages nonstop. Its limit lets the job continue so
 is fixed.
 
 A workflow tool or a loop submits hundreds of jobs that need the same things, and a trial costs as
-much as such a job. One successful trial therefore vouches for all jobs like it for `TRIAL_VALID_S`.
+much as such a job. One successful trial therefore counts for all jobs like it for `TRIAL_VALID_S`.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class _StartAttempts:
 def trial_key(spec: JobSpec) -> Hashable:
     """Return a value that is equal for jobs whose trials test the same things."""
     software = spec.python, spec.lock, spec.wheels, spec.needs, spec.platforms
-    # The `argv` of a job of commands lists their programs.
+    # The `argv` of a batch job lists their programs.
     own = spec.argv if kind_of(spec) is JobKind.COMMANDS else (spec.code, spec.inputs)
     sandbox = spec.options.network, spec.options.tags, spec.in_place
     return spec.submitter, software, own, sandbox

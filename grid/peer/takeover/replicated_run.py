@@ -384,7 +384,7 @@ class ReplicatedRun(JobRun):
 
     @property
     def _can_move(self) -> bool:
-        """False in a throwaway grid, whose peers share one disk and whose user is waiting."""
+        """False in a local grid, whose peers share one disk and whose user is waiting."""
         return not self._services.is_throwaway
 
     def disk_failed(self, error: OSError) -> None:
@@ -453,7 +453,7 @@ class ReplicatedRun(JobRun):
     # ---- failing without the majority ----
 
     async def _weigh_failure(self, recorder: EventRecorder) -> Branch | None:
-        """Return the branch if the failure is a lone one, and None if it counts everywhere.
+        """Return the branch if the job has failed in a minority partition, and otherwise None.
 
         If the failure may stem from a time without the majority, but machines have come back, the
         script starts again and this call is cancelled. See `grid.replication.minority`.

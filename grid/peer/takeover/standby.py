@@ -67,4 +67,6 @@ def _warning_if_all_borrowed(candidates: Candidates, replica: Replica) -> str:
     hellos = [candidates.mesh.hello(peer) for peer in replica.voters if peer != candidates.jobs.me]
     if any(hello and tenure(hello.info) != Tenure.BORROWED for hello in hellos):
         return ""
-    return "leave this machine on: the other machines with a copy are borrowed, and will leave"
+    return (
+        "leave this machine on: the other machines with a copy joined with --until, and will leave"
+    )

@@ -77,7 +77,7 @@ class LedgerExchange:
         self._books = Books(self.home, membership.grid, blank)
 
     def declare(self, wiring: Wiring) -> None:
-        """Keep the accounts, exchange them with other peers, and handle `grid usage`."""
+        """Keep the ledgers, exchange them with other peers, and handle `grid usage`."""
         wiring.request(messages.UsageWanted, lambda peer, message: self._answer(message.since_s))
         wiring.request(messages.KeepUsage, self._keep)
         wiring.methods(self.usage)

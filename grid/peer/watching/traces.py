@@ -1,15 +1,15 @@
 """Collects jobs' traces from the machines that record them, and keeps them on the jobs' replicas.
 
-Each machine records its own *lane* of a trace (see `grid.protocol.reports.trace`). Lanes are only
-ever pulled, with one request that says which versions the asker already has:
+Each machine records its own part of a trace, a *lane* (see `grid.protocol.reports.trace`). Lanes
+are only ever pulled, with one request that says which versions the asker already has:
 
 - A job's leader pulls from the machines that run its tasks.
 - The other replicas pull from the leader, so that the leader's own lane survives its death.
-- A command's peer pulls from the leader too. It asks the leader to pull first, for a fresh picture.
+- A command's peer pulls from the leader too. It asks the leader to pull first, to get current data.
 - If the leader doesn't answer, or its release has no traces, the asker pulls from the job's other
   machines itself.
 
-Nothing waits for any of this, and a pull that fails is simply made good by the next. Only machines
+Nothing waits for any of this, and a pull that fails is covered by the next. Only machines
 that are connected already are asked. Pulls become rarer as a job gets older or its trace larger.
 After the job's end, each replica pulls a last time and stores the trace beside the job's results.
 """

@@ -221,7 +221,7 @@ class Borrower:
         use: Callable[[Path, str], object],
         members: list[PeerId],
     ) -> _Search:
-        """Look for each package on the shelf and then on `members`, and `use` what is found."""
+        """Look for each package in the cache and then on `members`, and `use` what is found."""
         tags = tuple(target.tags)
         search = _Search({each.key: each for each in packages}, tags, ranks_of(tags), use)
         for wanted in packages:

@@ -1,9 +1,9 @@
 """Remembers which blobs in this peer's store are wheels.
 
-A lock names a wheel by its SHA-256 hash, but the store names a blob by its BLAKE3 hash. The shelf
-maps one to the other, so that later jobs and other members reuse a wheel. It pins nothing: if the
-store evicts a wheel, that wheel is simply fetched again. The list survives a restart, and a damaged
-list counts as empty.
+A lock names a wheel by its SHA-256 hash, but the store names a blob by its BLAKE3 hash. The wheel
+cache maps one to the other, so that later jobs and other members reuse a wheel. It pins nothing: if
+the store evicts a wheel, that wheel is simply fetched again. The list survives a restart, and a
+damaged list counts as empty.
 """
 
 from __future__ import annotations

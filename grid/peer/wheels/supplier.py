@@ -1,7 +1,7 @@
 """Answers other members' requests for wheels.
 
 A request names a job, some of its packages, and the kinds of wheels that the asking machine can
-load. Wheels that are already on the shelf are offered at once. Others are downloaded in the
+load. Wheels that are already in the cache are offered at once. Others are downloaded in the
 background, and the asking machine repeats its request until each package has an answer.
 
 A download uses this machine's index and credentials on behalf of others, so it is restricted:
@@ -75,7 +75,7 @@ class _Order:
 
 
 class Supplier:
-    """Owns this peer's shelf and its downloads from the index."""
+    """Owns this peer's wheel cache and its downloads from the index."""
 
     def __init__(self, services: Services, jobs: JobRegistry, access: Access) -> None:
         self._services = services
@@ -175,7 +175,7 @@ class Supplier:
         return await trio.to_thread.run_sync(_packages_in, sql_parser.LOCK + text)
 
     async def _fill(self, key: tuple[Wanted, int], python: str, ranks: Ranks) -> None:
-        """Put a fitting wheel on the shelf, or record why that has failed."""
+        """Put a fitting wheel in the cache, or record why that has failed."""
         wanted, order = key[0], self._orders[key]
         turn = self._turns.setdefault(wanted.name, trio.Lock())
         try:

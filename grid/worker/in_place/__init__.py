@@ -8,10 +8,10 @@ ask it to stop, and nobody can tell whether it has.
 
 The approach. The folder itself is the one thing that all those machines can reach, so they agree
 through it. The submitter's peer creates a *marker* in it, which is a subfolder named after the job.
-Before a machine starts any of the job's processes, it puts a *lease* into the marker, which is an
-empty file. It renews the lease every second, and removes it when its processes are dead. A lease
-is a lease: a machine that has not renewed it for `ticket.LEASE_S` kills its processes. The leader
-can *revoke* a lease by putting a second file beside it, after which no renewal succeeds.
+Before a machine starts any of the job's processes, it puts a *folder lease* into the marker, which
+is an empty file. It renews the lease every second, and removes it when its processes are dead. A
+machine that has not renewed it for `ticket.LEASE_S` kills its processes. The leader can *revoke* a
+lease by putting a second file beside it, after which no renewal succeeds.
 
 The invariant. A machine runs the job's processes only while its lease exists and has not expired.
 The leader starts the script, or repeats a lost task, only when each other lease belongs to a

@@ -1,5 +1,8 @@
 """Finds the folder of a job with `--in-place` on this machine, and works on the job's marker in it.
 
+The *marker* is a subfolder that holds one lease file for each machine that works on the job (see
+`grid.worker.in_place`).
+
 A folder is the submitter's only if it has both the marker and the submitter's inode number. A
 folder that merely has the same path lacks the marker. A copy may have the marker, as when a program
 synchronizes two folders, but it has another inode number. NFS shows the same number everywhere.

@@ -1,4 +1,9 @@
-"""Holds the lease by which this machine may run the processes of a job with `--in-place`."""
+"""Holds the lease under which this machine may run the processes of a job with `--in-place`.
+
+The lease is an empty file in the shared folder, which this machine touches every second. If that
+fails or the leader revokes the lease, the processes are killed, so that another machine can repeat
+their tasks safely. `grid.worker.in_place` describes the protocol.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +79,7 @@ class Ticket:
     async def _renew(self) -> str:
         """Renew the lease once. Return why that has failed, or ""."""
         try:
-            # The new lease comes first, so that a roll call always finds one of the two.
+            # The new lease comes first, so that the leader always finds one of the two.
             if (name := self._next_name) != self.name:
                 await self.marker.write(name)
             is_valid = await self.marker.renew(self.name)
