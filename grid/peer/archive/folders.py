@@ -124,7 +124,7 @@ def read_end(folder: str, me: PeerId) -> tuple[Outcome, Description]:
 
 
 def decode_end(data: bytes) -> Announcement:
-    """Return the announcement in the file `END`, which may be a minority failure. Raises CodecError."""
+    """Return the announcement in `END`, which may be a minority failure. Raises CodecError."""
     end = decode(data)
     if not isinstance(end, Announcement):
         raise codec.CodecError(f"the end of a job is a {type(end).__name__}")

@@ -647,7 +647,7 @@ class HostedJobs:
             self._replacing.discard(job)
 
     async def _withdraw_failure(self, job: JobId, entry: Entry) -> bool:
-        """Delete a minority failure, or return False if the announced branch's leader doesn't answer.
+        """Delete a minority failure, or return False if the announced leader doesn't answer.
 
         This peer can then become a replica again. The leader repeats its announcement, so nothing
         is lost if the failure has to stay for now.

@@ -82,7 +82,7 @@ class Reasons:
         except OSError as error:
             raise ControlError(
                 "home-unusable",
-                f"the change lasts only until the peer restarts, because {self._path} can't be written: "
+                f"a restart of the peer will undo this, because {self._path} can't be written: "
                 f"{error.strerror}",
                 "free some space on that disk, and type the command again",
             ) from None

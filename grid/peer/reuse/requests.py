@@ -232,7 +232,7 @@ class ReuseRequests:
             in_manifests = partial(differences.in_manifests, with_times=bool(new.after))
             edits, adds = await compare(in_manifests, old.inputs, new.inputs)
             differs, has_more = differs or edits, has_more or adds
-        # Any file that is sent may take the place of one that a dependency has written, even a module.
+        # Any uploaded file may replace one that a dependency has written, even a module.
         if new.after and (has_more or differs):
             return replace(known, changed=known.changed or book.FILES)
         inputs = ""

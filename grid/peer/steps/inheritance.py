@@ -69,7 +69,7 @@ class Ended(NamedTuple):
 
 
 class Inheritance:
-    """The files of a job with dependencies. Call `add` for each dependency in order, and then `manifest`."""
+    """The files of a job with dependencies. Call `add` for each in order, and then `manifest`."""
 
     def __init__(self, spec: JobSpec, tarball: Path, manifest: Path | None) -> None:
         """`tarball` and `manifest` hold the job's own code and its own list of inputs."""

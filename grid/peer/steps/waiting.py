@@ -153,7 +153,7 @@ class _Wait:
         return _Start(time.time(), inherited)
 
     async def _watch_for_removals(self) -> None:
-        """Raise DependencyFailed once a dependency has been removed, even if its outcome is already known."""
+        """Raise DependencyFailed once a dependency is removed, even if its outcome is known."""
         run, archive = self._run, self._holdings.jobs.archived
         while True:
             await next_tick(AGAIN_S)
@@ -178,7 +178,7 @@ class _Wait:
     # ---- the dependencies' outcomes ----
 
     async def _outcomes(self) -> list[_EndedDependency]:
-        """Wait until all dependencies have ended, and return them in order. Raises DependencyFailed."""
+        """Return the dependencies in order, once all have ended. Raises DependencyFailed."""
         run, found = self._run, dict[Step, tuple[Description, Outcome]]()
         held = self._holdings.jobs.hosted[run.job]
         held.waits_for = list(reversed(run.spec.after))
@@ -205,7 +205,7 @@ class _Wait:
             await trio.sleep(AGAIN_S)
 
     async def _final_outcome(self, dependency: Step) -> tuple[Description, Outcome] | None:
-        """Return a dependency's outcome if the job can go on from it. Raises as `_outcome` expects."""
+        """Return a dependency's outcome if the job can use it. Raises as `_outcome` expects."""
         run, job = self._run, JobId(dependency.job)
         is_over = (await self._queries.show(job)).state in FINAL
         run.held_up = ""
@@ -223,8 +223,8 @@ class _Wait:
         elif is_final:
             return shown, outcome
         run.held_up = (
-            f"{dependency.label} has failed without most of its machines, and may still be running on "
-            "those: switch them on"
+            f"{dependency.label} has failed without most of its machines, and may still be "
+            "running on those: switch them on"
         )
         return None
 
@@ -254,7 +254,7 @@ class _Wait:
     async def _partial_rerun_warnings(
         self, dependencies: Sequence[_EndedDependency], merged: Inheritance
     ) -> list[str]:
-        """Return a warning for each dependency that has only some items of an earlier job of its name.
+        """Warn of each dependency that has only some items of an earlier job of its name.
 
         On a cluster, users repeat the failed items of an array as a new job, and the files of both
         lie in one folder. Here the job would get only those of the second. `merged` also learns
@@ -276,14 +276,15 @@ class _Wait:
             lacked = merged.compare(dependency, await self._listed_files(row.id))
             if lacked and row.total > total:
                 warnings.append(
-                    f"{dependency.label} has run {total:,} of the {row.total:,} items of an earlier job "
-                    f"of that name, so this job lacks {first_few(lacked, SHOWN_MAX)}. To get those "
-                    f"too, write: --dependency afterany:{row.id[:8]},afterok:{shown.id[:8]}"
+                    f"{dependency.label} has run {total:,} of the {row.total:,} items of an "
+                    f"earlier job of that name, so this job lacks {first_few(lacked, SHOWN_MAX)}. "
+                    "To get those too, write: "
+                    f"--dependency afterany:{row.id[:8]},afterok:{shown.id[:8]}"
                 )
         return warnings
 
     async def _listed_files(self, job: str) -> list[File]:
-        """Return the files of a job that is not a dependency, or [] if they can't be listed soon."""
+        """Return the files of any ended job, or [] if they can't be listed soon."""
         with trio.move_on_after(limits.CONTROL_TIMEOUT_S), suppress(ControlError, codec.CodecError):
             _, data = await self._queries.ask(JobId(bytes.fromhex(job)), "outcome", {})
             return await self._files_of(codec.decode(data, Outcome))

@@ -134,7 +134,7 @@ class ReplicatedRun(JobRun):
     search: Search | None = None
     """The search for a successor while the job waits, and None otherwise."""
     held_up = ""
-    """The reason why the job's dependencies, their files or its folder are out of reach, if they are."""
+    """The reason why the job's dependencies, their files or its folder are unreachable, or ""."""
     _own_readiness: Prepared | None = None
     """This machine's readiness while the job waits, or None if its policy refuses the job."""
     _was_running = False
