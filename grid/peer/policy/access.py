@@ -132,7 +132,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Dismissed: Who.WORKER,
     messages.Endorse: Who.WORKER,
     messages.Prepare: Who.WORKER,
-    # The keepers of ended jobs send these. The handlers check the signatures that matter.
+    # The holders of ended jobs send these. The handlers check the signatures that matter.
     messages.Adopt: Who.WORKER,
     messages.PartsWanted: Who.MEMBER,
     messages.NoticesWanted: Who.MEMBER,
@@ -245,7 +245,8 @@ class Access:
     def _left_out(self, spec: JobSpec) -> list[Reason]:
         """Return the lines of `grid explain` about machines that lack a feature the job needs.
 
-        The machines below the floor lack one for every job, so they are named among the updates.
+        The machines below the minimum version lack one for every job, so they are reported
+        separately.
         """
         lacking: dict[tuple[str, ...], list[PeerId]] = {}
         for peer in (self.jobs.me, *sorted(self.mesh.connected())):

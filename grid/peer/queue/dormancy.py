@@ -1,7 +1,12 @@
-"""The rules by which the replicas of waiting jobs close and open (see `grid.replication.dormant`).
+"""Closes the Raft groups of waiting jobs, and opens them again when they are needed.
 
-Whether a dormant group needs repair follows from a comparison of its members with the peers that
-are here now. No event marks a group, so none can be missed.
+An open replica costs file descriptors and heartbeats, and thousands of jobs may be queued. Most of
+them are therefore *dormant*: their replicas exist only on disk (see `grid.replication.dormant`).
+`JobQueue` calls this module to wake a job for one of two reasons:
+
+- The job is near the front of the queue (`keep_awake`).
+- It needs a leader briefly, for example to replace a lost replica (`check`). The need for a repair
+  is found by comparing the group's members with the connected peers, so no event can be missed.
 
 A job with `--strict` stays awake, because its group must shrink while a member is leaving.
 """
@@ -73,9 +78,9 @@ class Dormancy:
     def has_news_of_dependencies(self, held: HostedJob) -> bool:
         """Return True if a job that `held` still waits for has ended, or any was removed."""
         jobs = self.hosted.jobs
-        if any(jobs.archived.was_removed(JobId(step.job)) for step in held.spec.after):
+        if any(jobs.archived.was_removed(JobId(dependency.job)) for dependency in held.spec.after):
             return True
-        for job in (JobId(step.job) for step in held.waits_for):
+        for job in (JobId(dependency.job) for dependency in held.waits_for):
             is_seen = job in jobs.hosted or recently_live(jobs.board.get(job))
             is_due = held.dormant and trio.current_time() > held.life.since_s + UNSEEN_S
             if jobs.has_ended(job) or (is_due and not is_seen):
@@ -89,7 +94,7 @@ class Dormancy:
             self.hosted.nursery.start_soon(self.hosted.replicas.wake, held.job)
 
     def keep_awake(self, held: HostedJob) -> None:
-        """Wake a job at the front of the queue. It may stay there for days, so it is no check."""
+        """Wake a job at the front of the queue. It may stay there for days, so it isn't counted."""
         self._checks.pop(held.job, None)
         self.wake(held)
 

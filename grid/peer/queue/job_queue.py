@@ -1,7 +1,8 @@
-"""This peer's admission queue, for scripts and commands alike.
+"""This peer's admission queue, in which scripts and batch jobs wait for resources.
 
 The queue stores nothing: its order follows from the jobs' specs, so a job keeps its place when its
-leader changes. Whenever an offer or a job changes, a *round* compares what is with what should be:
+leader changes. Whenever a job or a machine's offer (its free resources) changes, a scheduling
+*round* runs:
 
 1. It finds out for which waiting jobs this peer is responsible, and which machines fit them.
 2. It starts the jobs whose reservations were granted, and requests the next ones.
@@ -68,7 +69,7 @@ class JobQueue:
     """The waiting jobs for which this peer is responsible."""
 
     def __init__(self, placer: Placer, dormancy: Dormancy) -> None:
-        self.starts = Starts(placer, dormancy, self.poke)
+        self.starts = Starts(placer, dormancy, self.request_round)
         self._placer, self._offers, self._dormancy = placer, placer.offers, dormancy
         self._jobs, self._replicas = dormancy.hosted.jobs, dormancy.hosted.replicas
         self._entries: dict[JobId, Entry] = {}
@@ -85,7 +86,7 @@ class JobQueue:
         """Make rounds in the background."""
         wiring.task(self._run)
 
-    def poke(self) -> None:
+    def request_round(self) -> None:
         """Have a round made soon."""
         self._changed.set()
 
@@ -99,7 +100,7 @@ class JobQueue:
         notes = run.replica.job_state.notes
         if self.must_queue(run):
             waiter = self.starts.waiters[run.job] = Waiter(run, trio.Event())
-            self.poke()
+            self.request_round()
             try:
                 await waiter.admitted.wait()
             finally:

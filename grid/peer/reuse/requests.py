@@ -1,8 +1,9 @@
 """Prepares a job that is submitted with `--reuse`, and answers other machines that do so.
 
 The submitting peer asks the earlier job's replicas for what they have kept (`archive/keeping.py`).
-It compares the two jobs, and writes the findings into a *book* (`grid.ipc.reuse.book`). The book is
-one of the new job's files, so any of the new job's leaders can read it.
+It compares the two jobs, and writes which results can be reused into a file, the *book*
+(`grid.ipc.reuse.book`). The book is one of the new job's files, so any of the new job's leaders can
+read it.
 """
 
 from __future__ import annotations
@@ -152,7 +153,7 @@ class ReuseRequests:
     async def with_results(self, found: Kept, pins: str) -> Kept:
         """Go back to the job that `found` has reused, if it has ended before its first result.
 
-        That happens after a second typo, or if a step has failed.
+        That happens after a second typo, or if a dependency has failed.
         """
         for _ in range(STEPS_BACK_MAX):
             reused = found.earlier.reused or found.spec.reuses
@@ -231,7 +232,7 @@ class ReuseRequests:
             in_manifests = partial(differences.in_manifests, with_times=bool(new.after))
             edits, adds = await compare(in_manifests, old.inputs, new.inputs)
             differs, has_more = differs or edits, has_more or adds
-        # Any file that is sent may take the place of one that a step has written, even a module.
+        # Any uploaded file may replace one that a dependency has written, even a module.
         if new.after and (has_more or differs):
             return replace(known, changed=known.changed or book.FILES)
         inputs = ""

@@ -1,5 +1,8 @@
 """Finds the folder of a job with `--in-place` on this machine, and works on the job's marker in it.
 
+The *marker* is a subfolder that holds one lease file for each machine that works on the job (see
+`grid.worker.in_place`).
+
 A folder is the submitter's only if it has both the marker and the submitter's inode number. A
 folder that merely has the same path lacks the marker. A copy may have the marker, as when a program
 synchronizes two folders, but it has another inode number. NFS shows the same number everywhere.
@@ -42,15 +45,27 @@ THREADS_MAX: Final = 8
 FOLDERS_MAX: Final = 256
 """The number of folders for which those threads are counted."""
 TICKET: Final = re.compile(r"(leader|helper)\.([0-9a-f]{40})\.[0-9a-f]+")
-"""Matches a ticket's name, which has the machine's role, its id and a random number."""
+"""Matches a lease's name, which has the machine's role, its id and a random number."""
 REVOKED: Final = ".revoked"
-"""The suffix of the file that revokes the ticket of the same name."""
+"""The suffix of the file that revokes the lease of the same name."""
 LAST_RUN: Final = "last-run"
 """The file that identifies the latest run of the job that has worked in the folder."""
 REMOVED: Final = "was removed before the job had ended: leave such folders alone, and submit again"
 """The end of the message about a missing marker."""
 SILENT: Final = "has not answered for"
-"""The words by which a leader knows another machine's message about a silent file server."""
+"""A part of each message about a file server that doesn't answer."""
+
+
+# Release 0.11.0 sends nothing but the text of these two failures (in `Prepared.reason`), and
+# recognizes ours by their text too. `REMOVED` and `SILENT` must therefore keep their wording.
+def reports_removal(reason: str) -> bool:
+    """Return True if a machine's reason for not starting a job is that the marker is gone."""
+    return reason.endswith(REMOVED)
+
+
+def reports_timeout(reason: str) -> bool:
+    """Return True if a machine's reason for not starting a job is an unresponsive file server."""
+    return SILENT in reason
 
 
 class FolderError(WorkerStartError):
@@ -62,7 +77,7 @@ class Interruption(FolderError):
 
 
 class Holder(NamedTuple):
-    """A ticket in the marker."""
+    """A lease in the marker."""
 
     name: str
     peer: PeerId
@@ -94,7 +109,7 @@ class Marker:
         await self._in_folder(create)
 
     async def remove(self) -> None:
-        """Remove the marker if this machine can, which ends all tickets. This raises nothing."""
+        """Remove the marker if this machine can, which ends all leases. This raises nothing."""
 
         def remove(folder: int) -> None:
             # Other machines may be removing the same files.
@@ -105,7 +120,7 @@ class Marker:
             await self._in_folder(remove)
 
     async def holders(self) -> list[Holder]:
-        """Return all tickets."""
+        """Return all leases."""
         names = set(await self._in_marker(os.listdir))
         return [
             Holder(name, peer_from_hex(m[2]), m[1] == "leader", name + REVOKED in names)
@@ -127,24 +142,24 @@ class Marker:
 
         return await self._in_marker(read)
 
-    async def renew(self, ticket: str) -> bool:
-        """Touch a ticket. Return False if it has been revoked or removed."""
+    async def renew(self, lease: str) -> bool:
+        """Touch a lease. Return False if it has been revoked or removed."""
 
         def renew(marker: int) -> bool:
             names = os.listdir(marker)
-            if ticket not in names or ticket + REVOKED in names:
+            if lease not in names or lease + REVOKED in names:
                 return False
-            os.utime(ticket, dir_fd=marker, follow_symlinks=False)
+            os.utime(lease, dir_fd=marker, follow_symlinks=False)
             return True
 
         return await self._in_marker(renew)
 
-    async def discard(self, ticket: str) -> None:
-        """Remove a ticket whose machine runs none of the job's processes any more."""
+    async def discard(self, lease: str) -> None:
+        """Remove a lease whose machine runs none of the job's processes any more."""
 
         def discard(marker: int) -> None:
-            _unlink(marker, ticket)
-            _unlink(marker, ticket + REVOKED)
+            _unlink(marker, lease)
+            _unlink(marker, lease + REVOKED)
 
         await self._in_marker(discard)
 

@@ -1,8 +1,9 @@
-"""Puts this machine's rest into effect, and answers `grid pause` and `grid resume`.
+"""Stops and resumes this machine's work, and handles `grid pause` and `grid resume`.
 
-`Manners.apply` is the only place where a rest takes effect. It is called after each command and
-each message, and every `CHECK_S` while anything depends on the time, or any machine rests. A grid
-in which no machine ever rests polls nothing.
+A machine *rests*, which means that it runs no tasks, while it is paused, outside its hours, in use,
+on battery or about to leave. Only `RestController.apply` puts that into effect. It is called after
+each command and each message, and every `CHECK_S` while anything depends on the time, or any
+machine rests. A grid in which no machine ever rests polls nothing.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ ENDED_S: Final = 2.0
 """`grid pause` waits at most this long for the workers to exit, before it answers."""
 
 
-class Manners:
+class RestController:
     """The part of a peer that makes it rest, and that reacts when other machines rest."""
 
     def __init__(
