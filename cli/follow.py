@@ -1,7 +1,7 @@
 """Shows the output and progress of a job that was just submitted, until the job ends.
 
 `grid submit` and `grid sql` use this module. This machine's peer sends the job's events as a stream
-over a local socket. If the connection breaks, for example because the peer restarts, `Follower`
+over a local socket. If the connection breaks, for example because the peer restarts, `OutputStream`
 reconnects. It tells the peer the number of bytes of stdout and stderr that it has shown, so the
 output continues without gaps or repetitions.
 
@@ -50,14 +50,14 @@ class Detached(Exception):
     """The command stopped following the job, because of Ctrl-C or because stdout was closed."""
 
 
-class Follower:
+class OutputStream:
     """Shows one job until it ends. The attribute `client` is replaced after each reconnect."""
 
-    def __init__(self, home: Path, client: Client, *, throwaway: bool = False) -> None:
+    def __init__(self, home: Path, client: Client, *, is_local_grid: bool = False) -> None:
         self.staging: Staging | None = None
         """The folder into which the peer downloads finished files while the job runs."""
         self._home = home
-        self._throwaway = throwaway
+        self._is_local_grid = is_local_grid
         self.client = client
         self.job = ""
         self._shown = {"stdout": Transcript(1), "stderr": Transcript(2)}
@@ -124,7 +124,7 @@ class Follower:
 
     def _reconnect(self) -> Stream:
         self.client.close()
-        if self._throwaway or not self.job:
+        if self._is_local_grid or not self.job:
             raise ConnectionLost
         return reconnect(self.job, self._ask_again, self.staging)
 
@@ -144,7 +144,7 @@ class Follower:
         id_ = short(self.job)
         if not self.job:
             console.say("Interrupted before the job was accepted: nothing runs")
-        elif self._throwaway:
+        elif self._is_local_grid:
             console.say("The job is cancelled: its throwaway grid ends with this command")
         else:
             console.say(

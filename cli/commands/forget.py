@@ -50,8 +50,10 @@ def _report(result: Forgotten, label: str) -> None:
         console.say(f"{label} is removed from {series(names)}")
     elif not result.kept_on:
         console.say(f"{label} has already been removed")
-    for step in result.waiting:
-        console.warn(f"{clean(step.name)} ({short(step.id)}) needed job {job}, and now fails")
+    for dependent in result.waiting:
+        console.warn(
+            f"{clean(dependent.name)} ({short(dependent.id)}) needed job {job}, and now fails"
+        )
     for machine in result.kept_on:
         console.alert(f"{clean(machine.name)} still keeps job {job}: {clean(machine.reason)}")
     if result.kept_on:

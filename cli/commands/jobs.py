@@ -139,7 +139,7 @@ def _properties(job: Description) -> Lines:
         "took": time_taken(job),
         "error": job.error,
         "runs on": _machines(job),
-        "copies on": _keepers(job),
+        "copies on": _replica_names(job),
         "needs": ", ".join(job.needs),
         "priority": str(job.priority or ""),
         "gpus": f"{job.gpus:g} per task" if job.gpus else "",
@@ -178,7 +178,7 @@ def _machines(job: Description) -> str:
     return listed([name_in(job, job.leader) + role + epoch, *helpers], MACHINES_SHOWN_MAX)
 
 
-def _keepers(job: Description) -> str:
+def _replica_names(job: Description) -> str:
     """Name the machines that keep a job. If files are missing, also name those that may have."""
     if job.kept_on is UNSET:
         return ", ".join(name_in(job, peer) for peer in job.replicas)

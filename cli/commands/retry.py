@@ -22,7 +22,7 @@ from cli.options import ALL, LAST_JOBS, STATE, job_rows, listed_jobs
 from cli.parameters import Repeated, option
 from cli.selection import UNSUCCESSFUL, select
 from cli.submitting import folders, reruns
-from cli.submitting.steps import Wanted
+from cli.submitting.dependencies import Wanted
 from cli.submitting.submit_options import environment
 from grid.ipc.answers.following import Ending
 from grid.ipc.answers.jobs import Description, Retryable
@@ -55,26 +55,26 @@ def retry(
         if job not in pipeline.due:
             return 0
         pipeline.due.remove(job)
-        doomed = pipeline.repairs(job)
-        variables = {each.id: _check(home, client, each) for each in doomed}
+        to_retry = pipeline.repairs(job)
+        variables = {each.id: _check(home, client, each) for each in to_retry}
         needed = {name for names in variables.values() for name in names}
         if missing := sorted(needed - given.keys()):
             options = " ".join(f"--env {clean(name)}=VALUE" for name in missing)
             raise UsageError("the jobs had variables, whose values are not kept", f"add: {options}")
-        variables[doomed[0].id] += given.keys() - needed
-        if doomed[0].in_place and doomed[0].stages and not keep_finished:
+        variables[to_retry[0].id] += given.keys() - needed
+        if to_retry[0].in_place and to_retry[0].stages and not keep_finished:
             console.note(
                 "a file that you edited while the job was still running counts as unchanged: "
                 "if there is one, submit the job again"
             )
         status = 0
-        for old in doomed:
+        for old in to_retry:
             if selection.is_many:
                 console.say(f"{selection.label(old.id)}:", "bold")
             submission = {
                 "retry": old.id,
                 "env": {name: given[name] for name in variables[old.id]},
-                "after": plain(pipeline.steps_of(old)),
+                "after": plain(pipeline.dependencies_of(old)),
                 "kept": ["*"] if keep_finished else [],
             }
             new, submitted = _submit(home, client, old, submission)
@@ -104,29 +104,31 @@ def retry(
 class _Pipeline:
     """The selected jobs and their owners' later jobs.
 
-    Jobs of one name that repeat each other are *attempts* at the same step. The id of the first
-    attempt, their *origin*, stands for all of them.
+    Jobs of one name that repeat each other are *attempts* at the same dependency. The id of the
+    first attempt, their *origin*, stands for all of them.
     """
 
     def __init__(self, client: Client, jobs: list[str]) -> None:
         self._client = client
         self._show = functools.cache(lambda id_: client.ask(Description, "show", job=id_))
         self.due = set(jobs)
-        """The selected jobs whose turn is yet to come, unless they were repeated after a step."""
+        """The selected jobs whose turn is yet to come, unless they were repeated after a
+        dependency.
+        """
         self._newest: dict[str, Description] = {}
         """The newest attempt for each origin."""
         self._order: dict[str, int] = {}
-        """A number for each origin, which is greater than those of its steps."""
+        """A number for each origin, which is greater than those of its dependencies."""
         self._dependents: dict[str, set[str]] = defaultdict(set)
-        """For each origin, the origins of the jobs that have it as a step."""
+        """For each origin, the origins of the jobs that have it as a dependency."""
         owners, since_s = set(), float("inf")
         for job in jobs:
             with suppress(ControlError):
                 named = self._show(job)
                 owners.add(named.owner)
                 since_s = min(since_s, named.submitted_s)
-                # The job's own steps may have been retried before it was submitted.
-                for id_ in (job, *(step.id for step in named.after or ())):
+                # The job's own dependencies may have been retried before it was submitted.
+                for id_ in (job, *(dependency.id for dependency in named.after or ())):
                     with suppress(ControlError):
                         since_s = min(since_s, self._show(self._origin(id_)).submitted_s)
         for row in reversed(job_rows(listed_jobs(client))):
@@ -139,8 +141,8 @@ class _Pipeline:
         origin = self._origin(job)
         self._newest[origin] = shown = self._show(job)
         self._order.setdefault(origin, len(self._order))
-        for step in shown.after or ():
-            self._dependents[self._origin(step.id)].add(origin)
+        for dependency in shown.after or ():
+            self._dependents[self._origin(dependency.id)].add(origin)
 
     def _downstream(self, origin: str) -> set[str]:
         """Return this origin and those that depend on it, however indirectly."""
@@ -169,56 +171,65 @@ class _Pipeline:
             return self._show(job).state in UNSUCCESSFUL
         return False
 
-    def steps_of(self, job: Description) -> list[Step]:
-        """Return the steps for a new attempt at `job`."""
+    def dependencies_of(self, job: Description) -> list[Step]:
+        """Return the dependencies for a new attempt at `job`."""
         return [
             Step(bytes.fromhex(self._latest(each.id).id), each.name, each.must_succeed, each.folder)
             for each in job.after or ()
         ]
 
-    def _failed_step(self, job: Description, repaired: Container[str]) -> Description | None:
-        """Return a step that would keep `job` from starting, although `repaired` are retried."""
-        steps = (self._latest(each.id) for each in job.after or () if each.must_succeed)
-        return next((s for s in steps if s.state in UNSUCCESSFUL and s.id not in repaired), None)
+    def _failed_dependency(self, job: Description, repaired: Container[str]) -> Description | None:
+        """Return a dependency that would keep `job` from starting, although `repaired` are retried."""
+        dependencies = (self._latest(each.id) for each in job.after or () if each.must_succeed)
+        return next(
+            (s for s in dependencies if s.state in UNSUCCESSFUL and s.id not in repaired), None
+        )
 
     def _obstacle(self, job: Description, repaired: Container[str]) -> str:
         """Return why a later job can't follow the `repaired` ones, or ""."""
         if job.state == CANCELLED:
             return f"it was cancelled. To run it, type: grid retry {short(job.id)}"
         try:
-            self.steps_of(job)
+            self.dependencies_of(job)
         except ControlError as error:
             return error.message
-        step = self._failed_step(job, repaired)
-        return f"it needs {_label(step)} too. Type: grid retry {short(step.id)}" if step else ""
+        dependency = self._failed_dependency(job, repaired)
+        return (
+            f"it needs {_label(dependency)} too. Type: grid retry {short(dependency.id)}"
+            if dependency
+            else ""
+        )
 
     def repairs(self, named: str) -> list[Description]:
-        """Return the jobs to retry, each after its steps. Raises UsageError if there are none."""
+        """Return the jobs to retry, each after its dependencies. Raises UsageError if there are
+        none.
+        """
         root, found = self._latest(named), dict[str, Description]()
         if root.state in UNSUCCESSFUL:
-            if step := self._failed_step(root, ()):
-                text = f"{_label(root)} needs {_label(step)}, which has not succeeded"
-                raise UsageError(text, f"type: grid retry {short(step.id)}")
+            if dependency := self._failed_dependency(root, ()):
+                text = f"{_label(root)} needs {_label(dependency)}, which has not succeeded"
+                raise UsageError(text, f"type: grid retry {short(dependency.id)}")
             found[root.id] = root
         affected = self._downstream(self._origin(root.id))
         for origin in sorted(self._order.keys() & affected, key=self._order.__getitem__):
             job = self._newest[origin]
-            steps = [each for each in job.after or () if self._origin(each.id) in affected]
-            broken = [each for each in steps if self._has_failed(each.id)]
-            is_doomed = any(each.must_succeed for each in broken)
-            if broken and not is_doomed and job.id != root.id and job.id not in self.due:
+            dependencies = [each for each in job.after or () if self._origin(each.id) in affected]
+            broken = [each for each in dependencies if self._has_failed(each.id)]
+            needs_retry = any(each.must_succeed for each in broken)
+            if broken and not needs_retry and job.id != root.id and job.id not in self.due:
                 console.warn(
                     f"{_label(job)} has only the files of the unsuccessful "
                     f"{clean(broken[-1].name)}, and is not repeated: submit it again"
                 )
-            if not is_doomed:
+            if not needs_retry:
                 continue
             if obstacle := self._obstacle(job, found):
-                # The job gets another chance at its own turn, or at that of another of its steps.
+                # The job gets another chance at its own turn, or at that of another of its
+                # dependencies.
                 if self.due.isdisjoint([job.id, *(each.id for each in job.after or ())]):
                     console.warn(f"{_label(job)} is not repeated: {obstacle}")
             else:
-                # It may have yet to notice that its step has failed.
+                # It may have yet to notice that its dependency has failed.
                 job.state = self._client.ask(Ending, "wait", job=job.id).state
                 found[job.id] = job
         if not found:

@@ -219,9 +219,9 @@ def _run_on_grid(
     from cli.commands.results import report_end
     from cli.commands.submit import Job, pack_job, staging_folder
     from cli.download import Packs
-    from cli.follow import Detached, Follower
+    from cli.follow import Detached, OutputStream
 
-    follower = Follower(home.path, client)
+    output_stream = OutputStream(home.path, client)
     try:
         with staging_folder(home.staging) as staging:
             with contextlib.chdir(script.parent):
@@ -233,14 +233,16 @@ def _run_on_grid(
                 }
             submission["needs"].append(features.TABLES)
             console.busy("Handing the query to the grid")
-            outcome = follower.run(
+            outcome = output_stream.run(
                 client.stream("submit", submission=submission, detach=False), home.remember_job
             )
         status = status_of_outcome(outcome)
         if status == 0:
-            left = follower.client.ask(Result, "result", job=follower.job, stdout=False).files
+            left = output_stream.client.ask(
+                Result, "result", job=output_stream.job, stdout=False
+            ).files
             _deliver(
-                Packs(follower.client, follower.job).bodies(
+                Packs(output_stream.client, output_stream.job).bodies(
                     next(file for file in left if file.name == result)
                 ),
                 output,
@@ -248,11 +250,11 @@ def _run_on_grid(
         # If the status is `FAILED`, the script has already printed its own error, so only other
         # kinds of failure need a report.
         elif status != FAILED:
-            report_end(follower.client, follower.job, outcome)
+            report_end(output_stream.client, output_stream.job, outcome)
     except Detached:
         return DETACHED
     finally:
-        follower.client.close()
+        output_stream.client.close()
     return status
 
 

@@ -32,14 +32,14 @@ from cli.display.console import console, is_terminal
 from cli.display.progress import Transfer
 from cli.display.text import listed, short
 from cli.errors import DETACHED, GRID_FAILED, Exit, Failure, UsageError, status_of_outcome
-from cli.follow import Detached, Follower, OnAccepted
+from cli.follow import Detached, OnAccepted, OutputStream
 from cli.interrupts import termination_raises
 from cli.options import resolve_job
 from cli.parameters import options_of
 from cli.records import Submitted
-from cli.submitting import command_jobs, folders, reruns, steps
+from cli.submitting import command_jobs, dependencies, folders, reruns
 from cli.submitting import reuse as reusing
-from cli.submitting.command_jobs import CommandFollower
+from cli.submitting.command_jobs import BatchOutputStream
 from cli.submitting.notify import notifying
 from cli.submitting.submit_options import SubmitFlags, check_local
 from grid.ipc.answers.following import Accepted, Copying, Note, PackageIndex, Result
@@ -125,7 +125,7 @@ class Job:
     reuse: str | None = None
     kept: Sequence[str] = ()
     """The values of `--keep-results-of`."""
-    after: list[steps.Wanted] = field(default_factory=list)
+    after: list[dependencies.Wanted] = field(default_factory=list)
     """The jobs for which this one waits."""
     typed: Sequence[str] = ()
     """The words of the command line, after `grid`."""
@@ -173,11 +173,11 @@ def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> J
         option_names=list(options_of(submit)),
         reuse=flags.reuse,
         kept=flags.keep_results_of or (),
-        after=[*map(steps.Wanted, flags.after or ())],
+        after=[*map(dependencies.Wanted, flags.after or ())],
         typed=line,
     )
     if flags.dependency is not None:
-        job.after.extend(steps.parse(flags.dependency))
+        job.after.extend(dependencies.parse(flags.dependency))
     if flags.module:
         return _as_module(job, words[0], bool(flags.sources))
     if flags.as_is and words and not flags.sources:
@@ -245,7 +245,7 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
         else:
             with (
                 client,
-                notifying(notify, job.called, home.path, throwaway=False) as on_accepted,
+                notifying(notify, job.called, home.path, is_local_grid=False) as on_accepted,
                 staging_folder(home.staging) as staging,
             ):
                 return _run(job, home, client, staging, on_accepted)
@@ -260,7 +260,7 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
         grid.ready()
         with (
             Client.open(grid.home) as client,
-            notifying(notify, job.called, grid.home, throwaway=True) as on_accepted,
+            notifying(notify, job.called, grid.home, is_local_grid=True) as on_accepted,
         ):
             return _follow(job, grid.home, client, submission, on_accepted, home=None)
 
@@ -269,7 +269,7 @@ def _run(job: Job, home: Home, client: Client, staging: Path, on_accepted: OnAcc
     """Submit the job to this machine's peer. `on_accepted` gets its id before the user does."""
     earlier = job.reuse is not None and resolve_job(home, client, job.reuse, own=True)
     if job.after:
-        after = steps.resolve(home, client, job.after, job.in_place)
+        after = dependencies.resolve(home, client, job.after, job.in_place)
         job = replace(job, options=job.options | {"after": after})
     submission = pack_job(job, staging, client)
     if earlier:
@@ -407,7 +407,7 @@ def _follow(
     """
     from cli.staging import Staging
 
-    throwaway = home is None
+    is_local_grid = home is None
     chosen = job.output or submission["options"].get("output")
     output = Path(chosen) if chosen else None
 
@@ -417,7 +417,7 @@ def _follow(
             console.say_line(
                 [
                     (f"{job.called} {job.state} ({short(id_)}).", "green"),
-                    (f" {ON_CTRL_C[throwaway]}", "dim"),
+                    (f" {ON_CTRL_C[is_local_grid]}", "dim"),
                 ]
             )
         else:
@@ -427,37 +427,39 @@ def _follow(
             home.remember_job(id_)
             folders.remember(home, id_)
         if home is not None and not job.in_place:
-            follower.staging = Staging(id_, output or Path(os.curdir))
-            follower.staging.begin(follower.client)
+            output_stream.staging = Staging(id_, output or Path(os.curdir))
+            output_stream.staging.begin(output_stream.client)
 
-    follower = (
-        CommandFollower(path, client, job.command, throwaway=throwaway)
+    output_stream = (
+        BatchOutputStream(path, client, job.command, is_local_grid=is_local_grid)
         if job.command
-        else Follower(path, client, throwaway=throwaway)
+        else OutputStream(path, client, is_local_grid=is_local_grid)
     )
     try:
         stream = client.stream("submit", submission=submission, detach=False)
-        outcome = follower.run(stream, accepted)
+        outcome = output_stream.run(stream, accepted)
         status = status_of_outcome(outcome)
-        see_files(follower.client, follower.job)
-        report_end(follower.client, follower.job, outcome)
-        _download_files(follower, job, output, status)
+        see_files(output_stream.client, output_stream.job)
+        report_end(output_stream.client, output_stream.job, outcome)
+        _download_files(output_stream, job, output, status)
         if status and home is not None:
-            job.remember(home, follower.job)
-            reruns.offer(home, follower.client, follower.job)
+            job.remember(home, output_stream.job)
+            reruns.offer(home, output_stream.client, output_stream.job)
     except Detached:
         if home is not None:
-            job.remember(home, follower.job)
+            job.remember(home, output_stream.job)
         return DETACHED
     finally:
-        follower.client.close()
+        output_stream.client.close()
         # The job ends with a throwaway grid, so its download can't be continued.
-        if throwaway and follower.job:
-            Staging(follower.job, output or Path(os.curdir)).remove()
+        if is_local_grid and output_stream.job:
+            Staging(output_stream.job, output or Path(os.curdir)).remove()
     return status
 
 
-def _download_files(follower: Follower, job: Job, output: Path | None, status: int) -> None:
+def _download_files(
+    output_stream: OutputStream, job: Job, output: Path | None, status: int
+) -> None:
     """Download the job's files.
 
     If the job itself failed, a download error is only printed, so that the command still exits with
@@ -466,14 +468,16 @@ def _download_files(follower: Follower, job: Job, output: Path | None, status: i
     from cli.download import OUTPUT_PREFIX, fetch, fetch_in_place
 
     try:
-        files = follower.client.ask(Result, "result", job=follower.job, stdout=False).files
+        files = output_stream.client.ask(
+            Result, "result", job=output_stream.job, stdout=False
+        ).files
         # A program that is not sent counts as lying in the working folder.
         script = Path(job.command.program.file or "program") if job.command else job.script
         if output is None:
             arguments = job.command.mentioned if job.command else job.arguments
-            fetch_in_place(follower.client, follower.job, files, script, arguments)
+            fetch_in_place(output_stream.client, output_stream.job, files, script, arguments)
         else:
-            fetch(follower.client, follower.job, files, output, OUTPUT_PREFIX, script)
+            fetch(output_stream.client, output_stream.job, files, output, OUTPUT_PREFIX, script)
     except ControlError as error:
         if status == 0:
             raise

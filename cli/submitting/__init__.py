@@ -4,7 +4,8 @@
 - `command_jobs.py` handles programs and shell scripts, and `command_items.py` reads their items.
 - `slurm_scripts.py` recognises scripts for Slurm.
 - `reuse.py` checks `--reuse`, and `reruns.py` offers it after a job has failed.
-- `steps.py` finds the jobs of `--after`, and `folders.py` remembers where they were submitted.
+- `dependencies.py` finds the jobs of `--after`, and `folders.py` remembers where they were
+  submitted.
 - `in_place_hint.py` points to `--in-place` after a job has failed on a path.
 - `notify.py` hands the command of `--notify` to the peer.
 """

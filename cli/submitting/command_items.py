@@ -72,7 +72,7 @@ def read(option: str, text: str, flags: SubmitFlags) -> tuple[Source, Items]:
     try:
         return source, source.read()
     except PackError as error:
-        if flags.has_steps and source.file and not flags.dry_run:
+        if flags.has_dependencies and source.file and not flags.dry_run:
             return source, UNWRITTEN
         if isinstance(error.__cause__, OSError):
             raise UsageError(error.message) from None

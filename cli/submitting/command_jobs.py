@@ -18,7 +18,7 @@ from pathlib import Path
 
 from cli.display.console import console, is_terminal
 from cli.errors import UsageError
-from cli.follow import Follower
+from cli.follow import OutputStream
 from cli.submitting.submit_options import SubmitFlags
 from grid.ipc.answers.following import Printed
 from grid.ipc.control_client import Client
@@ -62,7 +62,7 @@ def command_of(
             "put the pattern in quotes, as in --each '*.txt'",
         )
     is_missing = first and _must_be_file(first) and not os.path.exists(first)
-    if is_missing and flags.has_steps and (sources or has_dashes):
+    if is_missing and flags.has_dependencies and (sources or has_dashes):
         program = programs.Program(words, is_unbuilt=True)
         return (
             command_items.with_items(program, flags, line, notes)
@@ -158,7 +158,7 @@ def is_given_input(notes: Notes) -> bool:
     return False
 
 
-class CommandFollower(Follower):
+class BatchOutputStream(OutputStream):
     """Shows a job of commands, without showing any of its output twice.
 
     A command's output becomes the job's when the command has ended. While it runs, the peer also
@@ -169,8 +169,10 @@ class CommandFollower(Follower):
     get exactly the job's output, so the copy then goes to stderr, as for any other task.
     """
 
-    def __init__(self, home: Path, client: Client, command: Command, *, throwaway: bool) -> None:
-        super().__init__(home, client, throwaway=throwaway)
+    def __init__(
+        self, home: Path, client: Client, command: Command, *, is_local_grid: bool
+    ) -> None:
+        super().__init__(home, client, is_local_grid=is_local_grid)
         self._is_live = command.items is None
         self._ahead = {"stdout": bytearray(), "stderr": bytearray()}
         """The bytes that were shown live, and have not yet arrived as the job's output."""

@@ -49,7 +49,7 @@ def check(command: str) -> None:
 
 @contextmanager
 def notifying(
-    command: str | None, name: str, home: Path, *, throwaway: bool
+    command: str | None, name: str, home: Path, *, is_local_grid: bool
 ) -> Iterator[OnAccepted]:
     """Yield a function that stores the command for the job whose id it is given.
 
@@ -77,7 +77,7 @@ def notifying(
         except OSError as error:
             console.warn(f"--notify won't run: {path}: {error.strerror}")
             return
-        stack.callback(_report, home, job, throwaway)
+        stack.callback(_report, home, job, is_local_grid)
         # On a network disk without locks, the command merely doesn't wait for the job's files.
         with suppress(OSError):
             fcntl.flock(stack.enter_context(path.open("r+")), fcntl.LOCK_EX)
@@ -95,22 +95,22 @@ def _tell_peer(home: Path, **params: str) -> None:
         client.call("notify", **params)
 
 
-def _report(home: Path, job: str, throwaway: bool) -> None:
+def _report(home: Path, job: str, is_local_grid: bool) -> None:
     """Wait for the command if its job has ended, and warn if the command has failed."""
     path = home / FOLDER / job
-    deadline = time.monotonic() + (math.inf if throwaway else RESULT_WAIT_S)
+    deadline = time.monotonic() + (math.inf if is_local_grid else RESULT_WAIT_S)
     with suppress(ControlError, KeyboardInterrupt), Client.open(home) as client:
-        if throwaway:
+        if is_local_grid:
             client.call("cancel", job=job)
         while (found := load(path)) and not found.failure and time.monotonic() < deadline:
             # This request also ends the loop if the peer dies.
             if (
                 client.ask(Ending, "wait", job=job, timeout_s=POLL_S).state not in FINAL
-                and not throwaway
+                and not is_local_grid
             ):
                 break
             console.busy("Running the command of --notify")
             time.sleep(POLL_S)
-    if (found := load(path)) and (found.failure or throwaway):
+    if (found := load(path)) and (found.failure or is_local_grid):
         what = found.failure or "did not finish, because the throwaway grid has ended"
         console.warn(f"the command of --notify {what}")

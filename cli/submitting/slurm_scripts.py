@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 
-from cli.submitting import steps
+from cli.submitting import dependencies
 from cli.submitting.command_jobs import CommandOrScript
 from cli.submitting.submit_options import SubmitFlags
 from grid.ipc import release
@@ -32,7 +32,7 @@ def adapt(
     flags: SubmitFlags,
     options: OptionValues,
     notes: Notes,
-    after: list[steps.Wanted],
+    after: list[dependencies.Wanted],
 ) -> CommandOrScript:
     """Make a script that was written for Slurm run as it would there. Return other jobs unchanged.
 
@@ -75,11 +75,11 @@ def adapt(
                 "to name the file of each run, write #SBATCH --output in the script"
             )
         if (dependency := lines.values.get("dependency")) and flags.dependency is None:
-            known, is_complete = ([], False) if flags.local else steps.of_script(dependency)
+            known, is_complete = ([], False) if flags.local else dependencies.of_script(dependency)
             after += known
             if not is_complete:
                 unknown = ":".join(
-                    each.job for each in steps.parse(dependency) if each not in known
+                    each.job for each in dependencies.parse(dependency) if each not in known
                 )
                 lines.ignored.append(
                     f"--dependency on {unknown}" if known else f"--dependency={dependency}"

@@ -183,7 +183,7 @@ class SubmitFlags(Flags, frozen=True):
         return {option: texts for option, texts in options.items() if texts}
 
     @property
-    def has_steps(self) -> bool:
+    def has_dependencies(self) -> bool:
         """True if the command line names jobs to wait for."""
         return bool(self.after or self.dependency)
 

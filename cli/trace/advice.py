@@ -354,7 +354,7 @@ def _install(job: _Job) -> _Charges:
 def _memory(job: _Job) -> Advice | None:
     """Name the largest growth of memory, or else a task that ran out of memory."""
     ended = {row.key: row for row in job.tasks if _OUT_OF_MEMORY.search(row.error)}
-    fate = "ran out of memory"
+    stop_reason = "ran out of memory"
     found = max(growths(job.trace, SHARE_MIN), key=lambda each: each.to_bytes, default=None)
     if found is not None:
         sizes = f"from {format_size(found.from_bytes)} to {format_size(found.to_bytes)}"
@@ -362,13 +362,13 @@ def _memory(job: _Job) -> Advice | None:
         if found.task is None:
             worker = f"a worker on {job.name(found.peer)}"
             return Advice("memory", f"{worker} {grew}, over calls of {found.function}", found.peer)
-        grew += f", and {fate}" if found.task in ended else ""
+        grew += f", and {stop_reason}" if found.task in ended else ""
         call = job.call(found.peer, found.task, found.function)
         return Advice("memory", f"one task {grew}: {call}", found.peer, found.task)
     for task, row in ended.items():
         peak = f", at {format_size(row.peak_bytes)}" if row.peak_bytes else ""
         call = job.call(row.peer, task, row.function)
-        return Advice("memory", f"a task {fate}{peak}: {call}", row.peer, task)
+        return Advice("memory", f"a task {stop_reason}{peak}: {call}", row.peer, task)
     return None
 
 

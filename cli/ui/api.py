@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 CODE_S: Final = 300.0
 """The lifetime of a link's code. It leaves time to forward a port."""
-TICKET_S: Final = 30.0
+DOWNLOAD_TOKEN_S: Final = 30.0
 """The lifetime of a download's URL, which the page opens at once."""
 INVITE_HOURS: Final = 24
 ANSWER_S: Final = 60.0
@@ -63,7 +63,7 @@ class Api:
         self._home = home
         self.codes: Passes[bool] = Passes(CODE_S, single_use=True)
         self._tokens: Passes[bool] = Passes()
-        self._tickets: Passes[tuple[str, File]] = Passes(TICKET_S, single_use=True)
+        self._download_tokens: Passes[tuple[str, File]] = Passes(DOWNLOAD_TOKEN_S, single_use=True)
         self._requests = trio.Semaphore(REQUESTS_MAX)
         self._grid = GridReader()
         self._reader = functools.lru_cache(JOBS_REMEMBERED_MAX)(JobReader)
@@ -76,9 +76,9 @@ class Api:
             Route("/api/jobs/{job}/output", functools.partial(self.read_job, JobReader.output)),
             Route("/api/jobs/{job}/files", functools.partial(self.read_job, JobReader.files)),
             Route("/api/jobs/{job}/file", self.file),
-            Route("/api/jobs/{job}/ticket", self.ticket, methods=["POST"]),
+            Route("/api/jobs/{job}/ticket", self.download_token, methods=["POST"]),
             Route("/api/jobs/{job}/cancel", self.cancel, methods=["POST"]),
-            Route(DOWNLOAD_PATH + "{ticket}", self.download),
+            Route(DOWNLOAD_PATH + "{token}", self.download),
             Route("/{name:path}", _page_file),
         ]
         self.app = Guard(Router(routes, redirect_slashes=False), self._tokens)
@@ -128,14 +128,14 @@ class Api:
             request, lambda client: _attachment(client, job, self._reader(job).file(client, name))
         )
 
-    async def ticket(self, request: Request) -> Response:
+    async def download_token(self, request: Request) -> Response:
         """Return a URL for one download. A browser that saves a URL to disk sends no token."""
         job, name = _job(request), _field(request, "name", str)
         file = await self._with_peer(request, lambda client: self._reader(job).file(client, name))
-        return json_response({"url": DOWNLOAD_PATH + self._tickets.issue((job, file))})
+        return json_response({"url": DOWNLOAD_PATH + self._download_tokens.issue((job, file))})
 
     async def download(self, request: Request) -> Response:
-        found = self._tickets.redeem(request.path_params["ticket"])
+        found = self._download_tokens.redeem(request.path_params["token"])
         if found is None:
             message = "this download link has expired or has been used"
             raise ControlError("unauthorized", message, "click the file on the job's page again")

@@ -69,10 +69,10 @@ class HashCache:
 
     def get(self, states: Sequence[FileState]) -> bytes | None:
         """Return the recorded hash of the files with these states, or None if there is none."""
-        for blob, seal in self._run(
+        for blob, checksum in self._run(
             "SELECT blob, seal FROM hashes WHERE files = ?", [_key(states)]
         ):
-            if isinstance(blob, bytes) and seal == _seal(states, blob):
+            if isinstance(blob, bytes) and checksum == _checksum(states, blob):
                 return blob
         return None
 
@@ -83,7 +83,7 @@ class HashCache:
         `time.time_ns()` that also precedes the reading.
         """
         if all(state.is_settled(began_ns) for state in states):
-            self._unsaved.append((_key(states), blob, _seal(states, blob)))
+            self._unsaved.append((_key(states), blob, _checksum(states, blob)))
         if len(self._unsaved) >= UNSAVED_MAX:
             self._save()
 
@@ -125,6 +125,6 @@ def _key(states: Sequence[FileState]) -> bytes:
     return struct.pack(">QQI", states[0].device, states[0].inode, len(states))
 
 
-def _seal(states: Sequence[FileState], blob: bytes) -> bytes:
+def _checksum(states: Sequence[FileState], blob: bytes) -> bytes:
     """Return a checksum that matches only if neither the files nor the record have changed."""
     return blake3(repr([*map(tuple, states)]).encode() + blob).digest(16)

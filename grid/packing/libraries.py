@@ -47,10 +47,10 @@ class _Needs(NamedTuple):
 
 
 class _Place(NamedTuple):
-    """A path in the loader's search. `travels` is True if it is valid on other machines too."""
+    """A path in the loader's search. `is_portable` is True if it is valid on other machines too."""
 
     path: str
-    travels: bool
+    is_portable: bool
 
 
 def _header(path: str | Path) -> bytes:
@@ -92,19 +92,19 @@ def _candidates(name: str, folders: Iterable[_Place], needer: Path, cwd: Path) -
     places = (
         [_place(name, needer, cwd)]
         if "/" in name
-        else [_Place(os.path.join(folder.path, name), folder.travels) for folder in folders]
+        else [_Place(os.path.join(folder.path, name), folder.is_portable) for folder in folders]
     )
     platform = executables.platform_of(_header(needer))
-    for path, travels in places:
+    for path, is_portable in places:
         header = _header(path)
         if header.startswith(executables.ELF) and executables.platform_of(header) == platform:
             # The tarball has no symbolic links, so ".." after one would lead elsewhere in it.
             plain = os.path.normpath(path)
             is_plain = os.path.exists(plain) and os.path.samefile(path, plain)
             yield (
-                _Place(plain, travels)
+                _Place(plain, is_portable)
                 if is_plain
-                else _Place(os.path.realpath(path), travels=False)
+                else _Place(os.path.realpath(path), is_portable=False)
             )
 
 
@@ -154,7 +154,7 @@ def _search(compiled: list[str], cwd: Path) -> tuple[list[str], dict[str, Path]]
     """
     variable = os.environ.get(loader.LIBRARY_PATH, "")
     from_variable = [
-        _Place(str(cwd / each), travels=False) for each in variable.split(":") if variable
+        _Place(str(cwd / each), is_portable=False) for each in variable.split(":") if variable
     ]
     found: list[str] = []
     stranded: dict[str, Path] = {}
@@ -175,7 +175,7 @@ def _search(compiled: list[str], cwd: Path) -> tuple[list[str], dict[str, Path]]
             # is valid on other machines too.
             used = places[0].path
             portable = [
-                path for path, travels in places if travels and os.path.samefile(path, used)
+                path for path, is_portable in places if is_portable and os.path.samefile(path, used)
             ]
             if not portable:
                 stranded.setdefault(used, needer)

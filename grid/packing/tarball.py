@@ -39,19 +39,19 @@ class FolderSnapshot:
         folders: Iterable[Path],
         files: Iterable[Path],
         empty: Iterable[Path],
-        has_steps: bool = False,
+        has_dependencies: bool = False,
     ) -> None:
         """Describe a tarball that contains `files`. All paths are absolute.
 
         The tarball's root lies above all the paths in `folders`. The first of those paths must be
         the working folder. The working folder and the folders in `empty` are created even if no
-        packed file lies in them. If the job `has_steps`, the root is that of the whole disk, since
-        the files that it will inherit may lie anywhere.
+        packed file lies in them. If the job `has_dependencies`, the root is that of the whole disk,
+        since the files that it will inherit may lie anywhere.
         """
         folders = [*folders]
         self.top = Path(os.path.commonpath(folders)).parent
         """The folder below which the job's own files lie."""
-        self.root = Path("/") if has_steps else self.top
+        self.root = Path("/") if has_dependencies else self.top
         self.files = {*files}
         self.substitutes: NamedFiles = {}
         """Maps names in the tarball to files that are packed under them, in place of any others."""

@@ -48,7 +48,7 @@ ENTRIES_MAX: Final = 100_000
 """The scan also stops when it has read this many unsent entries, which takes well under a second.
 Folders that are too large to list would otherwise cost time without bringing it nearer to its end.
 """
-LEFTOVER: Final = re.compile(r"grid-([0-9a-f]{8}(-\d+)?|versions|outside)|slurm-[\d_]+\.out")
+GRID_OUTPUT: Final = re.compile(r"grid-([0-9a-f]{8}(-\d+)?|versions|outside)|slurm-[\d_]+\.out")
 """Matches the names of the folders and logs that the grid itself leaves beside the user's files."""
 
 
@@ -225,7 +225,7 @@ class Scan:
     def _is_unsent(self, entry: os.DirEntry[str]) -> bool:
         if entry.path in self.sent or entry.path in self._folders:
             return False
-        if LEFTOVER.fullmatch(entry.name) or self._logs.fullmatch(entry.path):
+        if GRID_OUTPUT.fullmatch(entry.name) or self._logs.fullmatch(entry.path):
             return False
         # These checks raise OSError for a symbolic link that points to itself.
         with contextlib.suppress(OSError):

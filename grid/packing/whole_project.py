@@ -144,7 +144,7 @@ class _Project:
         if path in (self._root, self._start):
             return True
         name = path.name
-        if is_hidden(name, is_file) or name in CACHES or unsent.LEFTOVER.fullmatch(name):
+        if is_hidden(name, is_file) or name in CACHES or unsent.GRID_OUTPUT.fullmatch(name):
             return False
         return self._allows(path.parent) and (not path.is_symlink() or self._allows(path.resolve()))
 

@@ -17,7 +17,7 @@ from cli.commands.submit import Job
 from cli.commands.submit import detached as show_detached
 from cli.display.console import console
 from cli.errors import DETACHED, GRID_FAILED, Failure
-from cli.follow import Follower
+from cli.follow import OutputStream
 from grid.ipc.control_client import Client, ControlError
 from grid.protocol.transcript import digest
 
@@ -95,8 +95,8 @@ def test_stream_that_ends_without_a_job_is_an_error(job: Job, home: Any) -> None
         detached(job, home, iter([]))
 
 
-def follower(tmp_path: Path) -> Follower:
-    made = Follower(tmp_path, cast(Any, SimpleNamespace(close=lambda: None)))
+def output_stream(tmp_path: Path) -> OutputStream:
+    made = OutputStream(tmp_path, cast(Any, SimpleNamespace(close=lambda: None)))
     made.job = JOB
     return made
 
@@ -106,7 +106,7 @@ def test_peer_that_does_not_come_back_leaves_the_way_to_the_job(
 ) -> None:
     monkeypatch.setattr(follow, "RECONNECT_S", -1.0)
     with pytest.raises(Failure) as caught:
-        follower(tmp_path)._reconnect()
+        output_stream(tmp_path)._reconnect()
     assert caught.value.status == GRID_FAILED
     assert f"on another machine of the grid: grid logs -f {JOB[:8]}" in caught.value.hint
 
@@ -119,7 +119,7 @@ def test_peer_that_comes_back_is_asked_from_where_the_output_stopped(
         stream=lambda method, **params: asked.append(params), close=lambda: None
     )
     monkeypatch.setattr(Client, "open", lambda home: client)
-    made = follower(tmp_path)
+    made = output_stream(tmp_path)
     made._show("stdout", {"offset": 0}, b"five\n", lambda job: None)
     made._show("stderr", {"offset": 0}, b"seven!\n", lambda job: None)
     made._show(

@@ -50,7 +50,7 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
         lines += [[], *task_lines(rows, width)]
     steps = [
         [(f"  {what:<22}", "dim"), (command, "")]
-        for what, command in _steps(shown, runs[:1] + failed[:1])
+        for what, command in _next_commands(shown, runs[:1] + failed[:1])
     ]
     notified = Notified(found and found.state, found.failure if found else "")
     return [OfJob(job), answer, explained, findings, tasks, notified], [*lines, [], *steps]
@@ -104,7 +104,7 @@ def _warnings(found: NotableTasks, shown: Description) -> Iterator[Line]:
             yield [(f"{who} {what}", "yellow")]
 
 
-def _steps(shown: Description, rows: list[TaskRun]) -> Iterator[tuple[str, str]]:
+def _next_commands(shown: Description, rows: list[TaskRun]) -> Iterator[tuple[str, str]]:
     """Yield the commands that the user may want next, each after its purpose."""
     id_ = short(shown.id)
     # A stack has only frames of Python, which say nothing about a command.

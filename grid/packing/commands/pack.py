@@ -245,7 +245,7 @@ def _snapshot(
     found: imports.Imports,
     own: _OwnFiles,
     in_tarball: list[str],
-    has_steps: bool,
+    has_dependencies: bool,
 ) -> tarball.FolderSnapshot:
     """Return the tarball's contents, under a root that is above every file of any command."""
     empty = _folders(collector)
@@ -255,7 +255,7 @@ def _snapshot(
         [collector.cwd, *empty, *found.path, *map(Path, parents)],
         map(Path, in_tarball),
         empty,
-        has_steps,
+        has_dependencies,
     )
 
 

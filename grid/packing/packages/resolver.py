@@ -53,7 +53,7 @@ CACHE_FILES_MAX: Final = 500
 MESSAGE_CHARS_MAX: Final = 600
 SCRATCH_NAME: Final = "grid-job"
 PYPI_FILES: Final = "https://files.pythonhosted.org/"
-LEFTOVERS: Final = ("build", "*.egg-info", "*/*.egg-info")
+BUILD_ARTIFACTS: Final = ("build", "*.egg-info", "*/*.egg-info")
 """The folders that setuptools writes into a project when it builds it."""
 _LOCAL: Final = re.compile(r"file://([^\s\[#]+)")
 
@@ -131,7 +131,7 @@ class Resolver:
                 return pinned.read(path.read_text("utf-8"), self.cache)
         self.logins += settings.logins_in(request.files)
         local = [unquote(url) for text in request.requirements for url in _LOCAL.findall(text)]
-        with without_leftovers([*map(Path, local), *(file.parent for file in request.files)]):
+        with without_build_artifacts([*map(Path, local), *(file.parent for file in request.files)]):
             found = self._resolve_with_pips_indexes(request)
         _check_hashes(found, request.files)
         if path and all(map(self.is_default, found)):
@@ -362,11 +362,13 @@ def name_of(requirement: str) -> str:
 
 
 @contextlib.contextmanager
-def without_leftovers(folders: Sequence[Path]) -> Iterator[None]:
-    """Remove the `LEFTOVERS` that appear in these projects' folders while the block runs."""
+def without_build_artifacts(folders: Sequence[Path]) -> Iterator[None]:
+    """Remove the `BUILD_ARTIFACTS` that appear in these projects' folders while the block runs."""
 
     def present() -> set[Path]:
-        return {path for folder in folders for each in LEFTOVERS for path in folder.glob(each)}
+        return {
+            path for folder in folders for each in BUILD_ARTIFACTS for path in folder.glob(each)
+        }
 
     before = present()
     try:

@@ -19,7 +19,7 @@ from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from grid.ipc.errors import PackError
 from grid.packing.packages import settings
 from grid.packing.packages.pinned import Package, Packages
-from grid.packing.packages.resolver import Request, Resolver, name_of, without_leftovers
+from grid.packing.packages.resolver import Request, Resolver, name_of, without_build_artifacts
 from grid.packing.project import PYPROJECT, REQUIREMENTS, Project, read_toml
 
 PYTHON_MIN: Final = (3, 11)
@@ -67,7 +67,7 @@ def of_project(
         member = ["--package", main.name] if main.name else []
         export = partial(resolver.export, lock.parent, *member, *options)
         resolver.logins += settings.logins_in([main.pyproject_path])
-        with contextlib.suppress(PackError), without_leftovers([main.root]):
+        with contextlib.suppress(PackError), without_build_artifacts([main.root]):
             return export(*chosen, "--locked")
         # The settings may demand another version of uv, and an outdated lock may lack the extras.
         frozen = export("--frozen", "--no-config")

@@ -31,7 +31,7 @@ from grid.ipc.phrases import bar, format_size, series
 from grid.packing import tarball
 from grid.packing.packages import pinned
 from grid.packing.packages.pinned import Package
-from grid.packing.packages.resolver import Resolver, cache_key, without_leftovers
+from grid.packing.packages.resolver import Resolver, cache_key, without_build_artifacts
 from grid.packing.terms import NamedFiles, Show
 
 FETCH_S_MAX: Final = 3600.0
@@ -60,7 +60,7 @@ def unpacked(resolver: Resolver, packages: Collection[Package], *options: str) -
             if package.folder is not None:
                 words += ["--reinstall-package", package.name]
         try:
-            with without_leftovers([each.folder for each in packages if each.folder]):
+            with without_build_artifacts([each.folder for each in packages if each.folder]):
                 _install(resolver, words, folder)
         except PackError as error:
             raise PackError(f"{names} can't be fetched or built: {error.message}") from None

@@ -203,8 +203,8 @@ def _unquoted(text: bytes, syntax: Syntax) -> bytes:
 
 def _rows(sample: bytes, syntax: Syntax) -> tuple[list[bytes], list[Row]]:
     """Return the text and the values of the first rows."""
-    mended, _ = csv_text.repaired(sample, syntax, lambda kind, text: None, is_last=True)
-    texts = syntax.cut(mended)[:SAMPLE_ROWS]
+    repaired, _ = csv_text.repaired(sample, syntax, lambda kind, text: None, is_last=True)
+    texts = syntax.cut(repaired)[:SAMPLE_ROWS]
     return texts, [[each.decode().strip() for each in syntax.fields(text)] for text in texts]
 
 

@@ -119,9 +119,10 @@ def of_folders(partitions: Partitions, spelled: Mapping[str, list[str]]) -> Iter
             if kind == "TIMESTAMP" and ":" in likely[0]:
                 yield Remark(advice, "matched", key)
         last = {value: text for text, value in values.items()}
-        if twin := next((t for t, v in values.items() if type(v) is int and last[v] != t), ""):
+        if duplicate := next((t for t, v in values.items() if type(v) is int and last[v] != t), ""):
             yield Remark(
-                f"the folders {key}={twin} and {key}={last[values[twin]]} were read as one number. "
+                f"the folders {key}={duplicate} and {key}={last[values[duplicate]]} were "
+                "read as one number. "
                 "To tell them apart, use the column that the option filename = true adds",
                 "identified",
                 key,

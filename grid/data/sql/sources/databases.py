@@ -200,9 +200,9 @@ def _as_utf8(batch: Any, not_utf8: dict[str, str]) -> Any:
             not_utf8.setdefault(name, text)
             return text
 
-    def mended(name: str, array: Any) -> Any:
+    def repaired(name: str, array: Any) -> Any:
         if pa.types.is_list(array.type):
-            values = mended(name, array.values)
+            values = repaired(name, array.values)
             return pa.ListArray.from_arrays(array.offsets, values, mask=array.is_null())
         cells = array.view(pa.binary()).to_pylist()
         return pa.array([decoded(name, cell) for cell in cells], pa.string())
@@ -213,7 +213,7 @@ def _as_utf8(batch: Any, not_utf8: dict[str, str]) -> Any:
         except pa.ArrowInvalid as error:
             if "UTF8" not in str(error):
                 raise
-            batch = batch.set_column(number, name, mended(name, batch.column(number)))
+            batch = batch.set_column(number, name, repaired(name, batch.column(number)))
     return batch
 
 

@@ -121,12 +121,12 @@ class Postgres:
     def describe(self, cursor: Any) -> TableDescription:
         name, declared = self._find(cursor)
         wants_digits = "numeric" not in self.place.options
-        surveys = {
-            each.name: postgres_types.survey(each, wants_digits)
+        measurements = {
+            each.name: postgres_types.measuring_sql(each, wants_digits)
             for each in declared
             if self.used is None or each.name.lower() in self.used
         }
-        aggregates = [sql for survey in surveys.values() for sql in survey.values()]
+        aggregates = [sql for by_field in measurements.values() for sql in by_field.values()]
         query = f"SELECT {', '.join([*aggregates, _ENCODING])}"
         if aggregates:
             query += f" FROM {name} t"
@@ -134,7 +134,7 @@ class Postgres:
         results = iter(cursor.fetchall()[0])
         columns, why_text = {}, {}
         for each in declared:
-            found = {field: next(results) for field in surveys.get(each.name, ())}
+            found = {field: next(results) for field in measurements.get(each.name, ())}
             measured = Measured(**{key: value for key, value in found.items() if value})
             columns[each.name] = postgres_types.column(each, measured, "scale" in found, str(self))
             if why := postgres_types.why_text(each, measured, str(self)):

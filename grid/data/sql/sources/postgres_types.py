@@ -1,8 +1,8 @@
 """Maps PostgreSQL's types to Arrow's, and converts the values that the database driver delivers.
 
 Two kinds of column don't declare enough for an Arrow type: a `numeric` may have any number of
-digits, and an array any number of dimensions. For those, `survey` gives SQL that measures all rows
-on the server, and `column` chooses the type from the result.
+digits, and an array any number of dimensions. For those, `measuring_sql` gives SQL that measures
+all rows on the server, and `column` chooses the type from the result.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Measured(NamedTuple):
     has_non_finite: bool = False
 
 
-def survey(declared: Declared, measures_digits: bool) -> dict[str, str]:
+def measuring_sql(declared: Declared, measures_digits: bool) -> dict[str, str]:
     """Return the SQL aggregate for each field of `Measured` that the column's type depends on."""
     name, found = quoted(declared.name), {}
     if declared.is_array:

@@ -69,11 +69,11 @@ def _exists(home: Home, client: Client, job: str) -> bool:
 
 
 def resolve(home: Home, client: Client, wanted: Sequence[Wanted], in_place: bool) -> list[Step]:
-    """Return the steps of a job, each after those for which it has waited itself.
+    """Return the dependencies of a job, each after those for which it has waited itself.
 
     Raises UsageError, or ControlError if a job is unknown.
     """
-    steps: dict[str, Step] = {}
+    dependencies: dict[str, Step] = {}
     for each in wanted:
         _check_supported(each)
         shown = client.ask(Description, "show", job=resolve_job(home, client, each.job, own=True))
@@ -82,18 +82,21 @@ def resolve(home: Home, client: Client, wanted: Sequence[Wanted], in_place: bool
         # A job that works in place finds the files of all earlier jobs in its folder.
         for earlier in () if in_place or shown.in_place else shown.after or ():
             below = os.path.relpath(os.path.join(folder, earlier.folder))
-            step = Step(bytes.fromhex(earlier.id), earlier.name, must_succeed=False, folder=below)
-            steps.setdefault(earlier.id, step)
+            dependency = Step(
+                bytes.fromhex(earlier.id), earlier.name, must_succeed=False, folder=below
+            )
+            dependencies.setdefault(earlier.id, dependency)
         must_succeed = MUST_SUCCEED[each.kind] or (
-            shown.id in steps and steps[shown.id].must_succeed
+            shown.id in dependencies and dependencies[shown.id].must_succeed
         )
-        steps[shown.id] = Step(bytes.fromhex(shown.id), shown.name, must_succeed, folder)
-    if len(steps) > STEPS_MAX:
+        dependencies[shown.id] = Step(bytes.fromhex(shown.id), shown.name, must_succeed, folder)
+    if len(dependencies) > STEPS_MAX:
         raise UsageError(
-            f"the job would depend on {len(steps)} earlier jobs, but the limit is {STEPS_MAX}",
+            f"the job would depend on {len(dependencies)} earlier jobs, but the limit is "
+            f"{STEPS_MAX}",
             "combine some of them into one job with --array or --commands",
         )
-    return [*steps.values()]
+    return [*dependencies.values()]
 
 
 def _check_supported(wanted: Wanted) -> None:
