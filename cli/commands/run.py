@@ -51,7 +51,7 @@ def run(
 
     texts, files = requirement or [], requirements or []
     named = runnable.find(str(script), has_packages=bool(texts or files)) if module else None
-    path = script if named is None else named.file
+    path = script if named is None else named.script
     python, found = _prepare(path, texts, files, named)
     # The interpreter may not be the one in which the user's project is installed.
     if folders := [str(folder) for folder in found.path if str(folder) not in sys.path]:
@@ -87,7 +87,7 @@ def _prepare(
     from grid.packing.packages.choose import Wanted, choose, declared_by
     from grid.packing.packages.shipment import ship
 
-    is_installed = module is not None and module.package is None
+    is_installed = module is not None and module.is_installed
     text, tree = ("", ast.parse("")) if is_installed else imports.parse(script)
     options = {"with": texts, "requirements": files}
     header = script_header.read(script, text)

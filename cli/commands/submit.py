@@ -188,7 +188,7 @@ def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> J
             case ["-m", name, *arguments]:
                 return _as_module(replace(job, arguments=arguments), name, has_items=False)
             case words if tool := runnable.find_tool(words[0]):
-                return replace(job, script=tool.file, module=tool, arguments=words[1:])
+                return replace(job, script=tool.script, module=tool, arguments=words[1:])
     found = command_jobs.command_of(words, before == "--", flags, line, job.notes)
     job.notes.extend(gnu_parallel.warnings(words, found if isinstance(found, Command) else None))
     found = slurm_scripts.adapt(found, flags, options, job.notes, job.after)
@@ -208,7 +208,7 @@ def _as_module(job: Job, name: str, has_items: bool) -> Job:
         )
     has_packages = "with" in job.options or "requirements" in job.options
     module = runnable.find(name, has_packages=has_packages)
-    return replace(job, script=Path(os.path.relpath(module.file)), module=module)
+    return replace(job, script=Path(os.path.relpath(module.script)), module=module)
 
 
 def _dry_run(job: Job) -> int:

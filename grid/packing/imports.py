@@ -104,7 +104,7 @@ def walk(
         search, module = [module.tool.parent], None
     packages = {*map(name_of, declared)}
     # The user's module that `-m` names is never replaced by a package.
-    own = top_level(module.name) if module and module.package is not None else ""
+    own = top_level(module.name) if module and not module.is_installed else ""
     path = ImportPath(
         collector.script, lambda top: bool(packages and top != own and candidates(top) & packages)
     )

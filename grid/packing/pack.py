@@ -144,12 +144,12 @@ def prepare(
     module: Runnable | None,
 ) -> Prepared:
     """Take the steps of `pack` that a job with `--in-place` needs too. Raises PackError."""
-    is_installed = module is not None and module.package is None
+    is_installed = module is not None and module.is_installed
     tool = module.tool if module else None
     text, tree = ("", ast.parse("")) if is_installed and not tool else _read_script(tool or path)
     header = script_header.read(path, text)
     merged, specs = with_header(header, options, path.absolute().parent)
-    real = path.resolve() if module is None else module.file
+    real = path.resolve() if module is None else module.script
     collector = FileCollector(Path.cwd(), real, module.name if module and not tool else "")
     if "as-is" in options:
         collector.is_withheld = whole_project.is_secret

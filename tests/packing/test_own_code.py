@@ -191,7 +191,7 @@ def test_module_is_packed_with_its_header_and_its_name(desk, name, file):
     write(desk, "beside.py")
     write(desk, file, "# /// script\n# [tool.grid]\n# retries = 3\n# ///\nimport beside")
     module = runnable.find(name)
-    submission = pack(module.file, [], {}, desk.parent, module=module)
+    submission = pack(module.script, [], {}, desk.parent, module=module)
     assert sent(submission) == ["beside.py", file]
     assert (submission.name, submission.options) == (name, {"retries": 3})
     assert json.loads(generated(submission)[".grid/imports.json"])["module"] == name
@@ -200,7 +200,7 @@ def test_module_is_packed_with_its_header_and_its_name(desk, name, file):
 def test_module_of_an_installed_package_is_a_foreign_import(desk, site):
     write(site, "runner/__main__.py")
     module = runnable.find("runner")
-    collector = FileCollector(desk, module.file, module.name)
+    collector = FileCollector(desk, module.script, module.name)
     found = imports.walk(imports.parse(write(desk, "empty.py"))[1], collector, (), module)
     assert (found.files, [*found.foreign]) == (set(), ["runner"])
 

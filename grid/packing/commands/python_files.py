@@ -41,7 +41,10 @@ def used_by_shell(paths: Iterable[str], text: str, directory: str = ".") -> list
         with contextlib.suppress(PackError):
             if os.path.isdir(top) or os.path.isfile(f"{top}.py"):
                 module = runnable.find(name)
-                found += [os.path.relpath(module.file), *used_by(module.file, directory, module)]
+                found += [
+                    os.path.relpath(module.script),
+                    *used_by(module.script, directory, module),
+                ]
     return found
 
 

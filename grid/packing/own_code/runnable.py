@@ -1,4 +1,14 @@
-"""Finds the file that `python -m NAME` or a Python tool would run, without importing anything."""
+"""Finds the file that `python -m NAME` or a Python tool would run, without importing anything.
+
+`grid submit` and `grid run` call this module when the user names no script. There are three cases:
+
+    typed                what runs              `file`         `tool`
+    -m mine.fit          the user's module      mine/fit.py    None
+    -m pytest            an installed module    None           None
+    --as-is -- pylint    an installed tool      None           .venv/bin/pylint
+
+The user's module is sent as source. Installed code comes from the job's packages instead.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +35,27 @@ class Runnable(NamedTuple):
 
     name: str
     """The name as the user has typed it."""
-    file: Path
-    """The file that runs as `__main__`. An installed module has no file that is sent. This is then
-    a path in the working folder at which there is no file.
-    """
+    file: Path | None = None
+    """The user's file that runs as `__main__`, or None for an installed module or tool."""
     package: str | None = None
     """The module's `__package__`, or None for an installed module."""
     tool: Path | None = None
     """The tool's script in the user's environment. A copy of it is the job's script."""
+
+    @property
+    def is_installed(self) -> bool:
+        """True if the code comes from a package, and not from the user's own files."""
+        return self.file is None
+
+    @property
+    def script(self) -> Path:
+        """The path that the job records as its script, and from which its project is searched.
+
+        Every job's spec needs one. Installed code is therefore given a name in the working folder,
+        such as "-m pytest". That name is only a label: test `is_installed` before opening it.
+        """
+        option = "--" if self.tool else "-m"
+        return self.file or Path.cwd() / f"{option} {self.name}"
 
 
 def without_python(words: Words) -> Words:
@@ -50,7 +73,7 @@ def find_tool(word: str) -> Runnable | None:
     path = Path(os.path.abspath(found))
     head = tarball.first_bytes(path, SHEBANG_BYTES_MAX)
     if path.parent.resolve() in map(Path.resolve, folders) and PYTHON_SHEBANG.match(head):
-        return Runnable(path.name, Path.cwd() / f"-- {path.name}", tool=path)
+        return Runnable(path.name, tool=path)
     return None
 
 
@@ -60,37 +83,55 @@ def find(name: str, *, has_packages: bool = False) -> Runnable:
     `has_packages` means that the job declares packages, which may supply a module that isn't
     installed here. Raises PackError if there is nothing to run.
     """
-    parts = name.split(".")
-    if name.endswith(".py") and os.path.isfile(name):
-        raise PackError(f"-m takes the name of a module, but {name} is a file", "leave out -m")
-    if "/" in name or not all(parts):
-        dotted = ".".join(filter(None, name.removesuffix(".py").replace("/", ".").split(".")))
-        raise PackError(
-            f"{name!r} is not the name of a module", f"write it as in -m {dotted or 'tool.main'}"
-        )
-    top, absent = parts[0], Path.cwd() / f"-m {name}"
-    places = [Path.cwd() / top]
-    if not is_regular(places[0]):
-        location = ImportPath(absent).locate([top])[top]
-        portions = [*filter(has_python, places), *location.own]
-        places = [*filter(is_regular, portions)] or portions
-        if not any(is_importable(place.joinpath(*parts[1:])) for place in places):
-            if location.is_installed or top in sys.stdlib_module_names:
-                return Runnable(name, absent)
-            if not places and (error := misplaced.module(name, absent)):
-                raise error
-            if not places and has_packages:
-                return Runnable(name, absent)
+    _check_name(name)
+    top, *submodules = name.split(".")
+    installed = Runnable(name)
+    places, is_top_installed = _locate(top, installed.script)
     for place in places:
-        if is_importable(target := place.joinpath(*parts[1:])):
-            return _runnable(name, target)
+        if is_importable(target := place.joinpath(*submodules)):
+            return _own_module(name, target)
+    if is_top_installed:
+        return installed
+    if not places:
+        # The user may have the module in a folder that is not on the import path.
+        if error := misplaced.module(name, installed.script):
+            raise error
+        if has_packages:
+            return installed
     raise PackError(
         f"no module named {name}",
         "check its name, and submit from the folder in which python -m finds it",
     )
 
 
-def _runnable(name: str, place: Path) -> Runnable:
+def _check_name(name: str) -> None:
+    """Raise PackError if `name` is a path, or is otherwise not a dotted name."""
+    if name.endswith(".py") and os.path.isfile(name):
+        raise PackError(f"-m takes the name of a module, but {name} is a file", "leave out -m")
+    if "/" in name or not all(name.split(".")):
+        dotted = ".".join(filter(None, name.removesuffix(".py").replace("/", ".").split(".")))
+        raise PackError(
+            f"{name!r} is not the name of a module", f"write it as in -m {dotted or 'tool.main'}"
+        )
+
+
+def _locate(top: str, script: Path) -> tuple[list[Path], bool]:
+    """Return the user's paths of a top-level module, and whether an installed one is visible.
+
+    As in Python, a regular module in the working folder hides all others, and any regular module
+    wins over the portions of a namespace package. The paths have no suffix.
+    """
+    here = Path.cwd() / top
+    if is_regular(here):
+        return [here], False
+    location = ImportPath(script).locate([top])[top]
+    portions = [*filter(has_python, [here]), *location.own]
+    regular = [*filter(is_regular, portions)]
+    return regular or portions, location.is_installed or top in sys.stdlib_module_names
+
+
+def _own_module(name: str, place: Path) -> Runnable:
+    """Return the user's module or package at `place`. Raises PackError if it can't be run."""
     if os.path.isfile(f"{place}.py") and not os.path.isfile(place / "__init__.py"):
         return Runnable(name, Path(f"{place}.py"), name.rpartition(".")[0])
     if os.path.isfile(place / "__main__.py"):
