@@ -162,7 +162,8 @@ def wait(
                 answer = client.call("wait", job=full)
         outcome = typed(Ending, answer)
         if outcome.state in LIVE:
-            text = f"{selection.label(full)} is still {outcome.state} after {timeout}"
+            unit = "" if str(timeout).strip()[-1].isalpha() else "s"
+            text = f"{selection.label(full)} is still {outcome.state} after {timeout}{unit}"
             raise Failure(
                 "wait-timeout", text, f"continue with: grid wait {short(full)}", status=TIMED_OUT
             )

@@ -189,7 +189,9 @@ def add_project(
     if "as-is" not in submission.options:
         return {}
     room = tarball.BYTES_MAX - sum(map(os.path.getsize, packed))
-    files, line = whole_project.choose(collector, {*packed, *large}, room)
+    files, line = whole_project.choose(
+        collector, {*packed, *large}, room, is_dry_run="dry-run" in submission.options
+    )
     submission.notes.append(line)
     return files
 

@@ -18,7 +18,8 @@ import os
 import re
 import shlex
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
+from itertools import filterfalse, islice
 from typing import Final
 
 from grid.ipc.patterns import is_hidden
@@ -60,13 +61,18 @@ class _Rank(enum.IntEnum):
 
 
 def describe(
-    sent: Sequence[str], scan: unsent.Scan, collector: FileCollector, submission: Submission
+    sent: Sequence[str],
+    scan: unsent.Scan,
+    collector: FileCollector,
+    submission: Submission,
+    item_lists: Container[str] = (),
 ) -> Notes:
     """Return the line as a list of notes, which is empty if there is nothing to say.
 
     `sent` describes the files that are sent although the user has not asked for them. With
     `--as-is`, the project's line has said that, and only the files that the job likely needs count.
-    For `--dry-run`, the notes list all files that would be sent.
+    For `--dry-run`, the notes list all files that would be sent. `item_lists` has the absolute
+    paths of files such as that of `--each-line`, which the job does not need.
     """
     if "dry-run" in submission.options:
         return sorted(f"  {collector.shown(path)}" for path in scan.sent)
@@ -76,7 +82,7 @@ def describe(
     ranks: dict[str, _Rank] = {}
     count, is_partial = 0, False
     for path, shown, rank in _ranked(scan, collector):
-        if FOR_READERS.search(path) or path.endswith(scripts):
+        if FOR_READERS.search(path) or path.endswith(scripts) or path in item_lists:
             continue
         if is_whole and (rank > _Rank.MENTIONED or whole_project.is_secret(path)):
             continue
@@ -87,11 +93,11 @@ def describe(
             is_partial = True
         else:
             count += 1
-    if ranks:
+    if options := _options(ranks):
         amount = plural(min(count, unsent.NAMES_MAX) if is_partial else count, "file")
         if is_partial:
             amount = f"more than {amount}" if count else "some files"
-        parts.append(f"not sent: {amount}. If the job needs any, add {_options(ranks)}")
+        parts.append(f"not sent: {amount}. If the job needs any, add {options}")
     return ["; ".join(parts)] if parts else []
 
 
@@ -146,8 +152,12 @@ def _options(ranks: dict[str, _Rank]) -> str:
     rest = ""
     for rank, paths in by_rank.items():
         most = COMPANIONS_MAX if rank is _Rank.COMPANION else OTHERS_MAX
-        options += map(_option, paths[:most])
-        if len(paths) > most:
+        offered = paths
+        if rank in (_Rank.COMPANION, _Rank.OTHER):
+            # All members could read a key, so its mere presence is no reason to suggest it.
+            offered = [*islice(filterfalse(whole_project.is_secret, paths), most + 1)]
+        options += map(_option, offered[:most])
+        if len(offered) > most:
             rest = " and so on"
     return " ".join(options) + rest
 

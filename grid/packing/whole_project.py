@@ -44,7 +44,9 @@ SEARCHED_BYTES: Final = 16 << 10
 """This much of each file is searched for credentials. Files of keys are smaller."""
 
 
-def choose(collector: FileCollector, sent: Collection[str], room: int) -> tuple[Sizes, str]:
+def choose(
+    collector: FileCollector, sent: Collection[str], room: int, *, is_dry_run: bool
+) -> tuple[Sizes, str]:
     """Return the project's files that go with the job besides `sent`, and a line for the user.
 
     If they exceed `room` bytes or the limit on files, those in or below the working folder go
@@ -77,11 +79,14 @@ def choose(collector: FileCollector, sent: Collection[str], room: int) -> tuple[
             chosen[path] = sizes[path]
             room -= sizes[path]
 
-    line = f"the project is sent ({_amount([*sent, *chosen])}), and all members can read its files"
+    verb = "would be" if is_dry_run else "is"
+    line = (
+        f"the project {verb} sent ({_amount([*sent, *chosen])}), and all members can read its files"
+    )
     if secrets:
         line += f"; left out as keys or credentials: {_names(secrets)}"
     if excess:
-        line += f"; {_amount(excess)} stayed here, beyond the limits: {_names(excess)}"
+        line += f"; {_amount(excess)} not uploaded because of the size limits: {_names(excess)}"
     if len(paths) == auto_files.LOOKED_AT_MAX:
         line += f"; the search ended after {len(paths):,} names"
     return chosen, line + (". To send more, add --file PATH" if secrets or excess else "")

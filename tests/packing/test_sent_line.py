@@ -13,6 +13,7 @@ from cli.submitting import slurm_scripts
 from cli.submitting.submit_options import SubmitFlags
 from grid.ipc.patterns import PACK_BYTES, RECOVERY_KEY
 from grid.packing import tarball, unsent
+from grid.packing.commands.sources import Source
 from grid.packing.pack import PackError, Submission
 from tests.packing.test_commands import read
 from tests.packing.test_pack import desk, manifest, members, packed, refused, write
@@ -51,6 +52,22 @@ def test_one_line_says_what_is_sent_and_what_is_not(desk: Path) -> None:
     rest = "not sent: 1 file. If the job needs any, add --file 'it'\"'\"'s new.txt'"
     assert packed(desk, "open('a.csv')").notes == [f"sent with the job: a.csv; {rest}"]
     assert packed(desk, "", files=["a.csv"]).notes == [rest]
+
+
+def test_keys_are_not_offered(desk: Path) -> None:
+    fill(desk, "id_rsa")
+    write(desk, "server.pem", "-----BEGIN PRIVATE KEY-----")
+    assert packed(desk, "").notes == []
+    fill(desk, "a.csv")
+    assert offered(packed(desk, "")) == ("3 files", ["a.csv"])
+
+
+def test_list_of_items_is_not_offered(desk: Path) -> None:
+    fill(desk, "items.txt", "a.csv")
+    source = Source("--each-line", ["items.txt"])
+    found = source.read()
+    command = read("echo")._replace(items=found.rows, sources=[(source, found)])
+    assert offered(of_command(command)) == ("1 file", ["a.csv"])
 
 
 def test_old_outputs_crowd_out_nothing(desk: Path) -> None:

@@ -74,7 +74,10 @@ def test_the_nearest_and_smallest_go(desk: Path, monkeypatch: pytest.MonkeyPatch
         write(desk, name, name)
     monkeypatch.setattr(*limit)
     assert sent(desk) == {"bbb", "cc"}
-    assert "stayed here, beyond the limits: aaaa, ../far" in packed(desk, "", as_is=True).notes[0]
+    assert (
+        "not uploaded because of the size limits: aaaa, ../far"
+        in packed(desk, "", as_is=True).notes[0]
+    )
 
 
 def test_a_repository_that_git_cannot_read_is_refused(desk: Path) -> None:

@@ -154,7 +154,8 @@ def pack_command(
     own_folders = map(os.path.abspath, own.folders)
     scan = unsent.Scan(snapshot, [cwd], apart, folders=own_folders, logs=command.logs)
     submission.unsent = scan.write(staging)
-    notes += sent_line.describe(sent, scan, collector, submission)
+    item_lists = {os.path.abspath(source.file) for source, _ in command.sources}
+    notes += sent_line.describe(sent, scan, collector, submission, item_lists)
     add_script(snapshot, staging)
     if plan.RECIPE in generated:
         snapshot.folders.update(Path(os.path.abspath(path)) for path in own.folders)
