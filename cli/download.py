@@ -66,8 +66,8 @@ FILES_BETWEEN_UPDATES = 5_000
 class FileList:
     """The complete list of a job's output files, built from the peer's reply to `result`.
 
-    If a job has many files, the reply contains stand-in entries that refer to compressed pages of
-    the list (see `grid.protocol.listing`). The constructor downloads these pages. They stay
+    If a job has many files, the reply contains placeholder entries that refer to compressed pages
+    of the list (see `grid.protocol.listing`). The constructor downloads these pages. They stay
     compressed and are unpacked on each iteration, because a million entries would take half a
     gigabyte.
 
@@ -82,8 +82,10 @@ class FileList:
         self._count(self._named)
         packs = Packs(client, job)
         for entry in entries:
-            # For a page's stand-in, `start` is the page's number of files and `whole` is its size
-            # in bytes. A stand-in whose `start` is 0 only keeps a blob of file contents from being
+            # For a page's placeholder, `start` is the page's number of files and `whole` is its
+            # size
+            # in bytes. A placeholder whose `start` is 0 only keeps a blob of file contents from
+            # being
             # deleted. We skip it, because the pages list those files.
             if entry.name == listing.STAND_IN and entry.start:
                 if entry.whole > listing.PAGE_BYTES_MAX:

@@ -5,7 +5,7 @@ over a local socket. If the connection breaks, for example because the peer rest
 reconnects. It tells the peer the number of bytes of stdout and stderr that it has shown, so the
 output continues without gaps or repetitions.
 
-Ctrl-C only stops the display, and the job keeps running. The exception is a job on a throwaway
+Ctrl-C only stops the display, and the job keeps running. The exception is a job on a local
 grid, which is a temporary grid that ends with the command.
 """
 
@@ -145,7 +145,7 @@ class OutputStream:
         if not self.job:
             console.say("Interrupted before the job was accepted: nothing runs")
         elif self._is_local_grid:
-            console.say("The job is cancelled: its throwaway grid ends with this command")
+            console.say("The job is cancelled: its local grid ends with this command")
         else:
             console.say(
                 f"The job keeps running. Follow: grid logs -f {id_}. To cancel it: "

@@ -62,6 +62,7 @@ class JoinFlags(SettingFlags, frozen=True):
     )
     as_service: bool = option(hidden=True)
     throwaway: bool = option(hidden=True)
+    """True for a peer of a local grid, which ends with the command that started it."""
     invites: str | None = option(hidden=True)
     json: bool = JSON
 

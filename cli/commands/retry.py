@@ -1,7 +1,15 @@
-"""Implements `grid retry`, which repairs a job and the pipeline behind it.
+"""Implements `grid retry`, which resubmits a failed job and the jobs that depend on it.
 
-Each retry is a new job with the old one's name, and says which job it repeats. Steps are matched by
-these links and never by their names, because two pipelines may use the same names.
+Suppose that `plot` was submitted with `--after fit`, and that `fit` has failed, so that `plot`
+has failed too. `grid retry fit` then takes three steps:
+
+1. `_Pipeline.repairs` finds the jobs to retry, with dependencies first: `fit`, then `plot`.
+2. `_check` asks which variables each job needs, and warns of files that were edited since.
+3. `_submit` starts a new job for each. The new `fit` reuses the old one's finished results, and
+   the new `plot` depends on the new `fit`.
+
+A retry has the old job's name, and records that job's id in `reuses`. Attempts are matched by these
+ids, because two pipelines may use the same names.
 """
 
 from __future__ import annotations
@@ -104,7 +112,7 @@ def retry(
 class _Pipeline:
     """The selected jobs and their owners' later jobs.
 
-    Jobs of one name that repeat each other are *attempts* at the same dependency. The id of the
+    Jobs of one name that repeat each other are *attempts* at the same work. The id of the
     first attempt, their *origin*, stands for all of them.
     """
 
@@ -112,15 +120,14 @@ class _Pipeline:
         self._client = client
         self._show = functools.cache(lambda id_: client.ask(Description, "show", job=id_))
         self.due = set(jobs)
-        """The selected jobs whose turn is yet to come, unless they were repeated after a
-        dependency.
+        """The selected jobs that have not been retried yet, either directly or as dependents.
         """
         self._newest: dict[str, Description] = {}
         """The newest attempt for each origin."""
         self._order: dict[str, int] = {}
-        """A number for each origin, which is greater than those of its dependencies."""
+        """Each origin's position in a topological order, in which dependencies come first."""
         self._dependents: dict[str, set[str]] = defaultdict(set)
-        """For each origin, the origins of the jobs that have it as a dependency."""
+        """For each origin, the origins of the jobs that depend on it."""
         owners, since_s = set(), float("inf")
         for job in jobs:
             with suppress(ControlError):
@@ -229,7 +236,7 @@ class _Pipeline:
                 if self.due.isdisjoint([job.id, *(each.id for each in job.after or ())]):
                     console.warn(f"{_label(job)} is not repeated: {obstacle}")
             else:
-                # It may have yet to notice that its dependency has failed.
+                # The job may not have noticed the failure yet, so wait for it to end.
                 job.state = self._client.ask(Ending, "wait", job=job.id).state
                 found[job.id] = job
         if not found:

@@ -4,7 +4,7 @@ The command packs the script and its files (see `grid.packing`), and hands them 
 peer. It then shows the job's output until the job ends, and downloads the files that the job wrote.
 With `--detach`, it instead returns as soon as the job can continue without this machine.
 
-With `--local`, or if this machine has not joined a grid, the job runs on a throwaway grid. That is
+With `--local`, or if this machine has not joined a grid, the job runs on a local grid. That is
 a temporary grid on this machine, which ends with the command.
 
 `cli.submitting.submit_options` declares the options, and `cli.submitting.command_jobs` has the
@@ -75,7 +75,7 @@ ON_CTRL_C = {
     False: "Ctrl-C stops watching; the job keeps running.",
     True: "Ctrl-C cancels the job.",
 }
-"""The explanation of Ctrl-C, keyed by whether the job runs on a throwaway grid."""
+"""The explanation of Ctrl-C, keyed by whether the job runs on a local grid."""
 HEADER_STDIN = re.compile(r"^#\s*stdin\s*=", re.MULTILINE)
 
 
@@ -255,7 +255,7 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
     with LocalGrid(local, shares) as grid, staging_folder(grid.staging) as staging:
         # The script is packed while the first peer is starting, to save time.
         submission = pack_job(job, staging)
-        console.busy("Starting a throwaway grid")
+        console.busy("Starting a local grid")
         check_local(submission["options"])
         grid.ready()
         with (
@@ -324,7 +324,7 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
                 home.remember_job(accepted.job)
                 job.notes[:0] = accepted.notes or ()
                 _report_detached(job, accepted, warning)
-                # A pipeline's script must not go on as if this step had been queued.
+                # A pipeline's script must not go on as if this job had been queued.
                 return GRID_FAILED if accepted.failure and (job.in_place or job.after) else 0
     except ConnectionLost:
         if not submitted:
@@ -403,7 +403,7 @@ def _follow(
 ) -> int:
     """Submit the job, show it until it ends, download its files, and return the exit status.
 
-    `path` is the folder of the peer. `home` is None if that peer belongs to a throwaway grid.
+    `path` is the folder of the peer. `home` is None if that peer belongs to a local grid.
     """
     from cli.staging import Staging
 
@@ -451,7 +451,7 @@ def _follow(
         return DETACHED
     finally:
         output_stream.client.close()
-        # The job ends with a throwaway grid, so its download can't be continued.
+        # The job ends with a local grid, so its download can't be continued.
         if is_local_grid and output_stream.job:
             Staging(output_stream.job, output or Path(os.curdir)).remove()
     return status
@@ -550,7 +550,9 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
 
 
 def _send_replaceable(job: Job, options: OptionValues) -> None:
-    """Send a step's lists and its stdin as files of its folder, which earlier jobs may replace."""
+    """Send a dependent job's lists and its stdin as files of its folder, which earlier jobs may
+    replace.
+    """
     from grid.packing.commands.sources import replaceable
 
     paths = [source.file for source, _ in job.command.sources] if job.command else []

@@ -1,6 +1,6 @@
-"""Words for how this machine reaches the others, from a reply to the request `status`.
+"""Describes whether each machine is reached directly, by a relay or not at all, for `grid status`.
 
-A peer of an earlier release sends none of these keys. Nothing is then shown.
+A peer of an earlier release sends no such information. Nothing is then shown.
 """
 
 from __future__ import annotations

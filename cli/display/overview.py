@@ -178,13 +178,16 @@ def _updates(updates: Sequence[Update], width: int, room: int) -> Lines:
 
 
 def upgrade_line(updates: Sequence[Update]) -> str:
-    """Return the line with the command that upgrades the machines below the floor, or ""."""
+    """Return the line with the command that upgrades the machines below the minimum version, or ""."""
     names = [each.name for each in updates if each.below_floor]
     return one_line(release.floor_advice(names)) if names else ""
 
 
 def news_line(at_s: float, text: str) -> Line:
-    """Return the line for an event and its time. The loss of a machine is highlighted."""
+    """Return the line for an event and its time. The loss of a machine is highlighted.
+
+    Peers up to release 0.11.0 send only an event's text, so the colour has to follow from that.
+    """
     when = time.strftime("%H:%M:%S", time.localtime(at_s))
     first, rest, more = one_line(text).partition(";")
     return [
@@ -559,6 +562,7 @@ def _departure(peer: Machine) -> str:
     if not peer.until_s:
         return ""
     text = f"leaves by {in_words(peer.until_s, time.time())}"
+    # A peer of release 0.11.0 sends its reason only as text.
     return "" if text in peer.idle_because else text
 
 

@@ -1,4 +1,4 @@
-"""Runs a throwaway grid, which is a temporary grid on this machine that ends with the command.
+"""Runs a local grid, which is a temporary grid on this machine that ends with the command.
 
 `grid submit` uses one with `--local N`, or if the machine has not joined a grid. The grid consists
 of N peers, each with its own temporary data folder, called its home.
@@ -32,7 +32,7 @@ INVITE_LIFETIME_S = 600.0
 
 
 class LocalGrid:
-    """A context manager for a throwaway grid of `peers` peers.
+    """A context manager for a local grid of `peers` peers.
 
     Entering starts the first peer without waiting for it. `ready` starts the others and waits for
     all of them. Exiting stops all peers and removes their files.

@@ -34,7 +34,7 @@ programs give their children a pipe that they never write to or close.
 
 
 CommandOrScript = Command | Words
-"""A job of commands, or the words of a Python job: its script and the script's arguments."""
+"""A batch job, or the words of a Python job: its script and the script's arguments."""
 
 
 def command_of(
@@ -159,7 +159,7 @@ def is_given_input(notes: Notes) -> bool:
 
 
 class BatchOutputStream(OutputStream):
-    """Shows a job of commands, without showing any of its output twice.
+    """Shows a batch job, without showing any of its output twice.
 
     A command's output becomes the job's when the command has ended. While it runs, the peer also
     sends live copies. Those of a single command are shown, and the same bytes are then left out of

@@ -69,7 +69,7 @@ def _exists(home: Home, client: Client, job: str) -> bool:
 
 
 def resolve(home: Home, client: Client, wanted: Sequence[Wanted], in_place: bool) -> list[Step]:
-    """Return the dependencies of a job, each after those for which it has waited itself.
+    """Return the dependencies of a job, direct and indirect, in topological order.
 
     Raises UsageError, or ControlError if a job is unknown.
     """

@@ -1,4 +1,7 @@
-"""Remembers the folder from which each job was submitted, since most jobs' specs don't say."""
+"""Records the working folder of each submission on this machine, since most job specs lack it.
+
+`--after` needs it to place a dependency's output files, and `grid retry` to detect edited files.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The part of `grid submit` that hands the command of `--notify` to this machine's peer.
 
-The peer runs the command (see `grid.peer.commands.notifications`), also on a throwaway grid.
+The peer runs the command (see `grid.peer.commands.notifications`), also on a local grid.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def notifying(
     """Yield a function that stores the command for the job whose id it is given.
 
     A file lock keeps the command from starting while the caller saves the job's files in the block.
-    A throwaway grid ends after the block, so its job is then cancelled and the command is awaited.
+    A local grid ends after the block, so its job is then cancelled and the command is awaited.
 
     Raises ControlError at the start if the peer is of a release that would never run the command.
     """
@@ -112,5 +112,5 @@ def _report(home: Path, job: str, is_local_grid: bool) -> None:
             console.busy("Running the command of --notify")
             time.sleep(POLL_S)
     if (found := load(path)) and (found.failure or is_local_grid):
-        what = found.failure or "did not finish, because the throwaway grid has ended"
+        what = found.failure or "did not finish, because the local grid has ended"
         console.warn(f"the command of --notify {what}")

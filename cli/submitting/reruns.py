@@ -1,4 +1,8 @@
-"""Remembers the command lines of jobs, and offers the one that runs only what a job has missed."""
+"""Prints the commands that resume a failed or cancelled job without repeating its finished tasks.
+
+`grid retry` uses the files that the job already has. The original `grid submit` line with `--reuse`
+sends the user's current files. To print that line, this module saves it at each submission.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +85,7 @@ def _offers(home: Home) -> dict[str, Offer]:
 def offer(home: Home, client: Client, job: str) -> None:
     """Print the commands that run a failed or cancelled job again without its finished tasks.
 
-    Nothing is printed for any other job. The line that sends mended files is known only on the
+    Nothing is printed for any other job. The line that sends edited files is known only on the
     machine that has submitted the job.
     """
     try:

@@ -24,7 +24,7 @@ def check_options(reuse: str | None, kept: Sequence[str] | None, local: int | No
         raise UsageError("--reuse and --keep-results-of need a name", "list jobs with: grid jobs")
     if reuse is not None and local is not None:
         raise UsageError(
-            "a throwaway grid has no earlier jobs, so --local can't be combined with --reuse",
+            "a local grid has no earlier jobs, so --local can't be combined with --reuse",
             "leave out --local",
         )
 

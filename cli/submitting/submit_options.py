@@ -128,7 +128,7 @@ class SubmitFlags(Flags, frozen=True):
     )
     no_header: bool = _rare(help="The first row of --each-row is data, and not headings.")
     local: int | None = _rare(
-        metavar="N", min=1, max=64, help="Use a throwaway grid of N peers on this machine."
+        metavar="N", min=1, max=64, help="Use a local grid of N peers on this machine."
     )
     priority: int | None = _rare(
         metavar="N",
@@ -210,7 +210,7 @@ class SubmitFlags(Flags, frozen=True):
             )
         if self.local is not None and self.detach:
             raise UsageError(
-                "a throwaway grid ends with this command, so --local can't be detached",
+                "a local grid ends with this command, so --local can't be detached",
                 "leave out -d or --local",
             )
         if self.notify is not None:
@@ -283,14 +283,14 @@ class SubmitFlags(Flags, frozen=True):
 
 
 def check_local(options: JobOptions) -> None:
-    """Raise UsageError if a throwaway grid would have too few GPUs for the job's `--gpus`."""
+    """Raise UsageError if a local grid would have too few GPUs for the job's `--gpus`."""
     if not (wanted := options.get("gpus")):
         return
     from grid.worker.gpu_devices import available
 
     if wanted > (found := len(available() or ())):
         raise UsageError(
-            f"the job has --gpus {wanted:g}, but a throwaway grid finds {found} here",
+            f"the job has --gpus {wanted:g}, but a local grid finds {found} here",
             "submit it on a grid that has GPUs, or with --gpus 0",
         )
 

@@ -1,5 +1,6 @@
 """Fetches a job's trace from this machine's peer, and puts its lanes on one clock.
 
+A lane is one machine's timeline, and a span is a period of activity in it.
 `grid.protocol.reports.trace` defines lanes, spans and tasks. The peer passes the lanes on without
 looking into them, so all work on a trace is done here, in the command's own process.
 """

@@ -5,7 +5,7 @@ job_view.py  the JSON from which the page draws a job
 report.py    the page and one job's data in a single file
 server.py    the web server on loopback
 guard.py     the checks that keep other users and web sites out; read it before changing api.py
-passes.py    codes, tokens and download tickets
+passes.py    sign-in codes, session tokens and download tokens
 api.py       the operations that a browser can ask for
 readers.py   the requests to the peer behind them, and their caches
 """

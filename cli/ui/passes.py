@@ -1,4 +1,4 @@
-"""Issues and checks the random secrets that admit a browser: codes, tokens and download tickets."""
+"""Issues and checks the secrets of `grid ui`: sign-in codes, session tokens and download tokens."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ def listen(port: int) -> socket.socket:
 
 
 async def serve(app: Guard, listener: socket.socket) -> None:
-    """Serve `app` until cancelled. No request is logged, because a URL may contain a ticket."""
+    """Serve `app` until cancelled. No request is logged, because a URL may contain a token."""
     config = Config()
     config.loglevel, config.include_server_header = "ERROR", False
     application: Any = app

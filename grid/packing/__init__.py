@@ -6,7 +6,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 (this machine's daemon) does the packing.
 
 - `pack.py` packs a script, and calls most of the other modules. Start there.
-- `notebook.py` packs a connected process, and `commands/` packs a job of shell commands.
+- `notebook.py` packs a connected process, and `commands/` packs a batch job.
 - `in_place/` packs a job that works in a folder which the machines share.
 - `submission.py` defines the result, and `checks.py` warns of what the job will not get.
 - `imports.py` finds the local modules that a script imports, and the foreign ones.

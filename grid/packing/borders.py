@@ -1,4 +1,7 @@
-"""Divides a sorted list of named items into runs whose borders don't shift when the list changes.
+"""Groups a job's input files by content-defined chunking, so that a resubmission uploads little.
+
+`split` divides a sorted list of named items into runs of consecutive items. `staging.py` stores
+each run of files as one blob, which is sent again only if it has changed.
 
 Filling each run up to its limit would be simpler, but one added item would then move every later
 border, and all those runs would have to be sent again. Instead, a run that is too heavy is cut

@@ -65,6 +65,7 @@ class HashCache:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             self._database = sqlite3.connect(self._path)
         self._run("PRAGMA synchronous = OFF", ())
+        # The column `seal` holds the record's `_checksum`.
         self._run("CREATE TABLE IF NOT EXISTS hashes (files BLOB UNIQUE, blob BLOB, seal BLOB)", ())
 
     def get(self, states: Sequence[FileState]) -> bytes | None:

@@ -1,4 +1,4 @@
-"""Finds the shared libraries that a job's compiled files need, so that they travel with the job.
+"""Finds the shared libraries that a job's compiled files need, so that they are sent with it.
 
 An ELF file names the libraries that it needs (`DT_NEEDED`), and may list folders in which to look
 for them, its run path. This module repeats the search of the dynamic loader, without executing

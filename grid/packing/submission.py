@@ -1,4 +1,4 @@
-"""The result of packing, and the steps that scripts and jobs of commands share to build it."""
+"""The result of packing, and the steps that scripts and batch jobs share to build it."""
 
 from __future__ import annotations
 
@@ -64,12 +64,12 @@ class Submission:
     """
     needs: list[str] = field(default_factory=lambda: [features.FLOOR])
     """The features that a peer must have to take part in the job (see `grid.protocol.features`).
-    The floor is among them because a running peer of release 0.10.0 would not add it.
+    The minimum version is among them because a running peer of release 0.10.0 would not add it.
     """
     models: list[str] = field(default_factory=list)
     """The `hf://` URLs among the input files. `models.attach` adds their files afterwards."""
     wheels: list[str] = field(default_factory=list)
-    """The paths of the wheels that travel with the job. Each file has a valid wheel's name, and
+    """The paths of the wheels that are sent with the job. Each file has a valid wheel's name, and
     `lock` lists its hash.
     """
     platforms: list[str] = field(default_factory=list)

@@ -1,4 +1,4 @@
-"""Stands in for pyarrow's modules, and imports each of them when it is first used.
+"""Provides lazy proxies for pyarrow's modules, each of which is imported on first use.
 
 No module of this package may import pyarrow while it loads. The command line must work without
 it. Modules therefore write `from grid.data.sql.arrow import pa`, and use `pa` only inside

@@ -177,6 +177,7 @@ def _unless_out_of_memory() -> Iterator[None]:
     except MemoryError:
         pass
     except grid.WorkerDied as error:
+        # Workers up to release 0.11.0 report the signal only in the error's text.
         if not any(f"(signal {each:d})" in str(error) for each in (signal.SIGABRT, signal.SIGKILL)):
             raise
 

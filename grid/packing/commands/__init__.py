@@ -1,4 +1,4 @@
-"""Packs a job that runs a program or a shell script, once or for each of many items.
+"""Packs a batch job, which runs a program or a shell script, once or for each of many items.
 
 `grid.api.commands` runs what is packed here.
 
@@ -8,7 +8,7 @@
 - `items.py` reads the items of `--each`, `--each-line` and `--array`.
 - `tables.py` reads those of `--each-row` and `--each-value`, which have columns.
 - `sources.py` reads the list of any of these options.
-- `late.py` reads the lists again when a job with steps starts.
+- `late.py` reads the lists again when a job with dependencies starts.
 - `shell_lines.py` finds the files that the lines of `--commands` name.
 - `python_files.py` finds the files of the Python programs that a shell starts.
 - `placeholders.py` puts an item into a command's words.

@@ -1,4 +1,8 @@
-"""Defines `Command`, which describes a job of commands as the user has typed it."""
+"""Defines `Command`, which describes a batch job as the user has typed it.
+
+A batch job runs a program once, or once for each item, like a Slurm job array. An item is a row of
+values from an option such as `--each` or `--array`.
+"""
 
 from __future__ import annotations
 

@@ -1,11 +1,15 @@
-"""Writes the plan of a job with steps again when the job starts, because its files are final then.
+"""Builds a batch job's list of commands when the job starts, if the job has dependencies.
 
-An earlier job may write the job's list of items, or its program. The plan that was written at
-submission has served to choose the files to send. The job also gets a `Recipe`, from which its
-script makes the commands that really run. This module thus runs in the job's own process.
+That list, the plan, is normally written at submission. But with `--after prepare --each-line
+list.txt`, the job `prepare` may still have to write the list, or even to build the program.
 
-The job's folder is the same for each leader, so each gets the same commands. A job in place has no
-such guarantee, so it saves its commands in its marker.
+- At submission, `recipe_of` records the program and the options that list the items in a `Recipe`.
+  The plan that is written then serves to choose the files to send.
+- When the job starts, `main` runs as its script. It reads the lists, and builds the final plan.
+
+After a failover, the new leader must get the same plan. It normally does, because it starts from
+the same files. With `--in-place` the files may have changed, so the first leader saves the plan in
+the job's hidden folder on the shared disk.
 """
 
 from __future__ import annotations
@@ -60,7 +64,7 @@ class Recipe(NamedTuple):
 
 
 def recipe_of(command: Command) -> Recipe | None:
-    """Return the recipe of a job with steps, or None if their files can't affect its plan."""
+    """Return the recipe of a job with dependencies, or None if their files can't affect its plan."""
     sources = [(source, None if source.file else found) for source, found in command.sources]
     has_tables = any(each.option in ("--each-row", "--each-value") for each, _ in sources)
     recipe = Recipe(command.program, sources, has_tables or len(sources) > 1)

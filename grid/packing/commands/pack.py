@@ -1,6 +1,6 @@
 """Packs a command and its items into a submission, as `grid.packing.pack` does for a script.
 
-A job of commands has two kinds of input:
+A batch job has two kinds of input:
 
 - *Shared files* are the program, the files that it or its fixed arguments name, and those of
   `--file`. Every command sees them. Code and small data go into the job's tarball, and the
@@ -96,7 +96,7 @@ def pack_command(
     option_names: Container[str] = (),
     recipient: Recipient = NOBODY,
 ) -> Submission:
-    """Write the files of a job of commands to the folder `staging`, and return its submission.
+    """Write the files of a batch job to the folder `staging`, and return its submission.
 
     The other arguments are as for `pack`, and `options` must include the job's "name". Raises
     PackError.

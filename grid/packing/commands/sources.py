@@ -1,4 +1,8 @@
-"""Reads the items that one option of `grid submit` lists."""
+"""Reads the items that one option of `grid submit` lists.
+
+A batch job runs its command once for each item, such as a file of `--each` or a number of
+`--array`. The lists are read at submission, and again by `late.py` if a dependency may write them.
+"""
 
 from __future__ import annotations
 

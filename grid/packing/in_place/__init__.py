@@ -1,10 +1,10 @@
 """Packs a job that works in the user's own folder, which the machines share (`--in-place`).
 
 None of the user's files is searched for or sent. The job carries only its packages, its models, its
-stdin and, for a job of commands, the plan. Its tarball has only the files that the grid generates.
+stdin and, for a batch job, the plan. Its tarball has only the files that the grid generates.
 
 A Slurm script is the exception. sbatch runs the text that was submitted, and users count on that
-when they rewrite one file for each job, so such a script travels with the job.
+when they rewrite one file for each job, so such a script is sent with the job.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class InPlacePacker:
         return self._finish(prepared, snapshot, {})
 
     def command(self, command: Command) -> Submission:
-        """Return the submission of a job of commands. Raises PackError."""
+        """Return the submission of a batch job. Raises PackError."""
         program, staging = command.program, self.staging
         prepared = commands.prepare(command, self.options, staging, self.recipient)
         submission = prepared.submission

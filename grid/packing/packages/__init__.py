@@ -6,8 +6,8 @@ setting of uv. They get only two things:
 
 - The *lock* lists each package with its version and the hashes of its files. A machine downloads
   these files from its own index, and rejects any file with another hash.
-- A package that is not on the public index *travels*: the submitter turns it into a wheel, which
-  is sent with the job. Examples are packages from a company's index, from Git, and from a folder.
+- A package that is not on the public index is turned into a wheel on the submitting machine, and is
+  sent with the job. Examples are packages from a company's index, from Git, and from a folder.
 
 The modules are:
 
@@ -20,5 +20,5 @@ The modules are:
 - `resolver.py` runs uv to choose versions, and caches its answers.
 - `pinned.py` holds the chosen packages, and writes the lock.
 - `installed.py` reads the packages of an existing environment.
-- `wheels.py` makes the wheels that travel.
+- `wheels.py` makes the wheels that are sent.
 """

@@ -78,7 +78,7 @@ class Wanted:
     typed: str = ""
     """The script as it is given to `grid submit`, if that is not its path."""
     runs_script: bool = False
-    """True for a Python job, whose processes import peergrid. False for a job of commands."""
+    """True for a Python job, whose processes import peergrid. False for a batch job."""
     whole_environment: bool = False
     """True if the job may import any package of the user's environment."""
 
@@ -430,7 +430,7 @@ class _Chooser:
             except PackError as error:
                 failure = failure or error
                 continue
-            # The project's own code travels as source files, unless it has to be built.
+            # The project's own code is sent as source files, unless it has to be built.
             assert self._project is not None
             root = sources.declaring(self._project).root
             found = [

@@ -124,7 +124,7 @@ def read(paths: Sequence[Path]) -> Declared:
         found.specs += [each for each in content.dependencies if isinstance(each, str) and each]
         sections = (each.get("pip", ()) for each in content.dependencies if isinstance(each, dict))
         for line in (line.strip() for section in sections for line in section):
-            # An editable install would only point to its folder, which doesn't travel.
+            # An editable install would only point to its folder, which is not sent.
             line = re.sub(r"^(-e|--editable)[\s=]*", "", line)
             option = None if "://" in line else _PATH_OPTION.match(line)
             if option and option[1] in ("-r", "--requirement"):

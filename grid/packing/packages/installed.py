@@ -3,7 +3,7 @@
 An environment records the names and versions of its packages, but not the indexes that they came
 from. A company's package may thus have the same name and version as a stranger's on PyPI. We
 therefore compare the installed files with those of the index's wheel. If they match, the job uses
-the index's package. Otherwise the installed files themselves travel as a wheel.
+the index's package. Otherwise the installed files themselves are sent as a wheel.
 
 That is not possible for a package that conda or the operating system has installed, because it
 may rely on libraries and programs outside of Python's folders. Such a package must be on the index.
@@ -128,7 +128,7 @@ class Installed:
     ) -> Packages:
         """Return the packages with these names, exactly as they are installed.
 
-        One that is not on the index and can't travel either raises PackError if the packages are
+        One that is not on the index and can't be sent either raises PackError if the packages are
         `required`, and is left out otherwise.
         """
         public = self._on_index(names, resolver)
@@ -239,7 +239,7 @@ class Installed:
         return all(same) if is_same_build else 2 * sum(same) >= len(same)
 
     def _own(self, name: str, resolver: Resolver) -> Package:
-        """Return a package that travels as it is installed."""
+        """Return a package that is sent as it is installed."""
         each = self.distributions[name]
         origin: Mapping[str, object] = json.loads(each.read_text("direct_url.json") or "{}")
         if origin.get("dir_info") == {"editable": True}:

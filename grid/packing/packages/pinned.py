@@ -104,7 +104,7 @@ def read(text: str, folder: Path) -> Packages:
         for value in (*entry.values(), *entry.get("wheels", ())):
             if isinstance(value, dict) and "path" in value:
                 value["path"] = str((folder / value["path"]).resolve())
-                # An editable install would only point to the folder, which doesn't travel.
+                # An editable install would only point to the folder, which is not sent.
                 value.pop("editable", None)
     return [package for package in map(Package, entries) if package.name != OWN_NAME]
 

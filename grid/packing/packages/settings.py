@@ -1,6 +1,6 @@
 """Collects the settings of uv that a job brings with it: indexes, sources and constraints.
 
-They stand in `[tool.uv]` of the script's header, and in the project's `pyproject.toml` or
+They are in `[tool.uv]` of the script's header, and in the project's `pyproject.toml` or
 `uv.toml`. uv reads them only from a project's folder, so `resolver.py` writes the result into a
 temporary project. Relative paths are made absolute for that reason.
 """

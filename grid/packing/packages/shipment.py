@@ -1,11 +1,11 @@
-"""Turns a job's packages into its lock and the wheels that travel with it.
+"""Turns a job's packages into its lock and the wheels that are sent with it.
 
 A package is *public* if other machines can be expected to get it without us. That holds for PyPI,
 and for this machine's default index if this machine's peer uses the same one. A member that can't
 reach that index gets the files from the peer. An index that only the user's shell knows of doesn't
 count, because the peer could not get them either.
 
-The lock keeps the hashes of a travelling package's files on its index. A machine of another
+The lock keeps the hashes of a sent package's files on its index. A machine of another
 platform can then still install the package, if its own index has the very same files.
 """
 
@@ -39,7 +39,7 @@ as a Mac, also sends the wheels for this one if the package's index has them.
 """
 NAMES_SHOWN_MAX: Final = 8
 _Wheels: TypeAlias = dict[str, list[Path]]
-"""The files of the wheels that travel, by their packages' names."""
+"""The files of the wheels that are sent, by their packages' names."""
 
 
 @dataclass
@@ -76,7 +76,7 @@ def pack_packages(
 
 
 def ship(choice: Choice, staging: Path, peers_index: PeersIndex = None) -> Shipment:
-    """Write the wheels that travel into the folder `staging`, and return the job's lock.
+    """Write the wheels to send into the folder `staging`, and return the job's lock.
 
     `peers_index` returns the fingerprint of the default index of this machine's peer.
     Raises PackError if a package can't be downloaded or built.

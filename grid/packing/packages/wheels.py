@@ -1,4 +1,4 @@
-"""Makes the wheels that travel with a job.
+"""Makes the wheels that are sent with a job.
 
 uv can download from private indexes, clone Git repositories and build folders, with all of the
 user's credentials. It can't save a wheel, however, and keeps only unpacked wheels in its cache. We
@@ -76,6 +76,7 @@ def _install(resolver: Resolver, words: list[str], folder: Path) -> None:
     try:
         run(variables)
     except PackError as error:
+        # The message is uv's, which has no code for this error.
         if "--no-cache" in error.message:
             # The user has switched uv's cache off, but the links need one to point to.
             run(variables | {"UV_NO_CACHE": "0", "UV_CACHE_DIR": str(resolver.temporary / "uv")})

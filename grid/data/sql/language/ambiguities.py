@@ -4,7 +4,7 @@ Programs rely on our meaning, so it stays, and the query gets a warning. Each fi
 spellings that leave no doubt, one for our meaning and one for DuckDB's. These rules replace
 nothing. They are tried first, so that they see each node as the user wrote it.
 
-The doubts about functions of text are in `ambiguous_text.py`.
+The rules for string functions are in `ambiguous_text.py`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Finds the functions of text to which the usual engines give different meanings.
+"""Finds the string functions to which common SQL engines give different meanings.
 
 These rules work as those of `ambiguities.py` do. Some everyday functions, such as `upper`, differ
-only for rare values. A warning for each call would teach users to ignore warnings, so such a doubt
-counts only if a sample of the argument has such a value.
+only for rare values. A warning for each call would teach users to ignore warnings, so the warning
+is printed only if a sample of the argument has such a value.
 """
 
 from __future__ import annotations

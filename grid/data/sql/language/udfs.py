@@ -125,7 +125,7 @@ def register(session: Any) -> None:
 @functools.cache
 def _functions() -> list[Any]:
     # DataFusion pickles `on_batch` into the plan, together with `pa`. That must be the real module,
-    # because the stand-in from `arrow.py` can't be unpickled, and earlier releases lack it.
+    # because the lazy proxy from `arrow.py` can't be unpickled, and earlier releases lack it.
     import pyarrow as pa
     from datafusion import udf
 

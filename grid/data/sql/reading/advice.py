@@ -1,4 +1,4 @@
-"""Tells the user about those guesses in reading a query's tables that matter to the query.
+"""Prints the warnings from type and layout inference that concern the columns which a query uses.
 
 Columns are matched by their names alone. A warning may therefore concern a column of the same name
 in another table, but it always says which file it is about.

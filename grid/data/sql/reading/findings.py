@@ -1,4 +1,4 @@
-"""Puts the guesses about a table's files into sentences for the user.
+"""Writes the warnings about types and layouts that were inferred from a table's files.
 
 Each sentence names the column or the file, quotes a cell, and gives the option that settles the
 matter. `advice.py` prints those that concern a query.

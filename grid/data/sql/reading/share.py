@@ -1,4 +1,8 @@
-"""Converts one share of a table's files to a Parquet file. The functions here run as tasks."""
+"""Converts a share of a table's files, which is the input of one task, to a Parquet file.
+
+`convert.py` submits these functions as tasks. Each task also reports which types fit its columns
+(`columns.Evidence`), so that the script can choose one schema for the whole table.
+"""
 
 from __future__ import annotations
 

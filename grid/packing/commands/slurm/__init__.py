@@ -1,4 +1,4 @@
-"""Turns a script that was written for Slurm's `sbatch` into a job of commands.
+"""Turns a script that was written for Slurm's `sbatch` into a batch job.
 
 The meanings are those of sbatch's manual, with one difference: nothing here refuses a script. To a
 shell its `#SBATCH` lines are comments, so a line that can't be followed is ignored with a warning.

@@ -104,7 +104,7 @@ def request(
 
 
 def local_peer(peers: int) -> Machine:
-    """Return the offer of one peer in a throwaway grid of this many `peers` on this machine."""
+    """Return the offer of one peer in a local grid of this many `peers` on this machine."""
     slots = SlotUse(max(1, capacity.cpus() // peers))
     gpus = [Gpu(device, "", 0) for device in available() or ()]
     return Machine("", "", slots=slots, memory_bytes=machine_bytes()[0], gpus=gpus)
