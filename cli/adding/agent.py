@@ -267,7 +267,7 @@ def main() -> int:
             "failed", code=error.code, message=error.message, hint=HINTS.get(error.code, error.hint)
         )
     except (OSError, EOFError, psutil.Error) as error:
-        tell("failed", code="os", message=str(error), hint="mend that, and run this again")
+        tell("failed", code="os", message=str(error), hint="fix that, and run this again")
     return 0 if _is_used(OWN) else UNUSED
 
 

@@ -104,7 +104,10 @@ def _checked_hosts(flags: AddFlags) -> list[str]:
     if flags.name and len(hosts) > 1:
         raise UsageError("--name would give several machines the same name", "add them one by one")
     if flags.python and not re.fullmatch(r"[\w~/.][\w/.+@-]*", flags.python):
-        raise UsageError(f"--python {flags.python!r} is not a plain path", "name a link to it")
+        raise UsageError(
+            f"--python {flags.python!r} is not a plain path",
+            "give the path of a symbolic link to it",
+        )
     if shutil.which("ssh") is None:
         raise ControlError("no-ssh", "there is no ssh on PATH", "install OpenSSH's client")
     return hosts

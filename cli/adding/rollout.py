@@ -148,8 +148,8 @@ class Rollout:
         if (first := self._names.setdefault(peer, name)) != name:
             raise ControlError(
                 "twin",
-                f"it has the same peer's home as {first}, whose disk or machine id it shares",
-                "give it a home of its own with --home DIR, on its own disk",
+                f"it uses the same data folder as {first}, whose disk or machine id it shares",
+                "give it its own folder with --home DIR, on its own disk",
             )
         return is_new
 
@@ -158,7 +158,7 @@ class Rollout:
         self._deadline_s = self._deadline_s or time.monotonic() + SAFE_S
         replicas: dict[str, int] = {}
         if why := _wait(lambda: self._danger(replicas), self._deadline_s):
-            hint = "see: grid status. When that is mended, run this again"
+            hint = "see: grid status. When that is fixed, run this again"
             raise ControlError("unsafe", f"its peer was not restarted, because {why}", hint)
         # A job without a second replica usually belongs to `grid.connect()`, and would end with
         # the peer that leads it.

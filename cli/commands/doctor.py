@@ -36,7 +36,7 @@ YEAR_2025_S = 1_735_689_600
 """The Unix time of 1 January 2025. A clock that shows an earlier time is certainly wrong."""
 KERNEL_NEEDS = {
     (5, 3): "a job sees only the mounts that existed at its start",
-    (5, 9): "jobs fetch all their inputs first, and other programs' appends go unseen",
+    (5, 9): "jobs fetch all their inputs first, and other programs' appends are not detected",
     (5, 14): "only a service's cgroup limits a job's processes between two measurements",
     (6, 12): "a job with --network can reach abstract sockets, such as those of X11",
 }
@@ -46,7 +46,7 @@ SANDBOX_LOSSES = (
     "a job that uses your files, or the network without --network, can't move to other machines",
     "the limits on a whole job's memory, disk and processes don't apply",
     "jobs fetch all their inputs first, and workers don't share one copy of the folder",
-    "other programs can't change large inputs in place, and their appends go unseen",
+    "other programs can't change large inputs in place, and their appends are not detected",
     "files that tasks leave in /tmp or ~ are not returned",
     "the post-link scripts of conda packages are skipped",
 )

@@ -277,4 +277,4 @@ def _explain_absence(report: FileReport) -> None:
     if report.stale and any(peer.keeps_names for peer in report.peers):
         console.alert("If those machines are permanently lost: grid fsck --accept-loss")
     elif report.stale:
-        console.alert("To begin grid:// without them: grid fsck --create")
+        console.alert("To create grid:// without them: grid fsck --create")

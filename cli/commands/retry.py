@@ -68,7 +68,9 @@ def retry(
         needed = {name for names in variables.values() for name in names}
         if missing := sorted(needed - given.keys()):
             options = " ".join(f"--env {clean(name)}=VALUE" for name in missing)
-            raise UsageError("the jobs had variables, whose values are not kept", f"add: {options}")
+            raise UsageError(
+                "the values of the jobs' --env variables are not stored", f"add: {options}"
+            )
         variables[to_retry[0].id] += given.keys() - needed
         if to_retry[0].in_place and to_retry[0].stages and not keep_finished:
             console.note(
@@ -231,8 +233,7 @@ class _Pipeline:
             if not needs_retry:
                 continue
             if obstacle := self._obstacle(job, found):
-                # The job gets another chance at its own turn, or at that of another of its
-                # dependencies.
+                # Don't warn if the job or another of its dependencies is still to be retried.
                 if self.due.isdisjoint([job.id, *(each.id for each in job.after or ())]):
                     console.warn(f"{_label(job)} is not repeated: {obstacle}")
             else:

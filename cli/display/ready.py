@@ -45,8 +45,12 @@ def offer_invite(invite: str, *, same_owner: bool) -> None:
     if same_owner:
         console.say("On another machine of your own, paste:")
         console.data(JOIN_LINE.format(invite))
-        console.say("It gets your owner, so don't share that line. For a colleague: grid invite")
+        console.say(
+            "It joins as your machine, so don't share that line. For a colleague: grid invite"
+        )
     else:
         console.say("On a colleague's machine, paste:")
         console.data(JOIN_LINE.format(invite))
-        console.say("It gets a new owner. For a machine of your own: grid invite --same-owner")
+        console.say(
+            "It joins as a separate user. For a machine of your own: grid invite --same-owner"
+        )

@@ -40,7 +40,7 @@ only stall the peer.
 POLL_INTERVAL_S = 1.0
 DEPART_S = 28.0
 """The time that a borrowed machine has to leave after SIGTERM. Slurm kills it after 30 s."""
-FOOTER = "Add a machine: grid invite     Stop helping: Ctrl-C (jobs continue elsewhere)"
+FOOTER = "Add a machine: grid invite     Stop this peer: Ctrl-C (jobs continue elsewhere)"
 LOG_LINES_LEAST = 6
 """The number of terminal lines above the overview that are reserved for the peer's log."""
 BIND_ERRORS = {
@@ -109,7 +109,7 @@ class Report:
         if self._live:
             console.live([])
             if may_continue:
-                console.say("This machine has stopped helping. To continue: grid join")
+                console.say("This machine's peer has stopped. To continue: grid join")
 
 
 def run_peer(home: Home, options: JoinOptions) -> None:
@@ -170,7 +170,7 @@ def _serve(
             raise
         leaf = _leaf(error)
         why = leaf if isinstance(leaf, ControlError) else ControlError("peer-failed", repr(leaf))
-        report({"text": f"the earlier settings stay: {why.message}"})
+        report({"text": f"the settings were not changed: {why.message}"})
         return replace(fallback, failed_change=(why.code, why.message, why.hint)), None
     earlier = JoinOptions(until_s=options.until_s, invites=NEVER)
     return None if change is None else (change, earlier)

@@ -61,7 +61,7 @@ def checked_code(text: str | None) -> ShortCode | None:
     try:
         return ShortCode.parse(text)
     except MistypedCode as error:
-        raise UsageError(str(error), "the code was not spent, so type it again") from None
+        raise UsageError(str(error), "the code is still valid, so type it again") from None
 
 
 def checked_address(text: str | None) -> str | None:

@@ -58,7 +58,7 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
     is_named = any(f"{{{name}" in word for name in names for word in program.words)
     if flags.each_row and not flags.no_header and not is_named:
         notes.append(
-            f"the table's first row is taken for headings ({', '.join(names)}): "
+            f"the table's first row is read as the header ({', '.join(names)}): "
             "if it is data, add --no-header"
         )
     headings = found.headings if has_columns else None

@@ -152,7 +152,7 @@ def is_given_input(notes: Notes) -> bool:
     if select.select([sys.stdin], [], [], STDIN_SILENT_S)[0]:
         return True
     notes.append(
-        f"warning: stdin was silent for {STDIN_SILENT_S:g} s, so the command gets no input: "
+        f"warning: stdin had no data for {STDIN_SILENT_S:g} s, so the command gets no input: "
         "to wait for it, add --stdin -"
     )
     return False

@@ -97,7 +97,7 @@ def offer(home: Home, client: Client, job: str) -> None:
         return
     if features.COMMANDS in shown.needs and any(stage.total > 1 for stage in stages):
         console.raw_stderr(
-            f"To run the missing items as they are: grid retry {short(job)}\n".encode()
+            f"To retry with the files already sent: grid retry {short(job)}\n".encode()
         )
     if (saved := _offers(home).get(job)) is None or not any(stage.done for stage in stages):
         return
@@ -106,12 +106,12 @@ def offer(home: Home, client: Client, job: str) -> None:
     unfinished += [stage.name for stage in stages if is_cancelled and 0 < stage.done < stage.total]
     if unfinished and not saved.is_command:
         console.say(
-            f"If you change {unfinished[0]} and its finished results stay good, "
+            f"If you change {unfinished[0]} and its finished results are still valid, "
             f"add --keep-results-of {shlex.quote(unfinished[0])} after the job's id."
         )
     if saved.is_command:
         console.say(
-            "The next command sends your files again, and keeps the items that succeeded "
+            "The next command does not repeat the items that succeeded, "
             "even if you edit their files."
         )
     if saved.hidden:

@@ -201,7 +201,8 @@ class SubmitFlags(Flags, frozen=True):
             )
         if self.script_on == "any" and self.replicas == 1:
             raise UsageError(
-                "with --replicas 1 the script can't move", "leave out that or --script-on any"
+                "with --replicas 1 the script can't move",
+                "leave out --replicas 1 or --script-on any",
             )
         if self.json and not self.detach:
             raise UsageError(

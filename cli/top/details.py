@@ -25,7 +25,7 @@ from grid.ipc.control_client import Client
 
 OUTPUT_LINES_MAX: Final = 300
 """The number of lines that are shown of the end of a stream. `grid logs` has all."""
-NO_OUTPUT: Final = "No output of this task is at hand. That of commands is on their job's screen."
+NO_OUTPUT: Final = "This task has no output here. A batch job's output is on the job's screen."
 STREAMS: Final = "stdout", "stderr"
 
 

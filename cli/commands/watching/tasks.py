@@ -67,7 +67,7 @@ def tasks(
     if shown:
         console.lines(task_lines(shown, width))
     if len(shown) < len(rows):
-        console.say(f"and {len(rows) - len(shown):,} more, which a pipe or --json gets too")
+        console.say(f"and {len(rows) - len(shown):,} more, which --json or a pipe lists")
     for note in filter(None, (_unlisted(trace, state, rows), trace.missing_text())):
         console.say(note, "dim" if rows else "")
     if first := next((row for row in rows if row.state == FAILED), None):

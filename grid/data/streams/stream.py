@@ -220,8 +220,8 @@ def _may_save(forgotten: list[Forgotten], source: Source) -> bool:
     needed = isinstance(source, tcp.Socket)
     for name, _, refers_to_state in forgotten:
         verb = "uses" if refers_to_state else "changes"
-        # Example: "the loop changes `total`, which a takeover would reset: use state[...] instead".
-        harm = "which a takeover would reset" if needed else "so the stream makes no checkpoints"
+        # Example: "the loop changes `total`, which a failover would reset: use state[...] instead".
+        harm = "which a failover would reset" if needed else "so the stream makes no checkpoints"
         warn(
             f"the loop {verb} `{name}`, {harm}: use state[{name!r}] instead",
             about=f"stream {name}",

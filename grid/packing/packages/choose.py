@@ -229,7 +229,8 @@ class _Chooser:
         if absent and (may_run or all(name in self._imports.conditional for name in absent)):
             names = series(list(dict.fromkeys(map(top_level, absent))))
             self._notes.append(
-                f"the job gets no package for {names}, so it must not reach imports such as the "
+                f"the job gets no package for {names}, so it fails if it runs an import "
+                "such as the "
                 f"one at {next(iter(absent.values()))}"
             )
             absent = {}
