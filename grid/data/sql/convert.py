@@ -65,13 +65,15 @@ def to_table(
     query: str,
     options: dict[str, Any],
     as_text: tuple[str, ...],
+    union_by_name: bool,
 ) -> Table:
     """Convert `files`, whose format is `kind`, and return them as the table `name`.
 
     `partitions` has the columns that come from folder names, with a value for each file. A large
     table may omit columns and rows that `query` doesn't need. `options` are those of a call such as
-    `read_csv(...)`, and `as_text` names the columns that the query treats as text. Raises SqlError
-    if the files can't be read or don't fit together.
+    `read_csv(...)`, and `as_text` names the columns that the query treats as text. With
+    `union_by_name`, the files' columns may differ without a warning. Raises SqlError if the files
+    can't be read or don't fit together.
     """
     options = checked(kind, options) | {"as_text": as_text}
     whole = [
@@ -91,9 +93,9 @@ def to_table(
         needed, rows = text.columns(query), text.rows(query)
         whole = [chunk._replace(columns=needed, rows=rows) for chunk in whole]
     try:
-        return _converted(name, [chunk for each in whole for chunk in _cut(each)])
+        return _converted(name, [chunk for each in whole for chunk in _cut(each)], union_by_name)
     except CutInQuotes:
-        return _converted(name, whole)
+        return _converted(name, whole, union_by_name)
 
 
 def _with_model(chunks: list[Chunk]) -> list[Chunk]:
@@ -112,7 +114,7 @@ def _with_model(chunks: list[Chunk]) -> list[Chunk]:
     return [first, *(chunk._replace(model=model) for chunk in others)]
 
 
-def _converted(name: str, chunks: list[Chunk]) -> Table:
+def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
     """Convert the chunks in tasks, and repeat each task that the whole table has overruled."""
     shares, read = list(_shares(chunks)), progress.Named("read", read_share)
     results = list(progress.counted(grid.map(read, shares), "reading files", len(shares)))
@@ -126,6 +128,9 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
     notes = [note for result in results for note in result.notes]
     named = ((s[0].file.name, result.evidence) for s, result in zip(shares, results, strict=True))
     notes += drift.notes(chunks[0].kind, named)
+    seen = {note.kind for note in notes}
+    if union_by_name:
+        notes = [note for note in notes if not note.kind.startswith(drift.KIND)]
     own = _by_file(shares, results, evidence)
     why_text, remarks = findings.explained(
         name, chunks[0].kind, evidence, readings, rules, notes, options, [*itertools.chain(*own)]
@@ -160,8 +165,7 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
         results[at] = result
     files = [result.file for result in results if result.file is not None]
     # Some losses show only when values get the type of the whole table.
-    told = {note.kind for note in notes}
-    late = [note for result in results for note in result.notes if note.kind not in told]
+    late = [note for result in results for note in result.notes if note.kind not in seen]
     return Table(files, why_text=why_text, remarks=(*remarks, *findings.warnings(late)))
 
 

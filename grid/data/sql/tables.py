@@ -110,10 +110,10 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
         remarks = _unless_typed(remarks, files[0])
     remarks += copies.remarks(kind, files, paths, constants)
     if kind != "parquet":
-        table = convert.to_table(name, kind, files, constants, query, options, reader.as_text)
-        # With `union_by_name`, the user has said that the files' columns differ.
-        kept = (r for r in table.remarks if not mixes or "union_by_name" not in r.text)
-        return replace(table, remarks=(*remarks, *kept))
+        table = convert.to_table(
+            name, kind, files, constants, query, options, reader.as_text, mixes
+        )
+        return replace(table, remarks=(*remarks, *table.remarks))
     if options:
         raise SqlError(
             f"read_parquet has no option {next(iter(options))}. Its options are {', '.join(FLAGS)}"

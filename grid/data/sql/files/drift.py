@@ -9,6 +9,8 @@ from grid.api.extension import tell
 from grid.data.sql.readers import Note
 from grid.data.sql.table import Table
 
+KIND = "column "
+"""The `kind` of this module's notes is this prefix, followed by the column's name."""
 _READERS = {"tsv": "csv", "arrow": "csv"}
 
 
@@ -32,7 +34,7 @@ def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Not
             if extra or kind != "json":
                 instead = f". It has the column {extra}, which that file lacks" if extra else ""
                 yield Note(
-                    f"column {names[key]}",
+                    KIND + names[key],
                     file,
                     f"lacks the column {names[key]} of {owner}, so that is null in its rows"
                     f"{instead}. Make the columns agree, or write "
@@ -50,6 +52,6 @@ def warn_of_parquet(table: Table, schemas: Mapping[Any, list[int]], read: Collec
     """
     files = ((table.path(at[0]), schema.names) for schema, at in schemas.items())
     for note in notes("parquet", files) if table.paths and not table.mixes else ():
-        column = note.kind.partition(" ")[2]
+        column = note.kind.removeprefix(KIND)
         if (not read or column.lower() in read) and column not in table.partitions:
             tell(f"warning: {note.file} {note.text}")
