@@ -83,10 +83,8 @@ class FileList:
         packs = Packs(client, job)
         for entry in entries:
             # For a page's placeholder, `start` is the page's number of files and `whole` is its
-            # size
-            # in bytes. A placeholder whose `start` is 0 only keeps a blob of file contents from
-            # being
-            # deleted. We skip it, because the pages list those files.
+            # size in bytes. A placeholder whose `start` is 0 only keeps a blob of file contents
+            # from being deleted. We skip it, because the pages list those files.
             if entry.name == listing.STAND_IN and entry.start:
                 if entry.whole > listing.PAGE_BYTES_MAX:
                     raise damaged(f"one of its pages is too large ({entry.whole} bytes)")

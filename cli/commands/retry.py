@@ -122,8 +122,7 @@ class _Pipeline:
         self._client = client
         self._show = functools.cache(lambda id_: client.ask(Description, "show", job=id_))
         self.due = set(jobs)
-        """The selected jobs that have not been retried yet, either directly or as dependents.
-        """
+        """The selected jobs that have not been retried yet, directly or as dependents."""
         self._newest: dict[str, Description] = {}
         """The newest attempt for each origin."""
         self._order: dict[str, int] = {}
@@ -188,7 +187,7 @@ class _Pipeline:
         ]
 
     def _failed_dependency(self, job: Description, repaired: Container[str]) -> Description | None:
-        """Return a dependency that would keep `job` from starting, although `repaired` are retried."""
+        """Return a dependency that still blocks `job` after the `repaired` jobs are retried."""
         dependencies = (self._latest(each.id) for each in job.after or () if each.must_succeed)
         return next(
             (s for s in dependencies if s.state in UNSUCCESSFUL and s.id not in repaired), None
@@ -210,9 +209,7 @@ class _Pipeline:
         )
 
     def repairs(self, named: str) -> list[Description]:
-        """Return the jobs to retry, each after its dependencies. Raises UsageError if there are
-        none.
-        """
+        """Return the jobs to retry, dependencies first. Raises UsageError if there are none."""
         root, found = self._latest(named), dict[str, Description]()
         if root.state in UNSUCCESSFUL:
             if dependency := self._failed_dependency(root, ()):

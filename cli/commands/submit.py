@@ -550,9 +550,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
 
 
 def _send_replaceable(job: Job, options: OptionValues) -> None:
-    """Send a dependent job's lists and its stdin as files of its folder, which earlier jobs may
-    replace.
-    """
+    """Send a dependent job's lists and stdin as files, which its dependencies may replace."""
     from grid.packing.commands.sources import replaceable
 
     paths = [source.file for source, _ in job.command.sources] if job.command else []

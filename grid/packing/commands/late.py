@@ -64,7 +64,7 @@ class Recipe(NamedTuple):
 
 
 def recipe_of(command: Command) -> Recipe | None:
-    """Return the recipe of a job with dependencies, or None if their files can't affect its plan."""
+    """Return the recipe of a job with dependencies, or None if they can't affect its plan."""
     sources = [(source, None if source.file else found) for source, found in command.sources]
     has_tables = any(each.option in ("--each-row", "--each-value") for each, _ in sources)
     recipe = Recipe(command.program, sources, has_tables or len(sources) > 1)

@@ -230,8 +230,7 @@ class _Chooser:
             names = series(list(dict.fromkeys(map(top_level, absent))))
             self._notes.append(
                 f"the job gets no package for {names}, so it fails if it runs an import "
-                "such as the "
-                f"one at {next(iter(absent.values()))}"
+                f"such as the one at {next(iter(absent.values()))}"
             )
             absent = {}
         if not absent or not is_certain:
