@@ -58,7 +58,7 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
     is_named = any(f"{{{name}" in word for name in names for word in program.words)
     if flags.each_row and not flags.no_header and not is_named:
         notes.append(
-            f"the table's first row is taken for headings ({', '.join(names)}): "
+            f"the table's first row is read as the header ({', '.join(names)}): "
             "if it is data, add --no-header"
         )
     headings = found.headings if has_columns else None
@@ -72,7 +72,7 @@ def read(option: str, text: str, flags: SubmitFlags) -> tuple[Source, Items]:
     try:
         return source, source.read()
     except PackError as error:
-        if flags.has_steps and source.file and not flags.dry_run:
+        if flags.has_dependencies and source.file and not flags.dry_run:
             return source, UNWRITTEN
         if isinstance(error.__cause__, OSError):
             raise UsageError(error.message) from None

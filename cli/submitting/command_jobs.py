@@ -18,7 +18,7 @@ from pathlib import Path
 
 from cli.display.console import console, is_terminal
 from cli.errors import UsageError
-from cli.follow import Follower
+from cli.follow import OutputStream
 from cli.submitting.submit_options import SubmitFlags
 from grid.ipc.answers.following import Printed
 from grid.ipc.control_client import Client
@@ -34,7 +34,7 @@ programs give their children a pipe that they never write to or close.
 
 
 CommandOrScript = Command | Words
-"""A job of commands, or the words of a Python job: its script and the script's arguments."""
+"""A batch job, or the words of a Python job: its script and the script's arguments."""
 
 
 def command_of(
@@ -62,7 +62,7 @@ def command_of(
             "put the pattern in quotes, as in --each '*.txt'",
         )
     is_missing = first and _must_be_file(first) and not os.path.exists(first)
-    if is_missing and flags.has_steps and (sources or has_dashes):
+    if is_missing and flags.has_dependencies and (sources or has_dashes):
         program = programs.Program(words, is_unbuilt=True)
         return (
             command_items.with_items(program, flags, line, notes)
@@ -152,14 +152,14 @@ def is_given_input(notes: Notes) -> bool:
     if select.select([sys.stdin], [], [], STDIN_SILENT_S)[0]:
         return True
     notes.append(
-        f"warning: stdin was silent for {STDIN_SILENT_S:g} s, so the command gets no input: "
+        f"warning: stdin had no data for {STDIN_SILENT_S:g} s, so the command gets no input: "
         "to wait for it, add --stdin -"
     )
     return False
 
 
-class CommandFollower(Follower):
-    """Shows a job of commands, without showing any of its output twice.
+class BatchOutputStream(OutputStream):
+    """Shows a batch job, without showing any of its output twice.
 
     A command's output becomes the job's when the command has ended. While it runs, the peer also
     sends live copies. Those of a single command are shown, and the same bytes are then left out of
@@ -169,8 +169,10 @@ class CommandFollower(Follower):
     get exactly the job's output, so the copy then goes to stderr, as for any other task.
     """
 
-    def __init__(self, home: Path, client: Client, command: Command, *, throwaway: bool) -> None:
-        super().__init__(home, client, throwaway=throwaway)
+    def __init__(
+        self, home: Path, client: Client, command: Command, *, is_local_grid: bool
+    ) -> None:
+        super().__init__(home, client, is_local_grid=is_local_grid)
         self._is_live = command.items is None
         self._ahead = {"stdout": bytearray(), "stderr": bytearray()}
         """The bytes that were shown live, and have not yet arrived as the job's output."""

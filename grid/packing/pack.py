@@ -144,12 +144,12 @@ def prepare(
     module: Runnable | None,
 ) -> Prepared:
     """Take the steps of `pack` that a job with `--in-place` needs too. Raises PackError."""
-    is_installed = module is not None and module.package is None
+    is_installed = module is not None and module.is_installed
     tool = module.tool if module else None
     text, tree = ("", ast.parse("")) if is_installed and not tool else _read_script(tool or path)
     header = script_header.read(path, text)
     merged, specs = with_header(header, options, path.absolute().parent)
-    real = path.resolve() if module is None else module.file
+    real = path.resolve() if module is None else module.script
     collector = FileCollector(Path.cwd(), real, module.name if module and not tool else "")
     if "as-is" in options:
         collector.is_withheld = whole_project.is_secret
@@ -189,7 +189,9 @@ def add_project(
     if "as-is" not in submission.options:
         return {}
     room = tarball.BYTES_MAX - sum(map(os.path.getsize, packed))
-    files, line = whole_project.choose(collector, {*packed, *large}, room)
+    files, line = whole_project.choose(
+        collector, {*packed, *large}, room, is_dry_run="dry-run" in submission.options
+    )
     submission.notes.append(line)
     return files
 

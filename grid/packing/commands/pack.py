@@ -1,6 +1,6 @@
 """Packs a command and its items into a submission, as `grid.packing.pack` does for a script.
 
-A job of commands has two kinds of input:
+A batch job has two kinds of input:
 
 - *Shared files* are the program, the files that it or its fixed arguments name, and those of
   `--file`. Every command sees them. Code and small data go into the job's tarball, and the
@@ -96,7 +96,7 @@ def pack_command(
     option_names: Container[str] = (),
     recipient: Recipient = NOBODY,
 ) -> Submission:
-    """Write the files of a job of commands to the folder `staging`, and return its submission.
+    """Write the files of a batch job to the folder `staging`, and return its submission.
 
     The other arguments are as for `pack`, and `options` must include the job's "name". Raises
     PackError.
@@ -154,7 +154,8 @@ def pack_command(
     own_folders = map(os.path.abspath, own.folders)
     scan = unsent.Scan(snapshot, [cwd], apart, folders=own_folders, logs=command.logs)
     submission.unsent = scan.write(staging)
-    notes += sent_line.describe(sent, scan, collector, submission)
+    item_lists = {os.path.abspath(source.file) for source, _ in command.sources}
+    notes += sent_line.describe(sent, scan, collector, submission, item_lists)
     add_script(snapshot, staging)
     if plan.RECIPE in generated:
         snapshot.folders.update(Path(os.path.abspath(path)) for path in own.folders)
@@ -245,7 +246,7 @@ def _snapshot(
     found: imports.Imports,
     own: _OwnFiles,
     in_tarball: list[str],
-    has_steps: bool,
+    has_dependencies: bool,
 ) -> tarball.FolderSnapshot:
     """Return the tarball's contents, under a root that is above every file of any command."""
     empty = _folders(collector)
@@ -255,7 +256,7 @@ def _snapshot(
         [collector.cwd, *empty, *found.path, *map(Path, parents)],
         map(Path, in_tarball),
         empty,
-        has_steps,
+        has_dependencies,
     )
 
 

@@ -78,7 +78,7 @@ class Wanted:
     typed: str = ""
     """The script as it is given to `grid submit`, if that is not its path."""
     runs_script: bool = False
-    """True for a Python job, whose processes import peergrid. False for a job of commands."""
+    """True for a Python job, whose processes import peergrid. False for a batch job."""
     whole_environment: bool = False
     """True if the job may import any package of the user's environment."""
 
@@ -229,8 +229,8 @@ class _Chooser:
         if absent and (may_run or all(name in self._imports.conditional for name in absent)):
             names = series(list(dict.fromkeys(map(top_level, absent))))
             self._notes.append(
-                f"the job gets no package for {names}, so it must not reach imports such as the "
-                f"one at {next(iter(absent.values()))}"
+                f"the job gets no package for {names}, so it fails if it runs an import "
+                f"such as the one at {next(iter(absent.values()))}"
             )
             absent = {}
         if not absent or not is_certain:
@@ -430,7 +430,7 @@ class _Chooser:
             except PackError as error:
                 failure = failure or error
                 continue
-            # The project's own code travels as source files, unless it has to be built.
+            # The project's own code is sent as source files, unless it has to be built.
             assert self._project is not None
             root = sources.declaring(self._project).root
             found = [

@@ -1,4 +1,4 @@
-"""Makes the wheels that travel with a job.
+"""Makes the wheels that are sent with a job.
 
 uv can download from private indexes, clone Git repositories and build folders, with all of the
 user's credentials. It can't save a wheel, however, and keeps only unpacked wheels in its cache. We
@@ -31,7 +31,7 @@ from grid.ipc.phrases import bar, format_size, series
 from grid.packing import tarball
 from grid.packing.packages import pinned
 from grid.packing.packages.pinned import Package
-from grid.packing.packages.resolver import Resolver, cache_key, without_leftovers
+from grid.packing.packages.resolver import Resolver, cache_key, without_build_artifacts
 from grid.packing.terms import NamedFiles, Show
 
 FETCH_S_MAX: Final = 3600.0
@@ -60,7 +60,7 @@ def unpacked(resolver: Resolver, packages: Collection[Package], *options: str) -
             if package.folder is not None:
                 words += ["--reinstall-package", package.name]
         try:
-            with without_leftovers([each.folder for each in packages if each.folder]):
+            with without_build_artifacts([each.folder for each in packages if each.folder]):
                 _install(resolver, words, folder)
         except PackError as error:
             raise PackError(f"{names} can't be fetched or built: {error.message}") from None
@@ -76,6 +76,7 @@ def _install(resolver: Resolver, words: list[str], folder: Path) -> None:
     try:
         run(variables)
     except PackError as error:
+        # The message is uv's, which has no code for this error.
         if "--no-cache" in error.message:
             # The user has switched uv's cache off, but the links need one to point to.
             run(variables | {"UV_NO_CACHE": "0", "UV_CACHE_DIR": str(resolver.temporary / "uv")})
