@@ -213,11 +213,11 @@ class RangeSet:
         return f"RangeSet({list(self)!r})"
 
     def copy(self) -> RangeSet:
-        twin = RangeSet()
-        twin._lows = self._lows.copy()
-        twin._highs = self._highs.copy()
-        twin.count = self.count
-        return twin
+        copied = RangeSet()
+        copied._lows = self._lows.copy()
+        copied._highs = self._highs.copy()
+        copied.count = self.count
+        return copied
 
     # ---- encoding ----
 

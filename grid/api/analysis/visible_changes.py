@@ -9,8 +9,8 @@ ask the object itself, in two steps:
    equality, length, items, attributes and properties. A cache makes no difference there, because
    the old version computes the same value.
 
-The old version is unpickled twice, and a difference counts only if these twins agree. That rules
-out addresses, clocks and the contents of a database that all copies share.
+The old version is unpickled twice, and a difference counts only if these two copies agree. That
+rules out addresses, clocks and the contents of a database that all copies share.
 
 Step 2 runs code that the task never asked for. Unpickling a figure makes it the current one, and a
 property may print or take minutes. The step therefore runs in a forked process with a time limit.
@@ -59,7 +59,7 @@ _ABSENT: Final = object()
 _METHODS: Final = (types.MethodType, types.BuiltinFunctionType, *CODE_TYPES)
 
 _Versions: TypeAlias = tuple[Any, Any, Any]
-"""The same part of the old object, of the new object and of the old object's twin."""
+"""The same part of the old object, of the new object and of a second copy of the old one."""
 
 
 class View(NamedTuple):
@@ -195,10 +195,10 @@ def _looks_different(versions: _Versions, view: View) -> bool:
     for _ in range(PARTS_MAX):
         if not pending:
             break
-        old, new, twin = part = pending.popleft()
+        old, new, old_copy = part = pending.popleft()
         if _equal(old, new) or is_random_generator(type(old)):
             continue
-        if _equal(old, twin) or _has_other_length(part):
+        if _equal(old, old_copy) or _has_other_length(part):
             return True
         # Single characters of two random strings can agree by chance.
         if len(pending) < PARTS_MAX and not isinstance(old, str | bytes):
@@ -231,8 +231,8 @@ def _attribute(versions: _Versions, name: str) -> _Versions:
 def _each(read: Callable[[Any], Any], versions: _Versions) -> _Versions:
     """Apply `read` to each version. The result is `_ABSENT` where that fails.
 
-    The new version is read between the twins. If another process changes shared data meanwhile, the
-    twins therefore disagree.
+    The new version is read between the two old copies. If another process changes shared data
+    meanwhile, the copies therefore disagree.
     """
     found = [_ABSENT] * 3
     for at, part in enumerate(versions):
@@ -247,8 +247,8 @@ def _has_other_length(versions: _Versions) -> bool:
 
 
 def _differ(versions: _Versions) -> bool:
-    old, new, twin = versions
-    return not _equal(old, new) and _equal(old, twin)
+    old, new, old_copy = versions
+    return not _equal(old, new) and _equal(old, old_copy)
 
 
 def _equal(one: Any, other: Any) -> bool:

@@ -23,7 +23,7 @@ from grid.api.folders import unsent_hooks
 from grid.api.folders.changes import Key
 from grid.api.folders.effects import Read, Reading
 
-TOLD_MAX: Final = 3
+WARNINGS_MAX: Final = 3
 """The number of files that get a warning."""
 FAILURES_MAX: Final = 20
 ERROR_BYTES_MAX: Final = 8 << 10
@@ -38,7 +38,7 @@ class OwnFiles:
     def __init__(self, lines: list[str], root: str) -> None:
         self._lines, self._root = lines, root
         self._here = os.path.relpath(os.getcwd(), root)
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
         self._failures = 0
         self.names = {name for line in lines for name in self._names_in(line)}
 
@@ -68,8 +68,8 @@ class OwnFiles:
         if name := self._named_in(text, unsent_hooks.names()):
             unsent_hooks.review([Read(Reading.MISSED, os.path.join(self._root, name))])
         match = NOT_FOUND.search(text)
-        if match and match[1] not in self._told and not os.path.lexists(match[1]):
-            self._told.add(match[1])
+        if match and match[1] not in self._warned and not os.path.lexists(match[1]):
+            self._warned.add(match[1])
             tell(
                 f"the job can't see {match[1]}. If that is your virtual environment, add it to "
                 f"each machine's shares: grid set --share {shlex.quote(match[1])}"
@@ -94,7 +94,7 @@ class OwnFiles:
 
     def check_miss(self, name: str, is_pattern: bool, key: Key) -> None:
         """Warn if the command at `key` has failed to find or to list another command's file."""
-        if len(self._told) >= TOLD_MAX or name in self._told or key[1] >= len(self._lines):
+        if len(self._warned) >= WARNINGS_MAX or name in self._warned or key[1] >= len(self._lines):
             return
         if is_pattern:
             wanted = self._by_listing.get(name, [])
@@ -103,7 +103,7 @@ class OwnFiles:
         had = _with_folders(self._names_in(self._lines[key[1]])) if wanted else ()
         paths = (os.path.join(self._root, each) for each in wanted if each not in had)
         if missed := next((path for path in paths if not os.path.lexists(path)), None):
-            self._told.add(name)
+            self._warned.add(name)
             shown = os.path.relpath(missed)
             tell(
                 f"a command looked for {shown}, which only the commands that name it get: "

@@ -136,11 +136,11 @@ def forget(path: str) -> None:
 def has_content(path: str, root: str, content: Content) -> bool:
     """Return True if a file below `root` has the content for which it once stood as a stub."""
     assert table is not None
-    table.create(twin := f"{root}.compared", content, os.stat(path).st_size, 0o600)
+    table.create(copy_path := f"{root}.compared", content, os.stat(path).st_size, 0o600)
     try:
-        return are_equal(path, twin)
+        return are_equal(path, copy_path)
     finally:
-        os.unlink(twin)
+        os.unlink(copy_path)
 
 
 def are_equal(path: str, other: str) -> bool:

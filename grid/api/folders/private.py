@@ -236,7 +236,7 @@ class Journal:
         self._allowance_bytes = SENT_BYTES_MAX
         self._repeat_bytes = REPEATED_BYTES_MAX
         for root in private.roots:
-            list(private.files(root, watch.notice))
+            list(private.files(root, watch.follow_outside))
 
     @functools.cached_property
     def _fd(self) -> int:
@@ -286,7 +286,7 @@ class Journal:
         """
         for path, is_folder in list(self._watch.elsewhere.items()):
             if not is_folder and not self._is_mine(path):
-                list(self._private.files(path, self._watch.notice))
+                list(self._private.files(path, self._watch.follow_outside))
                 del self._watch.elsewhere[path]
 
     def take(self) -> list[Leftover]:
@@ -300,7 +300,7 @@ class Journal:
             paths = {
                 file: None
                 for path in touched
-                for file in self._private.files(path, self._watch.notice)
+                for file in self._private.files(path, self._watch.follow_outside)
             }
             paths.update((path, None) for path in touched if path in self._versions)
             if folders := tuple(f"{path}/" for path, is_folder in touched.items() if is_folder):

@@ -27,14 +27,20 @@ from grid.ipc.wire import Buffer, OwnFile
 if TYPE_CHECKING:
     from grid.api.folders.local_copy import Events, LocalCopy
 
-_LOOKS: Final = Action.OPEN, Action.OPEN_DESCRIPTOR, Action.TEST, Action.REMOVE
-_BOOKKEEPERS: Final = "grid.api.folders.", "grid.platform.", "grid.api.pickling.paths"
+_ACCESSES: Final = Action.OPEN, Action.OPEN_DESCRIPTOR, Action.TEST, Action.REMOVE
+_UNTRACKED_MODULES: Final = "grid.api.folders.", "grid.platform.", "grid.api.pickling.paths"
 """These modules of the grid examine files only for its own records, so their use is not marked. Its
 other modules may call a task's function or open files for it, so their use is marked.
 """
-_SEARCHERS: Final = "importlib", "_frozen_importlib", "pkgutil", "pkg_resources", "setuptools"
+_IMPORT_MACHINERY: Final = (
+    "importlib",
+    "_frozen_importlib",
+    "pkgutil",
+    "pkg_resources",
+    "setuptools",
+)
 """The modules that list the import path to find modules and plugins."""
-_NO_PACKAGES: Final = sys.stdlib_module_names | {
+_BASELINE_MODULES: Final = sys.stdlib_module_names | {
     "grid",
     "cloudpickle",
     "msgspec",
@@ -45,17 +51,17 @@ _NO_PACKAGES: Final = sys.stdlib_module_names | {
 """The modules that a worker may have imported although its tasks use no package."""
 
 
-def _is_search(event: Event) -> bool:
+def _is_import_search(event: Event) -> bool:
     """Return True if a listing serves an import or a search for plugins, and not the job's code."""
     for frame in event.call.callers():
-        if (module := str(frame.f_globals.get("__name__"))).startswith(_SEARCHERS):
+        if (module := str(frame.f_globals.get("__name__"))).startswith(_IMPORT_MACHINERY):
             return True
         if module.partition(".")[0] not in sys.stdlib_module_names:
             break
     return False
 
 
-def _listing(path: str) -> object:
+def _cached_listing(path: str) -> object:
     return getattr(sys.path_importer_cache.get(path), "_path_cache", None)
 
 
@@ -71,9 +77,9 @@ class Touches:
         self._copy: LocalCopy | None = None
         self._loose = b""
         self._files: tuple[OwnFile, ...] = ()
-        self._sealed: tuple[int, bytes] = -1, b""
+        self._cached_fingerprint: tuple[int, bytes] = -1, b""
         """The latest seal, with the number of marks that it has."""
-        self._modules = 0
+        self._module_count = 0
         """The size of `sys.modules` at the latest seal."""
         self._listings: dict[str, object] = {}
         """The listing that the import system had of each folder at `refresh_finders`."""
@@ -81,8 +87,8 @@ class Touches:
     def begin(self, copy: LocalCopy) -> None:
         """Start to record the use of a worker's copy of the folder."""
         self._copy = copy
-        for action in _LOOKS:
-            observer.subscribe(action, before=self._before_look)
+        for action in _ACCESSES:
+            observer.subscribe(action, before=self._before_access)
         observer.subscribe(Action.LIST, before=self._before_listing)
         observer.subscribe(Action.MATCH, before=self._before_matching)
         observer.subscribe(Action.START, before=observer.excuse_probe)
@@ -90,7 +96,7 @@ class Touches:
     def enter(self, state: Any) -> None:
         """Take the entry `file_use.STATE` of the function that runs next, which may be None."""
         self._loose, self._files, self.logs = state or (b"", (), ())
-        self._sealed = -1, b""
+        self._cached_fingerprint = -1, b""
         if self._files and self._copy is not None:
             # A file that C code maps into memory causes no other event.
             self._copy.watch.follow_opens()
@@ -98,7 +104,7 @@ class Touches:
     def add(self, name: str) -> None:
         """Mark a name, or with a final "/" all that a folder holds."""
         if len(self.marks) >= file_use.MARKS_MAX or name == "/":
-            self.marks, self._sealed = {file_use.EVERYTHING}, (-1, b"")
+            self.marks, self._cached_fingerprint = {file_use.EVERYTHING}, (-1, b"")
         elif file_use.EVERYTHING not in self.marks:
             self.marks.add(file_use.mark(name))
 
@@ -127,7 +133,9 @@ class Touches:
         for name in watch.listings.found:
             path = self._copy.path(name).rstrip("/")
             # Imports list these folders too, but they replace the finder's listing when they do.
-            if not self._is_imported_from(path) or self._listings.get(path, ()) is _listing(path):
+            if not self._is_imported_from(path) or self._listings.get(path, ()) is _cached_listing(
+                path
+            ):
                 self.add(f"{name}/")
 
     def refresh_finders(self) -> None:
@@ -136,7 +144,7 @@ class Touches:
             # After a pending read of a module, the watcher would excuse the next listing as well.
             self._copy.poll()
             PathFinder.find_spec("-")
-            self._listings = {path: _listing(path) for path in sys.path}
+            self._listings = {path: _cached_listing(path) for path in sys.path}
 
     def note_changed(self, names: Iterable[str]) -> None:
         """Record that a caller's layers have changed these names."""
@@ -154,30 +162,33 @@ class Touches:
             return None
         if observer.has_run_programs() or not self._copy.watch.active:
             self.give_up()
-        if self._modules != len(sys.modules):
-            self._modules = len(sys.modules)
-            names = sys.modules.keys() - _NO_PACKAGES
+        if self._module_count != len(sys.modules):
+            self._module_count = len(sys.modules)
+            names = sys.modules.keys() - _BASELINE_MODULES
             if any("." not in name and not name.startswith("_") for name in names):
                 self.add(file_use.EXISTENCE)
         if not self._loose and self.marks <= {file_use.EVERYTHING}:
             return None if self.marks else b""
-        if self._sealed[0] != len(marks := set(self.marks)):
-            self._sealed = len(marks), file_use.Seal.of(self._loose, marks, self._files).encode()
-        return self._sealed[1]
+        if self._cached_fingerprint[0] != len(marks := set(self.marks)):
+            self._cached_fingerprint = (
+                len(marks),
+                file_use.Seal.of(self._loose, marks, self._files).encode(),
+            )
+        return self._cached_fingerprint[1]
 
     def _name(self, event: Event, path: str) -> str | None:
         """Return the name of a path that the job's code or a library has used in the folder."""
         assert self._copy is not None
         root = self._copy.root
-        if not f"{path}/".startswith(f"{root}/") or event.module.startswith(_BOOKKEEPERS):
+        if not f"{path}/".startswith(f"{root}/") or event.module.startswith(_UNTRACKED_MODULES):
             return None
         return path[len(root) + 1 :]
 
-    def _before_look(self, event: Event) -> None:
+    def _before_access(self, event: Event) -> None:
         assert self._copy is not None
         if not event.path and not isinstance(event.given, int) and "dir_fd" in event.call.kwargs:
             # The path is relative to a folder that was opened before, perhaps by the grid itself.
-            is_ours = event.module.startswith(_BOOKKEEPERS)
+            is_ours = event.module.startswith(_UNTRACKED_MODULES)
             if event.call.kwargs["dir_fd"] is not None and not is_ours:
                 self.give_up()
         # A file that is written from its start can't tell a task anything.
@@ -188,7 +199,9 @@ class Touches:
 
     def _before_listing(self, event: Event) -> None:
         name = self._name(event, event.path)
-        if name is not None and not (self._is_imported_from(event.path) and _is_search(event)):
+        if name is not None and not (
+            self._is_imported_from(event.path) and _is_import_search(event)
+        ):
             self.add(f"{name}/")
 
     def _before_matching(self, event: Event) -> None:

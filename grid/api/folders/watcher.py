@@ -75,11 +75,11 @@ class Watch:
         self._root = root
         self._kinds = kinds
         self._folders: dict[int, str] = {}
-        self._noticed: dict[int, str] = {}
-        self._unwatched: dict[str, bool] = {}
+        self._outside: dict[int, str] = {}
+        self._unwatchable: dict[str, bool] = {}
         self.elsewhere: dict[str, bool] = {}
-        """The changed paths in the folders that were passed to `notice`. A value of True means that
-        anything below the path may have changed too.
+        """The changed paths in the folders that were passed to `follow_outside`. A value of True
+        means that anything below the path may have changed too.
         """
         self.closed: set[str] = set()
         """The names that were open only for reading. The owner of the watcher clears this set."""
@@ -135,12 +135,12 @@ class Watch:
         finally:
             os.close(marker)
 
-    def notice(self, folder: str) -> None:
+    def follow_outside(self, folder: str) -> None:
         """Start to watch a folder outside the root. Its changes are collected in `elsewhere`."""
         if (number := self._events.watch(folder, FINISHED | MODIFY)) is not None:
-            self._noticed[number] = folder
+            self._outside[number] = folder
         elif os.access(folder, os.R_OK):
-            self._unwatched[folder] = True
+            self._unwatchable[folder] = True
 
     @property
     def active(self) -> bool:
@@ -149,7 +149,7 @@ class Watch:
 
     def quiet(self) -> bool:
         """Return True if it is certain that nothing has changed."""
-        has_news = self.elsewhere or self._unwatched
+        has_news = self.elsewhere or self._unwatchable
         return self._has_all_watches and not has_news and self._events.quiet()
 
     def opened(self) -> bool:
@@ -181,11 +181,11 @@ class Watch:
             if number in self._markers:
                 note = self.listings.walks.add if mask & ATTRIB else self.listings.walks.discard
                 note(number)
-            elif number in self._noticed:
+            elif number in self._outside:
                 if mask & WATCH_ENDED:
-                    del self._noticed[number]
+                    del self._outside[number]
                 elif name:
-                    path = f"{self._noticed[number]}/{name}"
+                    path = f"{self._outside[number]}/{name}"
                     is_moved_folder = bool(mask & IS_FOLDER and mask & (MOVED | DELETE))
                     self.elsewhere[path] = self.elsewhere.get(path) or is_moved_folder
             elif mask & OVERFLOW or (
@@ -209,9 +209,9 @@ class Watch:
                     earlier = found.get(path, READ_FIRST if mask & READ else 0)
                     found[path] = earlier | (mask & ~READ if is_walked else mask)
         self.listings.conclude()
-        self.elsewhere |= self._unwatched
+        self.elsewhere |= self._unwatchable
         if missed:
-            self.elsewhere |= dict.fromkeys(self._noticed.values(), True)
+            self.elsewhere |= dict.fromkeys(self._outside.values(), True)
         return found
 
 

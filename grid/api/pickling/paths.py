@@ -138,15 +138,15 @@ _models = ""
 """The folder with the job's models on this machine, or "" if the job has none."""
 _packages = ""
 """The prefix of the job's environment on this machine, or "" if the job has no packages."""
-SEALED_CHARS_MIN = 8
+SECRET_CHARS_MIN = 8
 """The minimum length of a sealed value. A shorter value is too weak to be a secret. It would also
 occur by chance in many pickles, and `relocatable` would have to parse each of those pickles.
 """
-_sealed: list[str] = []
+_secrets: list[str] = []
 _proxies: list[tuple[str, str]] = []
 """The name and value of each proxy variable that contains a password, longest value first."""
 _searched: list[bytes] = []
-"""The encoded values of `_models`, `_packages`, `_sealed` and `_proxies` that are not empty."""
+"""The encoded values of `_models`, `_packages`, `_secrets` and `_proxies` that are not empty."""
 
 
 def set_sealed(values: list[str]) -> None:
@@ -154,8 +154,8 @@ def set_sealed(values: list[str]) -> None:
 
     A pickle refers to a secret by its index, so every process of the job must pass the same list.
     """
-    _sealed[:] = sorted(
-        (value for value in values if len(value) >= SEALED_CHARS_MIN), key=len, reverse=True
+    _secrets[:] = sorted(
+        (value for value in values if len(value) >= SECRET_CHARS_MIN), key=len, reverse=True
     )
     _encode_searched()
 
@@ -168,7 +168,7 @@ def set_proxies(variables: dict[str, str]) -> None:
 
 
 def _encode_searched() -> None:
-    values = [_models, _packages, *_sealed, *(value for _, value in _proxies)]
+    values = [_models, _packages, *_secrets, *(value for _, value in _proxies)]
     _searched[:] = [value.encode("utf-8", "surrogatepass") for value in values if value]
 
 
@@ -275,7 +275,7 @@ def _string_opcodes(text: str) -> bytes:
         return b"cgrid.api.pickling.paths\njoined_to_models\n(%btR" % b"".join(
             map(_string_opcodes, text.split(_models))
         )
-    for number, value in enumerate(_sealed):
+    for number, value in enumerate(_secrets):
         if value in text:
             return b"cgrid.api.pickling.paths\nunsealed\n(I%d\n%btR" % (
                 number,
@@ -307,7 +307,7 @@ def unsealed(number: int, *pieces: str) -> str:
     """Join the pieces with the sealed value at index `number`. Pickles call this function by
     name.
     """
-    return _sealed[number].join(pieces)
+    return _secrets[number].join(pieces)
 
 
 def joined(*pieces: str) -> str:

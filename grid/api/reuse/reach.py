@@ -182,9 +182,9 @@ class Reach:
 
     def copy(self) -> Reach:
         """Return a copy that can be changed."""
-        twin = Reach()
-        twin.update(self)
-        return twin
+        copied = Reach()
+        copied.update(self)
+        return copied
 
     @property
     def packages(self) -> set[str]:

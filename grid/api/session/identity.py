@@ -63,13 +63,13 @@ class Identities:
         is_new = name not in self._described and len(self._described) < FUNCTIONS_MAX
         if not (has_files or logs or is_new):
             return None, b""
-        lasting = {**states, PROCESS.name: settings, folder.ASPECT.name: ()}
+        loose_states = {**states, PROCESS.name: settings, folder.ASPECT.name: ()}
         if has_files or logs:
-            loose = process_state.identify(data, lasting)
+            loose = process_state.identify(data, loose_states)
             state = loose, _own_files(data, states, uses, logs), logs
         if is_new:
             self._described.add(name)
-            parts = _checksums(lasting, uses, min(2 * len(data), VALUE_BYTES_MAX))
+            parts = _checksums(loose_states, uses, min(2 * len(data), VALUE_BYTES_MAX))
         return state, msgspec.msgpack.encode(file_use.KeyTail(loose, parts))
 
     def _without_logs(self, settings: bytes | None) -> tuple[bytes | None, tuple[str, ...]]:

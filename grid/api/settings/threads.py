@@ -22,7 +22,7 @@ from typing import Any, Final
 from grid.platform.processes import loaded_libraries
 
 OMP: Final = "OMP_NUM_THREADS"
-FOLLOWERS: Final = (
+DEFAULT_TO_OMP: Final = (
     "OPENBLAS_NUM_THREADS",
     "MKL_NUM_THREADS",
     "BLIS_NUM_THREADS",
@@ -74,10 +74,10 @@ def limit(count: int) -> None:
     """Let each numerical library start `count` threads, unless the environment says otherwise."""
     chosen_by_user = OMP in os.environ
     changed = False
-    for name in (OMP, *FOLLOWERS, *OTHERS):
+    for name in (OMP, *DEFAULT_TO_OMP, *OTHERS):
         if name in os.environ:
             _ours.pop(name, None)
-        elif chosen_by_user and name in FOLLOWERS:
+        elif chosen_by_user and name in DEFAULT_TO_OMP:
             if _ours.pop(name, None):
                 _unsetenv(name)
         elif _ours.get(name) != count:
@@ -96,7 +96,7 @@ def overridden(count: int) -> contextlib.ExitStack:
 
     As in joblib's own workers, the variables are visible in `os.environ`.
     """
-    names = (OMP, *FOLLOWERS, *OTHERS)
+    names = (OMP, *DEFAULT_TO_OMP, *OTHERS)
     before = {name: os.environ.get(name) for name in names}
     # numba refuses to compile if its variable changes after it has started its threads.
     del before["NUMBA_NUM_THREADS"]

@@ -140,8 +140,8 @@ class SubmitStage(Stage):
             now = time.monotonic()
             if writer.count == 1:
                 self._first_at = now
-                is_lone = len(self._futures) == 1 or now - self._flushed_at > FLUSH_S
-                due = is_alone or (is_lone and not future.more_follow)
+                is_isolated = len(self._futures) == 1 or now - self._flushed_at > FLUSH_S
+                due = is_alone or (is_isolated and not future.more_follow)
             else:
                 due = is_alone or writer.size >= SEGMENT_BYTES or now - self._first_at > FLUSH_S
             if due:
