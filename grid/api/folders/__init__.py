@@ -8,6 +8,8 @@ Each process has its own copy of the job's folder. These modules synchronize the
 - `folder.py` explains the design, collects a task's changes, and resets the copy afterwards.
 - `layers.py` packs the changes of a script or task, to be sent with the tasks that it submits.
 - `observer.py` turns patches, the kernel's reports and inotify (`watcher.py`) into events.
+- `listings.py` finds the folders that other programs have listed, and `open_detector.py` tells
+  whether any file has been opened.
 - `changes.py` describes one change to a file, and `merging/` combines the changes of many tasks.
 - `effects.py` holds all that a task sends with its result, and converts it to the wire form.
 - `local_copy.py` finds the changed files.

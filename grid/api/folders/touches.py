@@ -61,7 +61,13 @@ def _is_import_search(event: Event) -> bool:
     return False
 
 
+def _has_imported_package() -> bool:
+    names = sys.modules.keys() - _BASELINE_MODULES
+    return any("." not in name and not name.startswith("_") for name in names)
+
+
 def _cached_listing(path: str) -> object:
+    """Return the import system's cached listing of a folder, or None."""
     return getattr(sys.path_importer_cache.get(path), "_path_cache", None)
 
 
@@ -164,12 +170,13 @@ class Touches:
             self.give_up()
         if self._module_count != len(sys.modules):
             self._module_count = len(sys.modules)
-            names = sys.modules.keys() - _BASELINE_MODULES
-            if any("." not in name and not name.startswith("_") for name in names):
+            if _has_imported_package():
                 self.add(file_use.EXISTENCE)
         if not self._loose and self.marks <= {file_use.EVERYTHING}:
+            # The script has written no files, and there are no individual marks to send.
             return None if self.marks else b""
-        if self._cached_fingerprint[0] != len(marks := set(self.marks)):
+        marks = set(self.marks)
+        if self._cached_fingerprint[0] != len(marks):
             self._cached_fingerprint = (
                 len(marks),
                 file_use.Seal.of(self._loose, marks, self._files).encode(),

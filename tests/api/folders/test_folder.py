@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 
 from grid.api.errors import GridError
-from grid.api.folders import changes, layers, watcher
+from grid.api.folders import changes, layers, open_detector, watcher
 from grid.api.folders.changes import APPENDED, EDIT, REMOVED, WHOLE, FileChange
 from grid.api.folders.effects import TaskEffects
 from grid.api.folders.folder import Folder
@@ -239,7 +239,7 @@ def test_two_threads_may_ask_whether_files_changed(tmp_path: Path) -> None:
 def test_file_that_is_mapped_in_the_middle_of_a_long_loop_of_calls_is_sent(
     tmp_path: Path, subfolder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watcher, "UNWATCHED_CALLS", 1)
+    monkeypatch.setattr(open_detector, "UNWATCHED_CALLS", 1)
     monkeypatch.setattr(layers, "store", lambda layer: (os.urandom(32).hex(), 1))
     searches = Mock(wraps=layers.open_inodes)
     monkeypatch.setattr(layers, "open_inodes", searches)
