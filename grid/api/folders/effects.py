@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from grid.api.folders.private import Leftover
 
 _PRINTED, _NOTICE, _LEFTOVER, _WARNING = -1, -2, -3, -4
+MACHINE_PREFIX: Final = "on "
+"""The start of a warning about one machine. Releases up to 0.11.0 send no other sign of that."""
 _STORED_EDIT: Final = b"new"
 """The mark of a `DEFERRED` change that stands for an `EDIT` of an absent file."""
 _MARKS: Final = {
@@ -89,6 +91,8 @@ class Notice(NamedTuple):
 
     text: str
     machine: str = ""
+    is_about_machine: bool = False
+    """True for a warning about one machine's configuration, such as a missing locale."""
 
 
 @dataclass
@@ -138,7 +142,7 @@ def to_wire(effects: TaskEffects) -> list[Change]:
     ]
     found += [Change("", _WARNING, data=data) for data in effects.warnings]
     found += map(file_to_wire, effects.files)
-    found += [Change(text, _NOTICE, data=machine) for text, machine in effects.notices]
+    found += [Change(each.text, _NOTICE, data=each.machine) for each in effects.notices]
     for name, version, data in effects.leftovers:
         found.append(
             Change(name, _LEFTOVER, 0, data, json.dumps(version).encode() if version else b"")
@@ -168,7 +172,8 @@ def from_wire(found: Iterable[Change]) -> TaskEffects:
         if each.kind == _WARNING:
             effects.warnings.append(each.data)
         elif each.kind == _NOTICE:
-            effects.notices.append(Notice(each.name, each.data))
+            is_about_machine = each.name.startswith(MACHINE_PREFIX)
+            effects.notices.append(Notice(each.name, each.data, is_about_machine))
         elif each.kind == _LEFTOVER:
             # This is imported on demand, because `python job.py` has no sandbox.
             from grid.api.folders.private import Leftover, Version

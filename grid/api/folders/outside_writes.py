@@ -23,7 +23,7 @@ import threading
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from grid.api.errors import GridError
-from grid.api.folders.effects import Notice, TaskEffects
+from grid.api.folders.effects import MACHINE_PREFIX, Notice, TaskEffects
 from grid.api.patches import exists
 from grid.ipc import wire
 
@@ -44,10 +44,12 @@ REMOVED_MAX: Final = 10_000
 worst, an error about that path gets a needless hint that the sandbox hides it.
 """
 DROPPED: Final = Notice("the files that a failed task wrote are lost: catch its error in the task")
-"""A worker sends this notice in a job with --as-is, which then fails."""
+"""A worker sends this notice in a job with --as-is, which then fails. Its text must not change,
+because earlier releases send nothing else by which to recognize it.
+"""
 ON_MACOS: Final = Notice("commands ran on macOS, whose programs may differ from those of Linux")
 """A Mac sends this notice with each command's result, and the script counts them. Earlier releases
-print it once. They could not read a new field of the result.
+print it once. They could not read a new field of the result, so the text must not change.
 """
 _SYSTEM: Final = ("/dev/", "/proc/", "/sys/")
 
@@ -89,6 +91,10 @@ class Outside:
     def warn(self, text: str) -> None:
         """Make the script print this warning, unless this process has already reported it."""
         self._add(Notice(text))
+
+    def warn_about_machine(self, name: str, text: str) -> None:
+        """Make the script print a warning about the configuration of the machine `name`."""
+        self._add(Notice(f"{MACHINE_PREFIX}{name}, {text}", is_about_machine=True))
 
     def fail(self, text: str) -> NoReturn:
         """Raise GridError for a task's lost write, now and again when a job's script ends.
@@ -309,8 +315,8 @@ class Outside:
         if notice == DROPPED:
             self.note_loss(notice.text)
         limit = FOLDERS_MAX if notice.machine else WARNINGS_MAX
-        # Every machine may give a warning that begins "on NAME". Those must not crowd out others.
-        known = self._about_machines if notice.text.startswith("on ") else self._known
+        # Every machine may give a warning about itself. Those must not crowd out others.
+        known = self._about_machines if notice.is_about_machine else self._known
         if notice in known or len(known) >= limit:
             return
         known.add(notice)

@@ -112,7 +112,7 @@ def explain(error: BaseException, setup: wire.Setup) -> None:
                 continue
             # The process that raised the error may already have added a more precise version of
             # this note. To avoid a duplicate, we skip the note if an existing one begins with the
-            # same words.
+            # same words. Python's notes are plain strings, and earlier releases send nothing else.
             what = re.split(" on peer |; if|(?<=^the sandbox)", note)[0]
             if not any(each.startswith(what) for each in notes):
                 # `add_note` fails on a frozen exception.
@@ -146,6 +146,8 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
         return ""
     name = error.filename
     if not isinstance(name, str | bytes | os.PathLike):
+        # `grid.files` gives this advice itself. Its error may come from a worker of an earlier
+        # release, which sends a plain FileNotFoundError.
         return (
             ""
             if "--file" in str(error)
@@ -173,7 +175,7 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
     note = f"{path} {_not_sent(path, setup)}"
     return (
         f"{note}; if the script writes it: close it before the call"
-        if setup.role == "worker" and "grid submit --file" in note
+        if setup.role == "worker" and not is_session(setup)
         else note
     )
 

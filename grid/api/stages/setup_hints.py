@@ -40,6 +40,7 @@ _ADVICE: Final = "pass a function that does so to grid.setup, and each worker wi
 def add_hint(error: BaseException) -> None:
     """Add the note to a task's exception if it applies, unless a note speaks of set-up already."""
     try:
+        # Python's notes are plain strings, and workers of earlier releases send nothing else.
         notes = vars(error).get("__notes__", [])
         if not any("grid.setup" in note or "set-up" in note for note in notes) and (
             hint := _hint(error)

@@ -43,6 +43,7 @@ def file(kind, data=b"x", **facts):
         (TaskEffects(printed=[BLOB]), ("", DEFERRED, 0, BLOB)),
         (TaskEffects(warnings=[b"pickle"]), ("", -4, 0, b"pickle")),
         (TaskEffects(notices=[Notice("/data", "desk")]), ("/data", -2, 0, "desk")),
+        (TaskEffects(notices=[Notice("on a, b", is_about_machine=True)]), ("on a, b", -2, 0, "")),
         (TaskEffects(reads=[Read(Reading.LISTED, "a/*")]), ("", -1, 3, b"", b"a/*")),
         (TaskEffects(leftovers=[Leftover("tmp/a")]), ("tmp/a", -3)),
         (
