@@ -22,13 +22,13 @@ Internal parts:
 - `stages/` batches calls and collects their results, and `channel/` exchanges the messages.
 - `actors/` makes actors, calls them, and runs them in their workers.
 - `as_is/` runs the standard pools of an unedited program on the grid.
-- `pool_hints.py` tells a job whose pool leaves machines idle of `--as-is`.
+- `pool_hints.py` suggests `--as-is` if a process pool leaves machines idle.
 - `reuse/` decides which calls can take an earlier job's results.
 - `pickling/` turns functions and data into bytes.
 - `settings/` and `folders/` give a task the same process settings and files as its caller.
 - `analysis/` inspects the user's functions, for example to find out what they capture.
 - `remote_files/` reads and writes files whose contents the peer holds.
-- `commands/` is the script and the task of a job that runs shell commands.
+- `commands/` is the script and the task of a batch job, which runs shell commands.
 - `patches.py` is the registry of the library functions that the grid wraps.
 - `call_types.py` names the types of a call's function, arguments, results and deadline.
 - `awaiting.py` makes futures awaitable.

@@ -1,4 +1,7 @@
-"""Tells a job once that its pool leaves other machines idle, and that `--as-is` would use them."""
+"""Prints a hint when a job's process pool leaves machines idle.
+
+The hint appears once, and suggests `grid submit --as-is`, which runs standard pools on the grid.
+"""
 
 from __future__ import annotations
 

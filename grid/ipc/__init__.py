@@ -20,6 +20,7 @@ Formats:
 
 - `segment_format.py` defines the byte layout of a batch of pickled arguments or results.
 - `segment_hints.py` records how an earlier run of a script divided its tasks into such batches.
+- `file_use.py` records which of the script's files a result depends on.
 - `ranges.py` stores sets of task numbers as ranges.
 - `patterns.py` names and finds a job's input files.
 - `script_header.py` reads a script's `# /// script` comment. `units.py` parses sizes and durations.

@@ -1,23 +1,27 @@
-"""Defines the evidence by which a result outlives a takeover although the script's files differ.
+"""Records which files a result depends on, so that it can be reused after the script restarts.
 
-The problem. A function's identity covers all files that the script has written, because a task may
-read any of them. Many scripts write a file that differs in each run, such as a log with the time in
-its name. A restarted script would then match none of its recorded calls.
+The problem. When a job's leader fails, a new leader runs the script again, and reuses the recorded
+results of functions that have the same identity (a hash). That hash covers all files that the
+script has written, because a task may read any of them. Many scripts write a file that differs in
+each run, such as a log with the time in its name. None of their results could be reused.
 
-The approach has three parties:
+The approach is to compare only the files that tasks have accessed, as a build system does:
 
-1. The script sends the list of its own files with each function, and logs a second, *loose*
-   identity that leaves them out (`grid.api.session.identity`).
-2. A worker *marks* each name that it has opened, tested or listed since it started, or that an
-   argument has named (`grid.api.folders.touches`). It ends each segment of results with a *seal*,
-   which holds the marks and a digest of the script's files among them.
-3. A new leader pairs stages by their loose identity if it must. It takes a recorded result only if
-   the restarted script's files give the same digest for the same marks
+1. The script sends the names and versions of its files with each function. It also logs a second,
+   *loose* identity that leaves the files out (`grid.api.session.identity`).
+2. A worker keeps a *mark*, which is a CRC-32, of each path that it has opened, tested or listed, or
+   that an argument has named (`grid.api.folders.touches`). It appends a *file fingerprint* to each
+   segment (batch) of results. That holds the marks, and a digest of the marked files' versions.
+3. If no full identity matches, the new leader matches by the loose one. It then reuses a result
+   only if the restarted script's files give the same digest for the same marks
    (`grid.scheduler.replay.changed_files`).
 
-A worker that can't know all that its tasks have seen marks the whole folder. A result without a
-seal is never excused. Readers of segments ignore the bytes after the last buffer, so earlier
-releases don't notice a seal. This module does no I/O.
+For example, a script writes `config.json` and `run-0915.log`, and its tasks read only the former.
+Their results remain valid if the restarted script writes `run-0920.log` instead.
+
+A worker that may have missed an access marks the whole folder. A result without a fingerprint needs
+the full identity to match. Readers of segments ignore the bytes after the last buffer, so earlier
+releases don't notice a fingerprint. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -45,16 +49,16 @@ that C code has looked for a file, so a worker that may run such code marks the 
 MARKS_MAX: Final = 2_048
 """A worker that has looked at more names marks the whole folder instead."""
 SAMPLES_MAX: Final = 16
-"""A seal lists the versions of this many files, so that the user can be told which one differs."""
+"""A fingerprint lists the versions of this many files, to tell the user which one differs."""
 SEARCHED_BYTES_MAX: Final = 1 << 20
 """Arguments are searched for names only if their pickles, without large buffers, are this small."""
 UNTOUCHED: Final = 128
 UNTOUCHED_MASK: Final = 4 | UNTOUCHED
-"""A flag of a segment that stands for a seal without marks or files, as in most jobs. `--verify`
-uses the same bit only together with the other one in the mask.
+"""A flag of a segment that stands for a fingerprint without marks or files, as in most jobs.
+`--verify` uses the same bit only together with the other one in the mask.
 """
 LOOSE_BYTES: Final = 8
-"""A seal holds this much of the loose identity."""
+"""A fingerprint holds this many bytes of the loose identity."""
 KEY_BYTES: Final = 64
 """The size of the digests for `--reuse` at the start of a stage's key. A `KeyTail` may follow."""
 _TAIL: Final = struct.Struct(f"<{LOOSE_BYTES}sQHH8s")
@@ -127,13 +131,16 @@ class Seal(NamedTuple):
     """The files on which the results in one segment may depend."""
 
     loose: bytes
+    """The start of the function's loose identity."""
     marks: frozenset[int]
     digest: int
+    """The XOR of the versions of all files that the tasks may have accessed."""
     samples: Sequence[int]
+    """The low 32 bits of the first `SAMPLES_MAX` of those versions."""
 
     @classmethod
     def of(cls, loose: bytes, marks: Marks, files: Iterable[OwnFile]) -> Seal:
-        """Return the seal for tasks that have run beside these files, and have left these marks."""
+        """Return the fingerprint of those of the script's `files` that `marks` cover."""
         versions = [version for _, version in used(files, marks)]
         samples = [version & 0xFFFFFFFF for version in versions[:SAMPLES_MAX]]
         digest = functools.reduce(operator.xor, versions, 0)
@@ -148,7 +155,7 @@ class Seal(NamedTuple):
 
     @classmethod
     def read(cls, head: bytes, end: bytes) -> Seal | None:
-        """Return the seal of the segment with these first and last bytes, or None."""
+        """Return the fingerprint of the segment with these first and last bytes, or None."""
         try:
             if not end.endswith(_MAGIC):
                 is_untouched = HEAD.unpack_from(head)[2] & UNTOUCHED_MASK == UNTOUCHED

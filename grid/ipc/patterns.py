@@ -29,7 +29,7 @@ STDLIB = "{stdlib}"
 MODELS = "@/.models/"
 """The beginning of the names of models' files in a manifest (see `grid.worker.model_cache`)."""
 COMMAND_FILES = "@/files/"
-"""In a job of commands, the names of the files that belong to single commands begin like this."""
+"""In a batch job, the names of the files that belong to single commands begin like this."""
 SLURM_SCRIPTS = "@/script/"
 """In a job in place, the name of the copy of a Slurm script begins like this."""
 PEER_HOME = frozenset({"identity", "machine.json"})

@@ -25,15 +25,13 @@ from typing import Final
 import grid
 
 UNNUMBERED: Final = "0.1.0"
-"""The version of the second release, commit 871222d. The first release, commit 19180a6, reports the
-same version.
-"""
+"""The version of the second release. The first one, the early 0.1.0, reports the same version."""
 FIRST: Final = "0.1.0 (19180a6)"
 """The name that this module uses for the first release. It sorts before every other version."""
 RESTART_HINT: Final = "restart the peer: grid set --restart"
 
 FLOOR: Final = "0.10.0"
-"""The oldest release to which this one gives work. See `grid.protocol.features.FLOOR`."""
+"""The oldest release to which this one gives work. See `grid.protocol.features`."""
 
 SINCE: Final = {"submit": FLOOR, "attach": FLOOR, "trust": UNNUMBERED, "revoke": UNNUMBERED}
 """Maps a request to the oldest release that understands it as current clients send it.
@@ -41,8 +39,8 @@ SINCE: Final = {"submit": FLOOR, "attach": FLOOR, "trust": UNNUMBERED, "revoke":
 A key is a method, or "method.parameter". Add an entry for each new parameter that an older peer
 must not ignore. A new method needs no entry, since an older peer refuses it.
 
-A peer below the floor would give a job to machines that misread it. The release `FIRST` identifies
-machines differently than later releases do.
+A peer below the minimum version would give a job to machines that misread it. The release `FIRST`
+identifies machines differently than later releases do.
 """
 
 
@@ -63,7 +61,7 @@ def is_below_floor(version: str) -> bool:
 
 
 def floor_advice(names: Sequence[str]) -> str:
-    """Return a line about the machines with these names, whose releases are below the floor."""
+    """Return advice to upgrade the named machines, which are below the minimum version."""
     return (
         f"new jobs don't run on machines with a release before {FLOOR}. "
         f"To upgrade them, type: {upgrade_command(names)}"

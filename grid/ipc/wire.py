@@ -880,7 +880,7 @@ class CountEnded(FromChild, tag=70, frozen=True):
 
 
 class CommandCounts(FromChild, tag=130, frozen=True):
-    """Tells how many commands a job of commands has, and how many of its results describe failures.
+    """Tells how many commands a batch job has, and how many of its results describe failures.
 
     After the first such message, the peer sends the results of ordered stages as they arrive, and
     the script restores their order. See `grid.api.commands.stage`.

@@ -1,4 +1,4 @@
-"""The endless task that holds an actor's object and runs its methods, one call at a time.
+"""The long-running task that holds an actor's object and runs its methods, one call at a time.
 
 The leader first sends the newest snapshot, if there is one, and then all calls since. A call that
 was answered before comes with that answer. If the method now gives another, the object is not the

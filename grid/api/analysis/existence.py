@@ -1,10 +1,15 @@
-"""Makes a result depend on which of the script's files exist, if its task may have looked unseen.
+"""Makes a recorded result depend on which files exist, if C code may have tested for them.
 
-Nothing shows that C code has failed to find a file. If a restarted script writes that file, the
-recorded result is stale. Each name therefore gets an entry below `file_use.EXISTENCE`. Workers mark
-those entries once they import a package, and this module covers the standard library's C code.
+The grid can't observe that C code has looked for a file and not found it. If a restarted script
+then creates that file, the task's recorded result is stale, although the task never opened it.
 
-A name with the present time gets no entry, because no task of an earlier run could have known it.
+When the script sends a function, it therefore lists each of its files a second time, with the
+prefix `file_use.EXISTENCE` (see `grid.ipc.file_use`). Such an entry depends only on the file's
+name. It counts as accessed if the worker has imported a package, which the worker decides, or if
+the function uses C code of the standard library such as sqlite3, which this module decides.
+
+A name that contains the current time gets no entry, because no task of an earlier run could have
+looked for it.
 """
 
 from __future__ import annotations

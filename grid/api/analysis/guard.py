@@ -1,9 +1,11 @@
-"""Runs in a worker, and reports the tasks that change what `lost_updates.watched` has named.
+"""Detects, in a worker, that a task has changed its copy of data that the script reads later.
+
+The script would never see such a change. `lost_updates.watched` chooses the variables to watch.
 
 `Guard` remembers the watched variables when it gets a function, and compares them after the first
-and the last task of each bundle. It compares a task's arguments before and after that task. The
-arguments and each variable have a `Budget` of their own, so that a large value can't crowd out the
-checks of a small one.
+and the last task of each bundle (the tasks that a worker receives together). It compares a task's
+arguments before and after that task. The arguments and each variable have a `Budget` of their own,
+so that a large value can't crowd out the checks of a small one.
 """
 
 from __future__ import annotations

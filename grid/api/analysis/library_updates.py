@@ -1,6 +1,7 @@
 """Detects that a task changes a library's object in a way that the script would have seen.
 
-This extends `lost_updates.py` to objects such as a study, a model or a graph. It knows no library.
+This extends `lost_updates.py` to objects such as a study, a model or a graph. It has no code for
+any particular library.
 
 1. In the script's process, `plan` finds the library objects that tasks can reach and that the
    script may read later. It records how they are read, and which attributes and methods the rest of
@@ -8,9 +9,9 @@ This extends `lost_updates.py` to objects such as a study, a model or a graph. I
 2. In a worker, `view_of` turns that into a view of each object, in which `visible_changes.py`
    compares it.
 
-This check can be mistaken, so it only warns, and weak evidence gives a narrow view. For example,
-tasks often fit a shared model to their own data, and the script then fits it again. `view_of` has
-the rules.
+This check can be mistaken, so it only warns, and compares less of an object if it is unsure what
+the script reads. For example, tasks often fit a shared model to their own data, and the script then
+fits it again. `view_of` has the rules.
 """
 
 from __future__ import annotations

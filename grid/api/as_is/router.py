@@ -5,9 +5,9 @@ code would find the same variables there (see `inherited.py`). One of the pool's
 what those variables should be. It is asked once for each new function or class, and its answer is
 checked again whenever the grid pickles that code anew.
 
-The decision is made before a call runs. After the first call that can't travel, all of the pool's
-further calls stay local too. That is correct at any time, since a pool never promises which of its
-processes gets a call.
+The decision is made before a call runs. After the first call that can't run on the grid, all of the
+pool's further calls stay local too. That is correct at any time, since a pool never promises which
+of its processes gets a call.
 """
 
 from __future__ import annotations

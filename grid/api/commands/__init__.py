@@ -1,4 +1,4 @@
-"""Runs a job that consists of shell commands, as in `grid submit --each '*.txt' -- gzip {}`.
+"""Runs a batch job of shell commands, as in `grid submit --each '*.txt' -- gzip {}`.
 
 Such a job is an ordinary Python job whose script calls `driver.main`. It therefore survives the
 loss of machines in the same way as any other job. `grid.packing.commands` prepares it.

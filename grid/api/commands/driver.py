@@ -1,4 +1,4 @@
-"""The script of a job of commands, which maps them over the grid and reports their outcomes.
+"""The script of a batch job, which maps its commands over the grid and reports their outcomes.
 
 Everything that it prints follows from the plan and the tasks' results, in the order of the items.
 When another machine takes the job over, its run of this script therefore prints the same bytes.
@@ -36,7 +36,7 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         settings, pace = plan.read_first_line(file.readline())
         # Some lines are padded (see `grid.packing.borders`), which `--reuse` must not notice.
         lines = revise([line.lstrip() for line in file])
-    assert folder.current is not None, "a job of commands has no copy of its folder"
+    assert folder.current is not None, "a batch job has no copy of its folder"
     conflicts: list[str] = []
     arrivals = folder.current.copy.arrivals
     own_files = OwnFiles(lines, arrivals.root)

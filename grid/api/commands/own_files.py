@@ -1,10 +1,11 @@
-"""Warns of a command that has missed a file, because it stayed at home or only others got it.
+"""Warns when a command of a batch job needs a file that it was not given.
 
-A command's own files, such as its item, are not in the folder of any other command. At home, every
-command would see all of them.
+Either the file was not uploaded, or it is another command's own file. With `--each '*.txt'`, for
+example, each command gets only its own text file, whereas in a local shell loop it would see all.
 
-The grid can't see what a program looks for. It learns only which folders the program has listed,
-and which names a failed command has printed.
+The job's script runs these checks on the commands' results. The grid can't see which files a
+program looks for. It learns only which folders the program has listed, and which names a failed
+command has printed.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class OwnFiles:
             self.check_miss(name, is_pattern=False, key=(0, position))
 
     def _named_in(self, text: str, names: Iterable[str]) -> str:
-        """Return the name with the longest end that stands in `text`, or "" if there is none.
+        """Return the name with the longest suffix that occurs in `text`, or "" if there is none.
 
         A program may have changed its folder, so the text may lack the beginning of a path.
         """

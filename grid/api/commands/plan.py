@@ -1,4 +1,4 @@
-"""Defines the plan of a job of commands, which lists every command with its input files.
+"""Defines the plan of a batch job, which lists every command with its input files.
 
 The plan is a file with one line of JSON for the `Settings` and the `Pace`, and then one for each
 `Call`. JSON's escapes preserve file names that are not valid UTF-8.

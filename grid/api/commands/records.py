@@ -1,15 +1,16 @@
 """Records in the folder of a job with `--in-place` which of its commands have begun and finished.
 
-The job's log knows which commands have finished, but after a network split or a power cut, the job
-may go on from a log that lacks the latest of them. The folder is the one thing that all histories
-share. Each command therefore has a file in the job's marker, named after its position:
+The job's log knows which commands have finished, but after a network partition or a power cut, the
+job may go on from a log that lacks the latest of them. The folder is the one thing that all
+histories share. Each command therefore has a file in the job's marker folder, named after its
+position:
 
 - The file is created, empty, before the command starts.
 - It gets the command's result once the command's own files are safely on the disk.
 
-A task that finds a result returns it, and runs nothing. A task that finds an empty or torn file is
-in doubt. It runs its command again, and says so. No two machines work on one command at once (see
-`grid.worker.in_place`), so these files need no locks.
+A task that finds a result returns it, and runs nothing. A task that finds an empty or torn file
+can't tell whether the command finished. It runs its command again, and says so. No two machines
+work on one command at once (see `grid.worker.in_place`), so these files need no locks.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
-"""Finds edits of shared files that have restored the file's time, on a machine without inotify.
+"""Detects edits that preserve a file's modification time, on a machine without inotify.
 
-Such an edit changes only the file's content and the change time of its inode. That time is no
-evidence by itself, because it also changes whenever any process links, renames or removes the
-file. A new change time therefore leads to a comparison of the content with its digest. The job's
-processes on a machine share their findings, so only one of them reads the file after each change.
+Workers may share a large file through hard links, so no edit of it may go unnoticed (see
+`large_files.py`). An edit that restores the mtime changes only the content and the inode's ctime.
+That time is no evidence by itself, because it also changes whenever any process links, renames or
+removes the file. A new ctime therefore leads to a comparison of the content with its digest. The
+job's processes on a machine share their findings, so only one of them reads the file after each
+change.
 """
 
 from __future__ import annotations

@@ -10,13 +10,13 @@ file must still look like any other, so it is never a symbolic link. There are t
 - Any other machine fetches the file first. Each process copies as many files as it has room for,
   and gets hard links to the rest. Those are called *shared* files.
 
-A worker that must not be paused, on a machine that has stubs, takes the last way too (see
+A worker whose system calls must not be intercepted also uses this last method (see
 `grid.api.session.interruptions`).
 
 A write to a shared file would reach all processes. Before Python opens one for writing, the process
-therefore gets a copy of its own (`make_private`). Nothing can do that for C code and other
-programs, or the machine could have stubs. Their writes are noticed afterwards (`is_damaged`), and
-fail each task that has used the file.
+therefore gets a copy of its own (`make_private`). The opens of C code and other programs can't be
+intercepted here. Their writes are noticed afterwards (`is_damaged`), and fail each task that has
+used the file.
 """
 
 from __future__ import annotations

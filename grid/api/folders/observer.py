@@ -1,4 +1,4 @@
-"""Turns all that shows how a job uses files into events, which the other modules consume.
+"""Observes a job's file accesses, and publishes them as events to the other modules.
 
 There are three sources, and no other module has to know which of them it can rely on:
 

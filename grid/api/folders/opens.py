@@ -10,7 +10,7 @@ The facts come from `observer.py`. Python's own calls are seen on every system. 
 kernel usually also reports how C code and other programs open files for writing.
 
 The script's process writes its own calls to that log too. The peer learns from it which output
-files may build on a file that stayed on the user's machine.
+files may build on a file that was not uploaded.
 """
 
 from __future__ import annotations

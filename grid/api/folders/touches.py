@@ -1,13 +1,16 @@
-"""Records which names in the job's folder a worker has looked at since it started.
+"""Records which paths in the job's folder a worker has accessed since it started.
 
-A result depends only on those of the script's files (see `grid.ipc.file_use`). The record covers
-the worker's whole life, because a task may keep what it has read for later tasks.
+After a script restarts, a recorded result stays valid if the files that its task accessed are
+unchanged (see `grid.ipc.file_use`). To *mark* a path is to add its checksum to the set of accessed
+paths, which is sent with the results. The set covers the worker's whole life, because a task may
+cache what it has read for later tasks. A needless mark can only make a task run again, so every
+doubt leads to more marks:
 
-Python's own opens, tests and listings are seen through `observer.py`, and those of C code through
-inotify, except for a test or a failed open. A worker that has imported a package therefore marks
-`file_use.EXISTENCE`. The whole folder is marked once the record may have a larger gap: after a
-program has run, a task has made calls or has resumed from another worker's checkpoint, or inotify
-has missed events.
+- Python's own opens, existence tests and listings are seen through `observer.py`.
+- inotify reports the opens and listings of C code, but not its existence tests or failed opens. Any
+  package may contain C code, so a worker that has imported one marks `file_use.EXISTENCE`.
+- The whole folder is marked after a subprocess has run, a task has made nested calls or has resumed
+  from another worker's checkpoint, or inotify has missed events.
 """
 
 from __future__ import annotations
@@ -72,7 +75,7 @@ def _cached_listing(path: str) -> object:
 
 
 class Touches:
-    """The marks of one worker."""
+    """The set of paths that one worker has accessed."""
 
     def __init__(self) -> None:
         self.marks: set[int] = set()
@@ -84,9 +87,9 @@ class Touches:
         self._loose = b""
         self._files: tuple[OwnFile, ...] = ()
         self._cached_fingerprint: tuple[int, bytes] = -1, b""
-        """The latest seal, with the number of marks that it has."""
+        """The number of marks in the latest file fingerprint, and its encoded form."""
         self._module_count = 0
-        """The size of `sys.modules` at the latest seal."""
+        """The size of `sys.modules` at the latest fingerprint."""
         self._listings: dict[str, object] = {}
         """The listing that the import system had of each folder at `refresh_finders`."""
 
@@ -147,7 +150,7 @@ class Touches:
     def refresh_finders(self) -> None:
         """Make the import system list `sys.path` now, so that tasks' imports need not."""
         if self._copy is not None:
-            # After a pending read of a module, the watcher would excuse the next listing as well.
+            # After a pending read of a module, the watcher would ignore the next listing as well.
             self._copy.poll()
             PathFinder.find_spec("-")
             self._listings = {path: _cached_listing(path) for path in sys.path}
@@ -163,7 +166,11 @@ class Touches:
         )
 
     def seal(self) -> bytes | None:
-        """Return the seal for the results so far, b"" if a flag is enough, or None for neither."""
+        """Return the encoded file fingerprint for the results so far.
+
+        Return b"" if the flag `file_use.UNTOUCHED` is enough, and None if the results should get
+        neither a fingerprint nor that flag.
+        """
         if self._copy is None:
             return None
         if observer.has_run_programs() or not self._copy.watch.active:

@@ -8,7 +8,8 @@ machine that submits the job therefore sends a list of the names that were left 
 - A test or a listing by the job's own Python code raises an error. Libraries often probe for
   optional files, such as settings, and such a probe must not make the job fail.
 - A library's lookup, or another program's listing, gives a warning at the end of the task or the
-  script. Other programs' lookups can't be seen, so `grid submit` says beforehand what stays behind.
+  script. Other programs' lookups can't be seen, so `grid submit` says beforehand what is not
+  uploaded.
 - If the job itself has created a file under a listed name, the lookup succeeds as usual.
 - Looking for a path only in order to create or remove it is no reason for a message.
 

@@ -14,11 +14,11 @@ solves the problem in two ways.
    string that contains the folder with a call that rebuilds the string at load time. It does the
    same for the folders of the job's models and installed packages.
 
-The second method also hides the values that the user passed with `--env`, which are called sealed
-values here. Pickles are stored in the job's log, which records the job's calls and results. Several
-machines keep that log. If sealed values were not hidden, `TOKEN = os.environ["TOKEN"]` at the top
-of a script would put the token into the log. A proxy's address that contains this machine's
-password is hidden in the same way, and becomes the address of the loading machine's own proxy.
+The second method also hides the values that the user passed with `--env`, which may be secrets.
+Pickles are stored in the job's log, which records the job's calls and results. Several machines
+keep that log. If secrets were not hidden, `TOKEN = os.environ["TOKEN"]` at the top of a script
+would put the token into the log. A proxy's address that contains this machine's password is hidden
+in the same way, and becomes the address of the loading machine's own proxy.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ _models = ""
 _packages = ""
 """The prefix of the job's environment on this machine, or "" if the job has no packages."""
 SECRET_CHARS_MIN = 8
-"""The minimum length of a sealed value. A shorter value is too weak to be a secret. It would also
+"""The minimum length of a secret. A shorter value is too weak to protect anything. It would also
 occur by chance in many pickles, and `relocatable` would have to parse each of those pickles.
 """
 _secrets: list[str] = []
@@ -212,16 +212,15 @@ def reduce_path(value: Any) -> Reduced | None:
 
 
 def relocatable(data: bytes) -> bytes:
-    """Return an equivalent pickle whose strings contain neither the job's folder nor a sealed
-    value.
+    """Return an equivalent pickle whose strings contain neither the job's folder nor a secret.
 
-    The process that loads the pickle inserts its own folder and its own copy of each sealed value.
+    The process that loads the pickle inserts its own folder and its own copy of each secret.
     """
     return _rewrite_strings(data) if needs_rewriting(data) else data
 
 
 def needs_rewriting(data: Any) -> bool:
-    """Return True if `data` contains the job's folder or a sealed value.
+    """Return True if `data` contains the job's folder or a secret.
 
     `data` is a pickle or a part of a pickle, as bytes or as a bytearray.
     """
@@ -262,7 +261,7 @@ _STRING_OPCODES = frozenset({"SHORT_BINUNICODE", "BINUNICODE", "BINUNICODE8"})
 
 def _string_opcodes(text: str) -> bytes:
     """Return pickle opcodes that build `text`. The opcodes contain neither the job's folder nor a
-    sealed value.
+    secret.
 
     If the text contains either, the opcodes call `joined` or `unsealed` with the surrounding
     pieces.
@@ -304,7 +303,7 @@ def _join_opcodes(separator: bytes, pieces: list[str]) -> bytes:
 
 
 def unsealed(number: int, *pieces: str) -> str:
-    """Join the pieces with the sealed value at index `number`. Pickles call this function by
+    """Join the pieces with the secret at index `number`. Pickles call this function by
     name.
     """
     return _secrets[number].join(pieces)

@@ -1,8 +1,9 @@
-"""Pickles a compact copy of each view whose own pickle would hold bytes that it doesn't show.
+"""Pickles a view of an array or table without the parts of its parent that lie outside the view.
 
 numpy writes a view of some fields with all the other fields. Arrow writes a slice with its parent's
 buffers, and PyTorch does so for the tensors that `arrays.py` leaves to it. Each reducer returns
-None for a value that hides nothing. The pickles name nothing of ours, so every release loads them.
+None for a value that has no such extra data. The pickles name nothing of ours, so every release
+loads them.
 """
 
 from __future__ import annotations

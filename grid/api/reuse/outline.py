@@ -4,7 +4,7 @@ The pickle of a script's function holds its code, with line numbers for tracebac
 be compared by these bytes. Nor can the objects be compared, because loading an earlier job's pickle
 would run its code, and would find today's classes in place of its own.
 
-The pickle is therefore loaded against stand-ins. Every global that it names becomes a `_Symbol`,
+The pickle is therefore loaded with mock objects. Every global that it names becomes a `_Symbol`,
 which only records how it is called. The record is the pickle's *outline*. It holds plain data, and
 it omits the file names and line numbers of code. No code of the job runs.
 

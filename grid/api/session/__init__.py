@@ -13,7 +13,8 @@ which runs the job's tasks. Start with `session.py`.
 - `setups.py` records the functions passed to `grid.setup`, and calls them in workers.
 - `attempts.py` holds the checkpoints of the running task.
 - `call_counts.py` numbers a caller's calls, so that actors can recognise a rerun.
-- `interruptions.py` ends a worker in which a signal has interrupted a paused call.
+- `interruptions.py` ends a worker in which a signal has interrupted a system call.
+- `refusals.py` reports the calls that the grid has rejected, if the script ignores their errors.
 - `seeds.py` derives the random seed of each task.
 - `task_output.py` writes the stdout of tasks when their results are read.
 - `callers.py` shows the output of tasks in the notebook cell that started them.

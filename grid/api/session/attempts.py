@@ -78,7 +78,7 @@ class Attempt:
         counts = self.caller.stages, self.caller.calls
         generators = generator_states(TASK_GENERATORS)
         parts, refs = serialize.dump_segment([(state, generators, self._effects(), counts)])
-        # An earlier attempt may have reached a later loop, whose state rests on this loop's.
+        # An earlier attempt may have reached a later loop, whose state depends on this loop's.
         if self._number >= max(self.saved, default=0):
             self.saved[self._number] = LoopCheckpoint(self._place, b"".join(parts), tuple(refs))
             self._send()

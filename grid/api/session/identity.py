@@ -1,10 +1,14 @@
-"""Describes a function for a later replay, beyond the identity by which it is matched.
+"""Computes extra hashes of a function, which help to reuse its results after the script restarts.
 
-- The script's own files and a loose identity let a replay excuse files that no task has used (see
-  `grid.ipc.file_use`).
-- A checksum of each variable lets it tell the user which one differs, if calls must run again.
+A restarted script gets recorded results if its function has the same identity, which is a hash of
+the function's pickle and of the script's settings and files. When a function is sent, this module
+adds two things for the case that the identity differs:
 
-Only the script of a job with a log needs these.
+- A *loose* identity omits the script's files, which are listed separately. The leader can then
+  ignore a changed file that no task has accessed (see `grid.ipc.file_use`).
+- A checksum of each variable lets the leader tell the user why calls must run again.
+
+Only the script of a job with a replicated log needs these.
 """
 
 from __future__ import annotations
@@ -30,11 +34,13 @@ from grid.ipc import file_use
 from grid.ipc.wire import OwnFile
 
 FILES_MAX: Final = 256
-"""If the script has written more files, none is excused. Their list goes with each function."""
+"""The most files that are listed with a function. With more, results depend on all of them."""
 FUNCTIONS_MAX: Final = 256
+"""The number of functions whose variables get checksums."""
 VARIABLES_MAX: Final = 32
+"""The number of checksums for one function."""
 VALUE_BYTES_MAX: Final = 32 << 20
-"""The limits on the functions whose variables get checksums, on those variables, and on one."""
+"""A variable with a larger pickle gets no checksum."""
 _UNOBSERVED: Final = frozenset({"access", "lstat", "lexists", "islink", "is_symlink", "readlink"})
 """The functions that test for a file in a way that a worker can't see."""
 _VERSION_MASK: Final = (1 << 63) - 1

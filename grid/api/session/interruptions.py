@@ -1,11 +1,13 @@
-"""Keeps a signal that has interrupted a paused call from leading to a wrong result.
+"""Prevents wrong results when a signal interrupts a system call that the grid has intercepted.
 
-The kernel pauses some calls, so that the grid can see appends and fill stubs. If a signal arrives
-at that moment, the call may fail, and a careless program goes on without its file. The grid learns
-only that some call was interrupted (see `grid.platform.open_filter`), so it assumes the worst:
+A seccomp filter pauses some system calls, such as `open`. That lets the grid see which files are
+opened for appending, and download a large file on first use (until then, the file is a stub). If a
+signal arrives during the pause, the call may fail with EINTR, and a program that doesn't retry goes
+on without its file. The grid learns only that some call was interrupted (see
+`grid.platform.open_filter`), so it assumes the worst:
 
-- A worker asks before anything that its task has computed leaves the process. After an
-  interruption it exits instead, and its tasks run again.
+- A worker checks for interruptions before it sends anything that its task has computed. If there
+  was one, it exits instead, and its tasks run again.
 - The same would probably happen again. From then on, the job's new workers on this machine have no
   filter, and fetch their files first.
 - Those workers can't see how a program opens a file. The interrupted worker therefore leaves them

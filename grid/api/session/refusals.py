@@ -1,8 +1,8 @@
-"""Makes sure that the user hears of the calls that the grid itself has failed.
+"""Reports calls that failed because of the grid's restrictions, even if the script ignores them.
 
-A refusal, such as of a result that can't be pickled, reaches the script as the call's exception.
-Many scripts skip failed calls, or never ask for their results. They would end with status 0 and
-without a word, although the same calls work in plain Python.
+The grid may refuse a call, for example because its result can't be pickled. Such a refusal reaches
+the script as the call's exception. Many scripts skip failed calls, or never ask for their results.
+They would end with status 0 and no message, although the same calls work in plain Python.
 
 The first refusal of each function is therefore kept, and is printed when the script, the task or
 the notebook's cell ends. Printing it at once would show it twice if the exception goes uncaught.

@@ -1,4 +1,5 @@
-"""Keeps the changes that a set-up (a function passed to `grid.setup`) makes to process settings.
+"""Preserves the changes that a set-up (a function passed to `grid.setup`) makes to process
+settings.
 
 Before each task, a worker makes its settings equal to the script's (see `process.py`). That would
 undo a set-up, or replace its work with the script's copy of it. The copy may be wrong for the

@@ -1,7 +1,9 @@
-"""Keeps the code among a call's arguments from bringing newer variables than its pool has.
+"""Pickles the functions and classes among a pool's arguments with the globals that it expects.
 
-A function or class among the arguments is normally pickled with the script's present variables. A
-pool's calls must get those that were checked when their stage was opened (see `grid.api.as_is`).
+The processes of a standard pool don't see later changes to the script's globals. With `--as-is`,
+the grid therefore checks that the script's values still equal the pool's when it opens a stage (see
+`grid.api.as_is`). A function or class among a call's arguments would normally be pickled with the
+current values. This module makes it use the checked ones.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ docs/design/dependent-calls.md has the design.
   in which results arrive, which a replay repeats. A loop does this, and not recursion, because
   chains can be long.
 - Everything else happens in a thread of this module. Storing a large value means waiting for the
-  peer, which the thread that receives results must never do. That thread sends only a lone call
+  peer, which the thread that receives results must never do. That thread sends only a single call
   with small values, because a chain would otherwise pay for a switch of threads at each link.
 """
 

@@ -45,7 +45,7 @@ def _paths_in(value: Any, depth: int = DEPTH_MAX) -> Iterator[str]:
 
 
 paths_in: Callable[[Any], Iterable[str]] = _paths_in
-"""Returns the paths in a task's arguments. The script of a job of commands replaces this."""
+"""Returns the paths in a task's arguments. The script of a batch job replaces this."""
 
 
 @functools.cache

@@ -3,10 +3,11 @@
 The problem: In a replay, a map's results come from the job's record. For a small map, the round
 trip to the peer nevertheless costs most of what the map had cost originally.
 
-The approach: The peer continues the earliest unused recorded stage that has the same function and
-the same first segment. The script therefore asks for a *preview* of the next unused stages of a
-function, with their arguments and results. If its next map has exactly the arguments of the first
-one, it takes those results, and tells the peer without waiting for an answer.
+The approach: The script prefetches results. The peer matches a map with the earliest unused
+recorded stage that has the same function and the same first segment of arguments. The script
+therefore asks for a *preview* of the next unused stages of a function, with their arguments and
+results. If its next map has exactly the arguments of the first one, it takes those results, and
+tells the peer without waiting for an answer.
 
 The invariant: A map gets the same results as it would have got from the peer. That holds while the
 peer uses no stage of the function on its own, so a preview is dropped before any map of the

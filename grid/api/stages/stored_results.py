@@ -1,4 +1,4 @@
-"""Stands for the large results that have stayed on the machine that made them.
+"""Tracks references to large results, which remain on the machine that computed them.
 
 In a submitted job that passes futures as arguments, a worker stores a large result as a blob, like
 an object of `grid.put`, and reports only the blob's name. A dependent call can then start at once

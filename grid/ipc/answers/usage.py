@@ -15,7 +15,7 @@ class Hours(Struct):
 
 
 class OwnerUsage(Struct):
-    """The account of one owner."""
+    """The usage of one owner."""
 
     owner: str
     """The owner's id."""

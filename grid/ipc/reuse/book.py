@@ -1,4 +1,4 @@
-"""Defines the *book*, which tells a job what it can take over from an earlier job.
+"""Defines `Book`, the index of an earlier job's calls and results for `grid submit --reuse`.
 
 The submitting peer writes the book, and it travels with the job as one of its files. The script's
 process reads it to decide which calls are unchanged (`grid.api.reuse`), and sends the job's leader

@@ -1,8 +1,8 @@
 """Runs a command with the variables, output files and helper programs that Slurm would give it.
 
 `grid.packing.commands.slurm` decides all that is known at submission. This module adds what depends
-on the job's id or on the machine. `srun` stands in for Slurm's program, and the folder `bin` has
-the stand-ins for `module`.
+on the job's id or on the machine. `srun` emulates Slurm's program, and the folder `bin` has
+replacements for `module`.
 
 Slurm's job ids are numbers. A command's is derived from the grid job's id and the command's
 position, so it is the same for every attempt, on every machine and after a takeover.

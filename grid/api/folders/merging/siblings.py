@@ -1,4 +1,4 @@
-"""Warns of a task that has used a file which an earlier or simultaneous task changed unseen.
+"""Warns of stale reads, in which a task uses a file without seeing another task's change to it.
 
 In a plain loop, each task would see the changes of those before it. On the grid, a task sees the
 folder as it was when the task was submitted. Tasks that share a journal, or that read each other's

@@ -13,7 +13,8 @@ may be a copy, and the script ignores the rest:
   It may belong to a task that is still running, or to another program. The job then fails.
 
 The workers of a machine share the copies. Each copy of the first kind therefore has a marker file,
-whose modification time says until when results account for the copy's changes.
+whose modification time is a watermark: all changes to the copy up to that time are sent with some
+task's result.
 """
 
 from __future__ import annotations
@@ -109,8 +110,8 @@ class Entries:
         self._version: tuple[int, int] | None = None
         self._known: set[str] = set()
         self._pid = os.getpid()
-        # A name from `tempfile` has a prefix and eight random characters. To allow any prefix is
-        # to send some of the tasks' own files in vain.
+        # A name from `tempfile` has a prefix and eight random characters. Allowing any prefix
+        # means that some of the tasks' own files are sent needlessly.
         self._pattern = r".*[a-z0-9_]{8}" if wire.AS_IS in setup.env else r"tmp[a-z0-9_]{8}"
         for action in observer.Action.OPEN, observer.Action.OPEN_DESCRIPTOR:
             observer.subscribe(action, self._before_open, self._after_open)

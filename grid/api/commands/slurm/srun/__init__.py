@@ -1,4 +1,4 @@
-"""Stands in for Slurm's `srun`, which runs a program once for each task of a step.
+"""Emulates Slurm's `srun`, which runs a program once for each task of a step.
 
 A script may start hundreds of steps, so srun must start fast, whatever the script has done to
 PYTHONPATH. It therefore runs as the top-level package `srun`, without the rest of grid. Its modules

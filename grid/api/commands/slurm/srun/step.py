@@ -4,8 +4,8 @@ The steps of one run of a script share a folder, in which they keep three things
 
 - The size of the file `steps` is the number of the next step.
 - A step locks one byte of the file `cpus` for each processor that it uses. The system releases the
-  locks however the step ends. Byte 0 is the turn to collect processors, without which two steps
-  could each hold a part of what the other needs.
+  locks however the step ends. Byte 0 is a mutex for acquiring processors. Without it, two steps
+  could deadlock, each holding a part of what the other needs.
 - The folder `groups` has a file for each running step, named after its process group.
 
 The tasks have a process group of their own, so that a signal reaches all of their processes. srun
@@ -36,7 +36,7 @@ GROUPS: Final = "groups"
 LOOK_S: Final = 0.02
 """The interval at which a step looks for free processors, signals and ended tasks."""
 NOTE_AFTER_S: Final = 30.0
-"""A step says that it waits once it has been the next in line for this long."""
+"""A step says that it waits once it has been first in the queue for this long."""
 KILL_AFTER_S: Final = 30.0
 """The time between SIGTERM and SIGKILL at a step's own limit. This is Slurm's default."""
 FORWARDED: Final = "SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIGALRM"
