@@ -95,5 +95,5 @@ def output(name: str | os.PathLike[str]) -> Path:
     path = Path(os.getcwd(), "output", relative)
     path.parent.mkdir(parents=True, exist_ok=True)
     if not path.parent.resolve().is_relative_to(Path("output").resolve()):
-        raise ValueError(f"{text!r} leads out of output/ through a link")
+        raise ValueError(f"{text!r} leads out of output/ through a link: choose another name")
     return path

@@ -46,7 +46,8 @@ def calls_wait(size: int) -> None:
     """Give the hint for a pool of the grid whose calls have to wait for its `size`."""
     text = (
         f"calls are waiting, because their pool runs at most {size} at a time on the whole grid. "
-        f"Leave its size out, or use a standard pool and --as-is to run {size} on each machine"
+        "Create the pool without a size, "
+        f"or use a standard pool and --as-is to run {size} on each machine"
     )
     if size > 1:
         _hint(text, size)

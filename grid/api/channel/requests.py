@@ -66,7 +66,7 @@ class Requests:
             with self._changed:
                 reply = self._replies.pop(number)
         if reply is None:
-            raise self._error or GridError("the grid did not answer")
+            raise self._error or GridError("the peer did not answer: check it with grid doctor")
         if reply.error:
             raise GridError(reply.error)
         return reply

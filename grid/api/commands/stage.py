@@ -1,6 +1,6 @@
 """Maps a job's commands over the grid, counts their failures, and stops them if necessary.
 
-The job's `Pace` says how many commands may run at once, and whether failures stop the job.
+The job's `Pace` says how many commands may run at once, and whether a failure stops the job.
 
 The problem: A failed command is an ordinary result, because an exception can't carry all of its
 output and files. The leader never unpickles results, so only the script can tell that a command has

@@ -42,15 +42,15 @@ def missed(paths: list[str], setup: wire.Setup, is_listing: bool) -> str:
     names = [os.path.relpath(path, setup.workdir) for path in paths]
     if not is_listing:
         return (
-            f"the job looked for {names[0]}, which stayed on your machine: "
+            f"the job looked for {names[0]}, which was not uploaded: "
             f"if the job needs that, add --file {shlex.quote(names[0])}"
         )
     # The working folder may hold anything, so sending all of it is no good advice.
     folder = os.path.dirname(names[0])
     wanted = folder if os.path.basename(folder).strip(".") else names[0]
     return (
-        f"the job listed a folder without {first_few(names, SHOWN_MAX)}, which stayed on your "
-        f"machine: if the job needs any of that, send it, as with --file {shlex.quote(wanted)}"
+        f"the job listed a folder without {first_few(names, SHOWN_MAX)}, which you have not "
+        f"uploaded: if the job needs any of that, send it, as with --file {shlex.quote(wanted)}"
     )
 
 
@@ -58,7 +58,7 @@ def may_have_missed(path: str, setup: wire.Setup) -> str:
     """Return the warning for a folder whose unsent files are too many to be known by name."""
     name = os.path.relpath(path, setup.workdir)
     return (
-        f"the job looked for files in {name}, some of which stayed on your machine: "
+        f"the job looked for files in {name}, some of which were not uploaded: "
         "if the job needs those, send them with --file"
     )
 

@@ -43,8 +43,8 @@ def exit_if_interrupted(session: Session) -> None:
         opens.pass_on_appends()
         text = (
             "grid: a signal interrupted a call that the grid had paused, or the call needs a "
-            "plain copy of the job's folder, so this task runs again, "
-            "and the job's new workers on its machine are not paused\n"
+            "plain copy of the job's folder, so this task runs again. No action is needed: "
+            "the job's new workers on this machine don't intercept system calls\n"
         )
         session.channel.send(wire.Print(*session.task[:2], 2), text.encode())
         session.channel.send(wire.Tainted())

@@ -258,7 +258,10 @@ class Session:
     def lose(self, cause: BaseException) -> None:
         """Fail the session, because `cause` has closed the channel or stopped a thread of ours."""
         if isinstance(cause, frames.FrameError):
-            text = f"the peer speaks another version of the local protocol: {cause}"
+            text = (
+                f"the peer speaks another version of the local protocol ({cause}): "
+                "restart it with grid set --restart"
+            )
         elif self.closing:
             text = "the grid's session is closed"
         elif isinstance(cause, ChannelClosed):

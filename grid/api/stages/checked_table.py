@@ -3,7 +3,8 @@
 The processes of a standard pool don't see later changes to the script's globals. With `--as-is`,
 the grid therefore checks that the script's values still equal the pool's when it opens a stage (see
 `grid.api.as_is`). A function or class among a call's arguments would normally be pickled with the
-current values. This module makes it use the checked ones.
+current values. This table refers to the copy that was sent with the stage, or else repeats the
+check.
 """
 
 from __future__ import annotations

@@ -264,7 +264,7 @@ class Arrivals:
         self._make_version(change._replace(name=name))
         self._warn(
             "several tasks began {} with the same line, so it is kept once, as a header. If it is "
-            "none, take the version in {}/, and create the file before the tasks start",
+            "not a header, take the version in {}/, and create the file before the tasks start",
             change.name,
         )
 
