@@ -285,7 +285,7 @@ def test_large_bytes_are_neither_copied_nor_searched(kind: type) -> None:
 def test_classes_and_secrets_are_found_beside_large_bytes(
     script: types.ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(paths, "_sealed", ["a secret value"])
+    monkeypatch.setattr(paths, "_secrets", ["a secret value"])
     monkeypatch.setattr(paths, "_searched", [b"a secret value"])
     content = bytes(300_000)
     for text in ("a secret value", "a secret value" + "x" * 100_000):
