@@ -1,10 +1,11 @@
-"""Warns of a command that has missed a file, because it stayed at home or only others got it.
+"""Warns when a command of a batch job needs a file that it was not given.
 
-A command's own files, such as its item, are not in the folder of any other command. At home, every
-command would see all of them.
+Either the file was not uploaded, or it is another command's own file. With `--each '*.txt'`, for
+example, each command gets only its own text file, whereas in a local shell loop it would see all.
 
-The grid can't see what a program looks for. It learns only which folders the program has listed,
-and which names a failed command has printed.
+The job's script runs these checks on the commands' results. The grid can't see which files a
+program looks for. It learns only which folders the program has listed, and which names a failed
+command has printed.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from grid.api.folders import unsent_hooks
 from grid.api.folders.changes import Key
 from grid.api.folders.effects import Read, Reading
 
-TOLD_MAX: Final = 3
+WARNINGS_MAX: Final = 3
 """The number of files that get a warning."""
 FAILURES_MAX: Final = 20
 ERROR_BYTES_MAX: Final = 8 << 10
@@ -38,7 +39,7 @@ class OwnFiles:
     def __init__(self, lines: list[str], root: str) -> None:
         self._lines, self._root = lines, root
         self._here = os.path.relpath(os.getcwd(), root)
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
         self._failures = 0
         self.names = {name for line in lines for name in self._names_in(line)}
 
@@ -68,8 +69,8 @@ class OwnFiles:
         if name := self._named_in(text, unsent_hooks.names()):
             unsent_hooks.review([Read(Reading.MISSED, os.path.join(self._root, name))])
         match = NOT_FOUND.search(text)
-        if match and match[1] not in self._told and not os.path.lexists(match[1]):
-            self._told.add(match[1])
+        if match and match[1] not in self._warned and not os.path.lexists(match[1]):
+            self._warned.add(match[1])
             tell(
                 f"the job can't see {match[1]}. If that is your virtual environment, add it to "
                 f"each machine's shares: grid set --share {shlex.quote(match[1])}"
@@ -79,7 +80,7 @@ class OwnFiles:
             self.check_miss(name, is_pattern=False, key=(0, position))
 
     def _named_in(self, text: str, names: Iterable[str]) -> str:
-        """Return the name with the longest end that stands in `text`, or "" if there is none.
+        """Return the name with the longest suffix that occurs in `text`, or "" if there is none.
 
         A program may have changed its folder, so the text may lack the beginning of a path.
         """
@@ -94,7 +95,7 @@ class OwnFiles:
 
     def check_miss(self, name: str, is_pattern: bool, key: Key) -> None:
         """Warn if the command at `key` has failed to find or to list another command's file."""
-        if len(self._told) >= TOLD_MAX or name in self._told or key[1] >= len(self._lines):
+        if len(self._warned) >= WARNINGS_MAX or name in self._warned or key[1] >= len(self._lines):
             return
         if is_pattern:
             wanted = self._by_listing.get(name, [])
@@ -103,7 +104,7 @@ class OwnFiles:
         had = _with_folders(self._names_in(self._lines[key[1]])) if wanted else ()
         paths = (os.path.join(self._root, each) for each in wanted if each not in had)
         if missed := next((path for path in paths if not os.path.lexists(path)), None):
-            self._told.add(name)
+            self._warned.add(name)
             shown = os.path.relpath(missed)
             tell(
                 f"a command looked for {shown}, which only the commands that name it get: "

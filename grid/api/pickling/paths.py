@@ -14,11 +14,11 @@ solves the problem in two ways.
    string that contains the folder with a call that rebuilds the string at load time. It does the
    same for the folders of the job's models and installed packages.
 
-The second method also hides the values that the user passed with `--env`, which are called sealed
-values here. Pickles are stored in the job's log, which records the job's calls and results. Several
-machines keep that log. If sealed values were not hidden, `TOKEN = os.environ["TOKEN"]` at the top
-of a script would put the token into the log. A proxy's address that contains this machine's
-password is hidden in the same way, and becomes the address of the loading machine's own proxy.
+The second method also hides the values that the user passed with `--env`, which may be secrets.
+Pickles are stored in the job's log, which records the job's calls and results. Several machines
+keep that log. If secrets were not hidden, `TOKEN = os.environ["TOKEN"]` at the top of a script
+would put the token into the log. A proxy's address that contains this machine's password is hidden
+in the same way, and becomes the address of the loading machine's own proxy.
 """
 
 from __future__ import annotations
@@ -138,15 +138,15 @@ _models = ""
 """The folder with the job's models on this machine, or "" if the job has none."""
 _packages = ""
 """The prefix of the job's environment on this machine, or "" if the job has no packages."""
-SEALED_CHARS_MIN = 8
-"""The minimum length of a sealed value. A shorter value is too weak to be a secret. It would also
+SECRET_CHARS_MIN = 8
+"""The minimum length of a secret. A shorter value is too weak to protect anything. It would also
 occur by chance in many pickles, and `relocatable` would have to parse each of those pickles.
 """
-_sealed: list[str] = []
+_secrets: list[str] = []
 _proxies: list[tuple[str, str]] = []
 """The name and value of each proxy variable that contains a password, longest value first."""
 _searched: list[bytes] = []
-"""The encoded values of `_models`, `_packages`, `_sealed` and `_proxies` that are not empty."""
+"""The encoded values of `_models`, `_packages`, `_secrets` and `_proxies` that are not empty."""
 
 
 def set_sealed(values: list[str]) -> None:
@@ -154,8 +154,8 @@ def set_sealed(values: list[str]) -> None:
 
     A pickle refers to a secret by its index, so every process of the job must pass the same list.
     """
-    _sealed[:] = sorted(
-        (value for value in values if len(value) >= SEALED_CHARS_MIN), key=len, reverse=True
+    _secrets[:] = sorted(
+        (value for value in values if len(value) >= SECRET_CHARS_MIN), key=len, reverse=True
     )
     _encode_searched()
 
@@ -168,7 +168,7 @@ def set_proxies(variables: dict[str, str]) -> None:
 
 
 def _encode_searched() -> None:
-    values = [_models, _packages, *_sealed, *(value for _, value in _proxies)]
+    values = [_models, _packages, *_secrets, *(value for _, value in _proxies)]
     _searched[:] = [value.encode("utf-8", "surrogatepass") for value in values if value]
 
 
@@ -212,16 +212,15 @@ def reduce_path(value: Any) -> Reduced | None:
 
 
 def relocatable(data: bytes) -> bytes:
-    """Return an equivalent pickle whose strings contain neither the job's folder nor a sealed
-    value.
+    """Return an equivalent pickle whose strings contain neither the job's folder nor a secret.
 
-    The process that loads the pickle inserts its own folder and its own copy of each sealed value.
+    The process that loads the pickle inserts its own folder and its own copy of each secret.
     """
     return _rewrite_strings(data) if needs_rewriting(data) else data
 
 
 def needs_rewriting(data: Any) -> bool:
-    """Return True if `data` contains the job's folder or a sealed value.
+    """Return True if `data` contains the job's folder or a secret.
 
     `data` is a pickle or a part of a pickle, as bytes or as a bytearray.
     """
@@ -262,7 +261,7 @@ _STRING_OPCODES = frozenset({"SHORT_BINUNICODE", "BINUNICODE", "BINUNICODE8"})
 
 def _string_opcodes(text: str) -> bytes:
     """Return pickle opcodes that build `text`. The opcodes contain neither the job's folder nor a
-    sealed value.
+    secret.
 
     If the text contains either, the opcodes call `joined` or `unsealed` with the surrounding
     pieces.
@@ -275,7 +274,7 @@ def _string_opcodes(text: str) -> bytes:
         return b"cgrid.api.pickling.paths\njoined_to_models\n(%btR" % b"".join(
             map(_string_opcodes, text.split(_models))
         )
-    for number, value in enumerate(_sealed):
+    for number, value in enumerate(_secrets):
         if value in text:
             return b"cgrid.api.pickling.paths\nunsealed\n(I%d\n%btR" % (
                 number,
@@ -304,10 +303,10 @@ def _join_opcodes(separator: bytes, pieces: list[str]) -> bytes:
 
 
 def unsealed(number: int, *pieces: str) -> str:
-    """Join the pieces with the sealed value at index `number`. Pickles call this function by
+    """Join the pieces with the secret at index `number`. Pickles call this function by
     name.
     """
-    return _sealed[number].join(pieces)
+    return _secrets[number].join(pieces)
 
 
 def joined(*pieces: str) -> str:
