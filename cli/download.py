@@ -75,7 +75,7 @@ class FileList:
     """
 
     def __init__(self, client: Client, job: str, entries: Sequence[File]) -> None:
-        self._named = [entry for entry in entries if entry.name != listing.STAND_IN]
+        self._named = [entry for entry in entries if entry.name != listing.PLACEHOLDER]
         self._pages: list[bytes] = []
         self.names: list[str] = []
         self.size = self._name_chars = 0
@@ -85,7 +85,7 @@ class FileList:
             # For a page's placeholder, `start` is the page's number of files and `whole` is its
             # size in bytes. A placeholder whose `start` is 0 only keeps a blob of file contents
             # from being deleted. We skip it, because the pages list those files.
-            if entry.name == listing.STAND_IN and entry.start:
+            if entry.name == listing.PLACEHOLDER and entry.start:
                 if entry.whole > listing.PAGE_BYTES_MAX:
                     raise damaged(f"one of its pages is too large ({entry.whole} bytes)")
                 self._pages.append(

@@ -29,8 +29,8 @@ from grid.replication.state import actors, history
 from grid.replication.state.events import ActorsArchived, Sealed
 from grid.scheduler.actors import record, volumes
 from grid.scheduler.helpers.completions import Completions
-from grid.scheduler.history import fragments, sealer
-from grid.scheduler.replay import sealed_record
+from grid.scheduler.history import fragments, compactor
+from grid.scheduler.replay import compacted_record
 from grid.scheduler.scheduler import Scheduler
 from grid.storage.job_output import JobOutput
 from grid.transport.channel import SecureChannel, Way
@@ -49,10 +49,10 @@ SMALL: list[tuple[Any, str, Any]] = [
 ]
 """The lower Raft limits that apply if the scenario sets `small_batches`."""
 SMALL_VOLUMES: list[tuple[Any, str, Any]] = [
-    (sealer, "SEAL_EVENTS", 10),
+    (compactor, "COMPACT_EVENTS", 10),
     (fragments, "VOLUME_ROWS", 40),
-    *((module, "FRAGMENT_TASKS", 4) for module in (fragments, sealed_record)),
-    *((module, "MERGED_VOLUMES", 3) for module in (history, sealer)),
+    *((module, "FRAGMENT_TASKS", 4) for module in (fragments, compacted_record)),
+    *((module, "MERGED_VOLUMES", 3) for module in (history, compactor)),
     *((module, "VOLUME_BYTES", 500) for module in (volumes, record)),
     (actors, "RUN_CALLS", 2),
 ]

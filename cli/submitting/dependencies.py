@@ -14,7 +14,7 @@ from cli.submitting import folders
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, ControlError, NoPeer
 from grid.peer.home import Home
-from grid.protocol.job import FINAL, STEPS_MAX, Step
+from grid.protocol.job import FINAL, DEPENDENCIES_MAX, Step
 
 MUST_SUCCEED: Final = {"afterok": True, "aftercorr": True, "afterany": False, "after": False}
 """The types of sbatch that the grid follows. It waits for the end of the whole job also where Slurm
@@ -90,10 +90,10 @@ def resolve(home: Home, client: Client, wanted: Sequence[Wanted], in_place: bool
             shown.id in dependencies and dependencies[shown.id].must_succeed
         )
         dependencies[shown.id] = Step(bytes.fromhex(shown.id), shown.name, must_succeed, folder)
-    if len(dependencies) > STEPS_MAX:
+    if len(dependencies) > DEPENDENCIES_MAX:
         raise UsageError(
             f"the job would depend on {len(dependencies)} earlier jobs, but the limit is "
-            f"{STEPS_MAX}",
+            f"{DEPENDENCIES_MAX}",
             "combine some of them into one job with --array or --commands",
         )
     return [*dependencies.values()]

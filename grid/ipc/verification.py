@@ -59,7 +59,7 @@ READS: Final = {
 """The causes that explain a difference, each with its wording for users. `LOCAL` (the task reads
 its machine's files or settings) and `NUMERIC` (it uses code whose rounding depends on the
 processor) are not listed, because they rarely affect results. See
-`grid.scheduler.verify.ruling.DOUBTS`.
+`grid.scheduler.verify.decision.DOUBTS`.
 """
 PROBE_FLAGS: Final = PROBED | LOCAL | NUMERIC | sum(READS)
 

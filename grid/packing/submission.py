@@ -62,7 +62,7 @@ class Submission:
     """True if each machine must download all input files before its first task. Otherwise a machine
     downloads only the files that its tasks receive as `grid.File` arguments.
     """
-    needs: list[str] = field(default_factory=lambda: [features.FLOOR])
+    needs: list[str] = field(default_factory=lambda: [features.MINIMUM_VERSION])
     """The features that a peer must have to take part in the job (see `grid.protocol.features`).
     The minimum version is among them because a running peer of release 0.10.0 would not add it.
     """

@@ -17,7 +17,7 @@ three files:
 - `lifecycle.py` has a job's phases and their transitions, and `queueing.py` its wait in the queue.
 - `resources.py` describes what tasks need, and `occupancy.py` who holds it on a machine.
 - `evidence.py` proves that a peer has returned a wrong result.
-- `sealing.py` encrypts a job's environment variables.
+- `env_encryption.py` encrypts a job's environment variables.
 - `answers.py` validates another peer's JSON answers about jobs.
 - `listing.py` defines the format of long lists of output files.
 - `transcript.py` hashes the output that a user has already seen.

@@ -247,11 +247,11 @@ def check_leader_proof(
 
 # ---- choosing between two histories of a job ----
 
-LONE: Final = "lone"
+MINORITY_FAILURE: Final = "lone"
 """Stands for a failure that was reached without the majority (see `grid.replication.minority`)."""
 Standing: TypeAlias = tuple[Branch, int, int, bool | Literal["lone"]]
 """The parts of a job's announcement that `wins` compares: the branch, the epoch, the version, and
-whether the job has ended, which may be `LONE`.
+whether the job has ended, which may be `MINORITY_FAILURE`.
 """
 
 
@@ -271,9 +271,9 @@ def wins(a: Standing, b: Standing) -> bool:
     """
     branch_a, *order_a, final_a = a
     branch_b, *order_b, final_b = b
-    if final_a == LONE != final_b:
+    if final_a == MINORITY_FAILURE != final_b:
         return not outlives(b, branch_a)
-    if final_b == LONE != final_a:
+    if final_b == MINORITY_FAILURE != final_a:
         return outlives(a, branch_b)
     if final_a != final_b:
         return bool(final_a)

@@ -103,14 +103,14 @@ class Detour:
             due.append(self._early.pop(self.received))
         return due
 
-    def seal(self, sender: bytes, to: bytes, numbered: Numbered, nonce: bytes) -> Letter:
+    def encrypt(self, sender: bytes, to: bytes, numbered: Numbered, nonce: bytes) -> Letter:
         """Encrypt `numbered`. The letter opens only for `to`, so a hub can't send it back."""
         return Letter(sender, to, nonce + self._cipher.encrypt(nonce, codec.encode(numbered), to))
 
     def open(self, letter: Letter) -> Numbered:
         """Decrypt a letter. Raises RefusedError if it is forged, or CodecError if malformed."""
-        nonce, sealed = letter.sealed[:NONCE_BYTES], letter.sealed[NONCE_BYTES:]
+        nonce, ciphertext = letter.sealed[:NONCE_BYTES], letter.sealed[NONCE_BYTES:]
         try:
-            return codec.decode(self._cipher.decrypt(nonce, sealed, letter.to), Numbered)
+            return codec.decode(self._cipher.decrypt(nonce, ciphertext, letter.to), Numbered)
         except (InvalidTag, ValueError):
             raise RefusedError("a letter was not encrypted with its sender's key") from None

@@ -6,9 +6,9 @@ list this feature. A release that predates `Hello.features` ignores that field, 
 no features. Peers ignore names that they don't know, so a new feature needs only a constant in this
 file and an entry in `SUPPORTED`.
 
-A job that this release submits or runs is kept off machines without the feature `FLOOR`. Code that
-talks only to a job's helpers and replicas can therefore rely on every feature of release 0.10.0.
-Older machines are still members, and may lead their own jobs.
+A job that this release submits or runs is kept off machines without the feature `MINIMUM_VERSION`.
+Code that talks only to a job's helpers and replicas can therefore rely on every feature of release
+0.10.0. Older machines are still members, and may lead their own jobs.
 """
 
 from typing import Annotated, Final, TypeAlias
@@ -66,7 +66,7 @@ PACKS: Final = "packs"
 HUBS: Final = "hubs"
 """The peer sends and passes on combined messages. See `grid.peer.jobs.hubs`."""
 
-LONE_FAILURES: Final = "lone-failures"
+MINORITY_FAILURES: Final = "lone-failures"
 """The peer understands the message `LoneFailure`. See `grid.replication.minority`."""
 
 KEEPING: Final = "keeping"
@@ -84,7 +84,7 @@ QUEUE: Final = "queue"
 PYTHON_315: Final = "python-3.15"
 """The peer can run scripts and tasks on Python 3.15."""
 
-FLOOR: Final = KEEPING
+MINIMUM_VERSION: Final = KEEPING
 """Every job needs this feature, which stands for release 0.10.0. That release was the first to have
 it, and attaches no meaning to it among a job's needs. A new name would exclude that release.
 """
@@ -121,7 +121,7 @@ HISTORY: Final = "history"
 and peers without it can still run the job's tasks.
 """
 
-SEALS: Final = "seals"
+FILE_FINGERPRINTS: Final = "seals"
 """A stage of the job holds results that were computed beside different files. Only the job's
 replicas need this feature (see `grid.scheduler.replay.changed_files`).
 """
@@ -144,7 +144,7 @@ NOTEBOOKS: Final = "notebooks"
 
 SUPPORTED: Final = (
     *(PREPARE, NEEDS, FORGET, FORMAT_1, PATHS, DESCRIBE, REST, USAGE, SUPPLY, TRACE, PACKS, HUBS),
-    *(TASK_CHECKPOINTS, LONE_FAILURES, KEEPING, SILENT_SHARES, DORMANT, SEALS, QUEUE, AS_IS),
+    *(TASK_CHECKPOINTS, MINORITY_FAILURES, KEEPING, SILENT_SHARES, DORMANT, FILE_FINGERPRINTS, QUEUE, AS_IS),
     PYTHON_315,
     *(COMMANDS, TABLES, MODELS, GPUS, ACTORS, FUTURES, OUTPUTS, HISTORY, RECORDS, LATE_INPUTS),
     NOTEBOOKS,

@@ -42,7 +42,7 @@ WHEELS_MAX: Final = 512
 WHEEL_NAME: Final = re.compile(r"(?=.{,255}\Z)\w[\w.]*-[\w.+!]+(-[\w.]+){3,4}\.whl", re.ASCII)
 """The form of a wheel's file name: package, version, an optional build, Python, ABI, platform."""
 
-STEPS_MAX: Final = 256
+DEPENDENCIES_MAX: Final = 256
 """The maximum number of earlier jobs that one job waits for or takes files from."""
 
 SESSION_SCRIPT: Final = "session/session"
@@ -107,7 +107,7 @@ class Step(msgspec.Struct, array_like=True, frozen=True):
         return f"{self.name[:60]} ({self.job.hex()[:8]})"
 
 
-Steps: TypeAlias = Annotated[tuple[Step, ...], msgspec.Meta(max_length=STEPS_MAX)]
+Steps: TypeAlias = Annotated[tuple[Step, ...], msgspec.Meta(max_length=DEPENDENCIES_MAX)]
 
 
 class Placement(msgspec.Struct, array_like=True, frozen=True):
@@ -209,7 +209,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     `grid.packing.unsent` describes.
     """
     sealed_env: bytes = b""
-    """The encrypted variables from `--env`. See `sealing.py`."""
+    """The encrypted variables from `--env`. See `env_encryption.py`."""
     needs: features.Names = ()
     """The optional protocol features that a peer must have to run the job."""
     priority: Annotated[int, msgspec.Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0

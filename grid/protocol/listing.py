@@ -33,7 +33,7 @@ from grid.protocol.codec import SizedBlob
 if TYPE_CHECKING:
     from grid.protocol.job import OutputFile
 
-STAND_IN: Final = "/[this job left too many files for this version of peergrid: upgrade it]"
+PLACEHOLDER: Final = "/[this job left too many files for this version of peergrid: upgrade it]"
 PAGE_BYTES: Final = 4 << 20
 """The approximate size at which a page is full. Each character of a name counts as one byte."""
 PAGE_BYTES_MAX: Final = 5 * PAGE_BYTES
@@ -55,7 +55,7 @@ _names: Final[msgpack.Decoder[list[str]]] = msgpack.Decoder(list[str])
 
 def count(files: Sequence[OutputFile]) -> int:
     """Return the number of output files that these entries, including placeholders, represent."""
-    listed = sum(max(0, file.start) if file.name == STAND_IN else 1 for file in files)
+    listed = sum(max(0, file.start) if file.name == PLACEHOLDER else 1 for file in files)
     return min(listed, limits.OUTPUT_FILES_MAX)
 
 

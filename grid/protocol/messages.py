@@ -102,8 +102,8 @@ class Announcement(Message, tag=1, frozen=True):
 class LoneFailure(Announcement, tag=3, frozen=True):
     """The announcement of a failure that was reached without the majority of the job's replicas.
 
-    It is sent only to peers with the feature `LONE_FAILURES`. Any other peer would let it end the
-    job's healthy histories.
+    It is sent only to peers with the feature `MINORITY_FAILURES`. Any other peer would let it end
+    the job's healthy histories.
     """
 
 
@@ -268,7 +268,7 @@ class Give(Message, tag=11, frozen=True):
     chain: tuple[Signed, ...] = ()
     """If the sender is a helper, the grants through which it received these tasks."""
     key: bytes = b""
-    """The key that decrypts the job's environment variables. See `sealing.py`."""
+    """The key that decrypts the job's environment variables. See `env_encryption.py`."""
 
 
 class Needs(Message, tag=64, frozen=True):
@@ -741,7 +741,7 @@ class Enlist(Message, tag=50, frozen=True):
     downloads these blobs in the background, so that it can take over if necessary.
     """
     key: bytes = b""
-    """The key that decrypts the job's environment variables. See `sealing.py`."""
+    """The key that decrypts the job's environment variables. See `env_encryption.py`."""
     lineage: Lineage = ()
     """The signatures which prove that both the sender and the receiver were chosen as replicas."""
 
@@ -856,7 +856,7 @@ class Prepare(Message, tag=62, frozen=True):
 
     job: bytes
     key: bytes = b""
-    """The key that decrypts the job's environment variables. See `sealing.py`."""
+    """The key that decrypts the job's environment variables. See `env_encryption.py`."""
 
 
 class Prepared(Message, tag=63, frozen=True):

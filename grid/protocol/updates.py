@@ -20,7 +20,7 @@ from typing import Final
 from grid.ipc import release
 from grid.ipc.answers.machines import Update
 from grid.ipc.phrases import series
-from grid.protocol.features import FLOOR
+from grid.protocol.features import MINIMUM_VERSION
 
 WORD_CHARS_MAX: Final = 64
 """A name, version or feature that another machine reports is cut to this length."""
@@ -71,7 +71,7 @@ def updates(own: Release, others: Sequence[Release]) -> list[Update]:
             if machine.version
             else "it runs an older peergrid"
         )
-        below_floor = FLOOR in missing or release.is_below_floor(machine.version)
+        below_floor = MINIMUM_VERSION in missing or release.is_below_floor(machine.version)
         hint = release.upgrade_command([machine.name]) if below_floor else HINT
         if unreachable:
             reason = f"{runs}, which is too old to talk to {series(unreachable, NAMED_MAX)}"

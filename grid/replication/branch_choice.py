@@ -47,7 +47,7 @@ import msgspec
 
 from dht.core.callbacks import Clock
 from dht.core.identity import PeerId
-from grid.protocol.branches import LONE, Branch, Standing, precedes, wins
+from grid.protocol.branches import MINORITY_FAILURE, Branch, Standing, precedes, wins
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, first_leader
 from grid.protocol.messages import Survey, Surveyed
@@ -171,7 +171,7 @@ class BranchChoice:
         replicas of the same job.
         """
         for other in held:
-            if other is replica or other.fate:
+            if other is replica or other.stop_reason:
                 continue
             if other.empty and replica.branch.name in other.branch.ancestors:
                 # `other` is a new branch of `replica`'s history. It may be about to receive its
@@ -184,7 +184,7 @@ class BranchChoice:
     def beats(self, announced: Standing, replica: Replica) -> bool:
         """Return whether the `announced` history wins over the replica's history."""
         branch, _, _, final = announced
-        if branch.name == replica.branch.name or replica.empty or final == LONE:
+        if branch.name == replica.branch.name or replica.empty or final == MINORITY_FAILURE:
             return False
         if replica.loop.hears_leader():
             # If the branch was forked from this history, the group still has its majority. The

@@ -112,12 +112,12 @@ class ReplicaClient:
         self._dismissed_s[node] = now_s + DISMISS_AGAIN_S
         self._links.post(PeerId(node.peer), encode(Dismissed(job, branch, node.incarnation)))
 
-    def end_group(self, replica: Replica, fate: StopReason) -> None:
+    def end_group(self, replica: Replica, reason: StopReason) -> None:
         """Dismiss the other members of the replica's group, and stop the replica."""
         for node in replica.raft.log.config.members:
             if node != replica.node:
                 self.dismiss(replica.job, replica.branch.name, node)
-        replica.stop(fate)
+        replica.stop(reason)
 
     async def keep_connected(self, replica: Replica) -> None:
         """Keep connections to a replica's members open, until cancelled.

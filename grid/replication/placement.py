@@ -31,7 +31,7 @@ class Tenure(enum.IntEnum):
     """The terms on which a machine serves the grid. A higher one makes it a later choice."""
 
     STEADY = 0
-    DESK = 1
+    WORKSTATION = 1
     """The machine works only while it is idle, or at certain hours."""
     BORROWED = 2
     """The machine will leave at a set time."""
@@ -56,7 +56,7 @@ def hello_info(
     started_s: float, policy: Policy | None = None, tenure: Tenure = Tenure.STEADY
 ) -> bytes:
     """Return the `info` field for the hello of a peer that started at the Unix time `started_s`."""
-    marks = tenure == Tenure.DESK, tenure == Tenure.BORROWED
+    marks = tenure == Tenure.WORKSTATION, tenure == Tenure.BORROWED
     return codec.encode(_Info(started_s, policy or Policy(), *marks))
 
 
@@ -72,7 +72,7 @@ def tenure(info: bytes) -> Tenure:
     found = _decoded(info)
     if found.is_borrowed:
         return Tenure.BORROWED
-    return Tenure.DESK if found.is_desk else Tenure.STEADY
+    return Tenure.WORKSTATION if found.is_desk else Tenure.STEADY
 
 
 def policy(info: bytes) -> Policy:

@@ -132,7 +132,7 @@ class GroupRepair:
             if self._replica.job_state.outcome is not None:
                 self._dissolve()
             elif self._replica.leads() and membership.is_settled(self._replica.raft):
-                await self._change_members(now_s, needs_minimum_version=features.FLOOR in needs)
+                await self._change_members(now_s, needs_minimum_version=features.MINIMUM_VERSION in needs)
             elif not self._replica.leads():
                 self._being_removed = None
 
@@ -142,7 +142,7 @@ class GroupRepair:
         Repairs pause while the machine on which the user has detached is away (see `absence.py`).
         """
         is_away = self._detached.is_away(now_s, self._client.ages, self._ranked_candidates)
-        if needs_minimum_version and not self._replica.has_floor:
+        if needs_minimum_version and not self._replica.has_minimum_version:
             # The script can't wait for the detached machine, which may stay off for days.
             await self._enforce_minimum_version()
         elif not is_away:
@@ -198,10 +198,10 @@ class GroupRepair:
         self._being_removed = None
         others = [node for node in config.members if node != replica.node]
         features_of = {node: self._client.features_of(PeerId(node.peer)) for node in others}
-        too_old = [node for node in others if features.FLOOR not in (features_of[node] or ())]
+        too_old = [node for node in others if features.MINIMUM_VERSION not in (features_of[node] or ())]
         if not too_old:
             with suppress(NotLeadingError):
-                await replica.committed(replica.propose([Needed((features.FLOOR,))]))
+                await replica.committed(replica.propose([Needed((features.MINIMUM_VERSION,))]))
         elif lost := [node for node in others if self._is_lost(node)]:
             replica.change(membership.without(config, lost[0]))
         elif None not in features_of.values():

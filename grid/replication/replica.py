@@ -134,7 +134,7 @@ class Hooks(Protocol):
         """Handle a dormant replica that could not be woken."""
 
     def gone(self, replica: Replica) -> None:
-        """Handle the end of the replica. `replica.fate` gives the reason."""
+        """Handle the end of the replica. `replica.stop_reason` gives the reason."""
 
 
 class Replica:
@@ -180,7 +180,7 @@ class Replica:
         self.proof = LeaderProof()
         """The voters' signatures, which show peers outside the group that this replica leads."""
         self.applied_index = 0
-        self.fate = StopReason.NONE
+        self.stop_reason = StopReason.NONE
         self.progress = trio.lowlevel.ParkingLot()
         """Trio tasks park here to wait for progress. Applied events wake them, as does a change of
         leader or members, or the replica's end.
@@ -354,9 +354,9 @@ class Replica:
         return self.branch.name, *self.final_end
 
     @property
-    def has_floor(self) -> bool:
+    def has_minimum_version(self) -> bool:
         """True if the job's spec or its log keeps out the releases before 0.10.0."""
-        return features.FLOOR in (*self.spec.needs, *self.job_state.needs)
+        return features.MINIMUM_VERSION in (*self.spec.needs, *self.job_state.needs)
 
     def leads(self) -> bool:
         """Return whether this member may act as the leader at this moment.
@@ -475,10 +475,10 @@ class Replica:
         if leader is not None and leader.peer == peer:
             self.loop.push(fx.Disconnected(leader))
 
-    def stop(self, fate: StopReason) -> None:
+    def stop(self, reason: StopReason) -> None:
         """Stop the replica at once. Queued events are dropped, and a write may be interrupted."""
-        if not self.fate:
-            self.fate = fate
+        if not self.stop_reason:
+            self.stop_reason = reason
             self._stopping.cancel()
 
     async def run(self) -> None:
@@ -495,10 +495,10 @@ class Replica:
                 short_id(self.job),
                 exc_info=broken,
             )
-            self.fate = StopReason.BROKEN
+            self.stop_reason = StopReason.BROKEN
         finally:
             self.closed.set()
-            self._lose(self.fate or "this peer is stopping")
+            self._lose(self.stop_reason or "this peer is stopping")
             with trio.CancelScope(shield=True):
                 await self._journal.close()
 

@@ -35,7 +35,7 @@ from msgspec.structs import replace
 from dht.core.callbacks import Clock, Entropy, NameOf, PeerPredicate
 from dht.core.identity import Identity, PeerId, short_id
 from dht.supervision import Overseer
-from grid.protocol import codec, queueing, sealing
+from grid.protocol import codec, queueing, env_encryption
 from grid.protocol.branches import Branch, Standing, endorse
 from grid.protocol.codec import CodecError, SizedBlob
 from grid.protocol.errors import PeerError, RefusedError
@@ -100,7 +100,7 @@ UNREPORTED_STOP_REASONS: Final = frozenset({StopReason.NONE, StopReason.ABANDONE
 YIELDING_STOP_REASONS: Final = frozenset(
     {StopReason.SUPERSEDED, StopReason.DISMISSED, StopReason.REPLACED}
 )
-"""The values of `Replica.fate` after which the job may go on without this peer."""
+"""The values of `Replica.stop_reason` after which the job may go on without this peer."""
 GIVEN_UP_MAX: Final = 64
 """The number of abandoned groups that this peer remembers. A group is abandoned if founding it
 fails, and its members are then told to stop. A member that missed this request is told again when
@@ -336,7 +336,7 @@ class ReplicaManager:
                 nursery.cancel_scope.cancel()
         except Exception:
             log.exception("job %s: this machine's replica failed", short_id(replica.job))
-            replica.fate = StopReason.FAILED
+            replica.stop_reason = StopReason.FAILED
         finally:
             del self._recoveries[replica]
             await self._leave(replica)
@@ -355,31 +355,33 @@ class ReplicaManager:
         await collect_endorsements(self._identity, self._client, replica, term)
 
     async def _leave(self, replica: Replica) -> None:
-        """Clean up after an ended replica. `Replica.fate` decides whether its files are kept."""
+        """Clean up after an ended replica. `Replica.stop_reason` decides whether its files are
+        kept.
+        """
         place = self._place(replica.info)
-        unreadable = replica.fate == StopReason.BROKEN and self._store.holds_data(place)
-        if replica.fate not in KEPT_STOP_REASONS and not unreadable:
+        unreadable = replica.stop_reason == StopReason.BROKEN and self._store.holds_data(place)
+        if replica.stop_reason not in KEPT_STOP_REASONS and not unreadable:
             log.debug(
-                "job %s: this peer's replica was removed: %s", short_id(replica.job), replica.fate
+                "job %s: this peer's replica was removed: %s", short_id(replica.job), replica.stop_reason
             )
-            has_successor = any(not (each.empty or each.fate) for each in self._of(replica.job))
+            has_successor = any(not (each.empty or each.stop_reason) for each in self._of(replica.job))
             is_done = replica.empty or replica.job_state.outcome is not None
-            if replica.fate in YIELDING_STOP_REASONS and not (is_done or has_successor):
+            if replica.stop_reason in YIELDING_STOP_REASONS and not (is_done or has_successor):
                 self._former.add(replica)
             await self._forget(place)
         self._remove(replica)
         self._client.release(
             {*replica.members} - {peer for other in self.all() for peer in other.members}
         )
-        if replica.fate == StopReason.DORMANT:
+        if replica.stop_reason == StopReason.DORMANT:
             record = dormant.Dormant(
                 replica.info, replica.term, replica.leader, replica.members, replica.latest_notes()
             )
             dormant.save(place, record)
             self._note_dormant(record)
-        elif replica.fate not in UNREPORTED_STOP_REASONS:
+        elif replica.stop_reason not in UNREPORTED_STOP_REASONS:
             self._hooks.gone(replica)
-        if replica.fate == StopReason.FAILED:
+        if replica.stop_reason == StopReason.FAILED:
             aside.failed(self._store.folder / replica.job.hex())
         elif unreadable:
             self._set_aside(place, "the job's log holds records that this release can't apply")
@@ -432,7 +434,7 @@ class ReplicaManager:
 
     def _close(self, replica: Replica) -> None:
         """Stop a replica that still runs. `_leave` makes its record once the journal is closed."""
-        if not replica.fate:
+        if not replica.stop_reason:
             self._hooks.closing(replica)
             replica.stop(StopReason.DORMANT)
 
@@ -542,7 +544,7 @@ class ReplicaManager:
         if job in self._held:
             raise RefusedError("this peer holds a replica of the job already")
         others = [peer for peer in candidates if peer != self.me]
-        wrapped = sealing.wrap(key, job, self._identity)
+        wrapped = env_encryption.wrap(key, job, self._identity)
         for asked in (others, others, []):
             replica = await self._found(
                 ReplicaInfo(job, Branch(), self._new_node(), signed, tuple(blobs), wrapped), asked
@@ -596,7 +598,7 @@ class ReplicaManager:
         return await self._start(journal, Founding(config, state, payloads))
 
     def _key(self, info: ReplicaInfo) -> bytes:
-        return sealing.unwrap(info.wrapped_key, info.job, self._identity)
+        return env_encryption.unwrap(info.wrapped_key, info.job, self._identity)
 
     def _new_node(self) -> NodeId:
         """Return a member id for this peer with a new random incarnation."""
@@ -754,8 +756,8 @@ class ReplicaManager:
             raise RefusedError("this machine's disk is full")
         prove(enlist.lineage, job, spec, peer)
         lineage = prove(enlist.lineage, job, spec, self.me)
-        sealing.unseal(spec, enlist.key)
-        wrapped = sealing.wrap(enlist.key, job, self._identity)
+        env_encryption.decrypt_env(spec, enlist.key)
+        wrapped = env_encryption.wrap(enlist.key, job, self._identity)
         await self.wake(job, to_lead=False)
         async with self._lock(job):
             if self._knowledge.is_final(job):

@@ -50,13 +50,13 @@ def start_extensions(
     if output is not None:
         extensions.append(output.start(dict(run.spec.env).get("TZ", "UTC")))
     # `python job.py` waits for this module's imports, and has no use for these.
-    from grid.scheduler.history.sealer import Sealer
+    from grid.scheduler.history.compactor import Compactor
     from grid.scheduler.reuse.start import Reuse
     from grid.scheduler.verify.gate import VerifyReport
 
     if isinstance(recorder := scheduler.recorder, EventRecorder) and copies is not None:
         store = place.data.store
-        extensions.append(Sealer(run, recorder, scheduler.ledger, store, checkpoints.free))
+        extensions.append(Compactor(run, recorder, scheduler.ledger, store, checkpoints.free))
     return [
         *extensions,
         Reuse(scheduler, place, nursery, run),

@@ -629,8 +629,8 @@ class JobRun:
         scheduler.record_to(recorder, replica.job_state, leaders)
         if recorded is not None:
             require = (
-                partial(self.record_need, features.SEALS)
-                if self._replicas_have(features.SEALS)
+                partial(self.record_need, features.FILE_FINGERPRINTS)
+                if self._replicas_have(features.FILE_FINGERPRINTS)
                 else None
             )
             scheduler.start_replay(
@@ -721,7 +721,7 @@ class JobRun:
 
     def _worked(self) -> None:
         if (helpers := self._execution.helpers) is not None:
-            helpers.poke()
+            helpers.wake_idle_peers()
 
     def _printed(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
         self.output.prints.add(peer, stage, index, fd, data)

@@ -39,7 +39,7 @@ class Machines:
 
     job: JobId
     spec: JobSpec
-    accounts: Mapping[PeerId, Occupancy | None]
+    occupancies: Mapping[PeerId, Occupancy | None]
     """Each machine's occupancy, or None if it has not answered."""
     may_run: PeerPredicate
     """A function that returns True if a machine is reachable and accepts this job."""
@@ -58,7 +58,7 @@ class Machines:
         """Return the machines on which tasks of this job are queued."""
         return [
             peer
-            for peer, holder in self._holders(self.accounts)
+            for peer, holder in self._holders(self.occupancies)
             if holder.job == self.job and holder.queued
         ]
 
@@ -88,7 +88,7 @@ class Machines:
             else f"{in_words(needs)} together"
         )
         remedy = ". ".join(dict.fromkeys(map(_remedy, missing or parts)))
-        if unknown := [peer for peer in self.accounts if self._is_unknown(peer, needs)]:
+        if unknown := [peer for peer in self.occupancies if self._is_unknown(peer, needs)]:
             text = (
                 f"no machine is known to have {what}, but {self.names(unknown)} may: a machine "
                 f"doesn't tell if it is unreachable or runs an older peergrid. {remedy}"
@@ -99,14 +99,14 @@ class Machines:
     def _having(self, needs: Resources) -> list[PeerId]:
         return [
             peer
-            for peer, occupancy in self.accounts.items()
+            for peer, occupancy in self.occupancies.items()
             if occupancy and occupancy.slots and occupancy.offer.covers(needs)
             # A memory of 0 means no limit, but in a partial report it means that none was told.
             if occupancy.is_whole or occupancy.memory_bytes or not needs.memory_bytes
         ]
 
     def _is_unknown(self, peer: PeerId, needs: Resources) -> bool:
-        if (occupancy := self.accounts[peer]) is None:
+        if (occupancy := self.occupancies[peer]) is None:
             return True
         # The releases that report no occupancy don't count GPUs either.
         return (
@@ -120,7 +120,7 @@ class Machines:
         resting: dict[str, list[PeerId]] = {}
         working, untold = [], []
         for peer in dict.fromkeys(peers):
-            occupancy = self.accounts[peer]
+            occupancy = self.occupancies[peer]
             assert occupancy is not None, f"peer {short_id(peer)} has not reported its occupancy"
             if occupancy.rests_because:
                 resting.setdefault(occupancy.rests_because, []).append(peer)
@@ -147,7 +147,7 @@ class Machines:
         return [
             (peer, holder)
             for peer in peers
-            if (occupancy := self.accounts[peer])
+            if (occupancy := self.occupancies[peer])
             for holder in occupancy.holders
         ]
 

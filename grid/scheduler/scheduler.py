@@ -117,11 +117,11 @@ class Scheduler(Dispatcher):
         """
         self.replayer = self.actors.replayer = replayer
         self._replay_holds = replayer.held
-        # Sealed tasks are counted when the replay reaches them.
-        sealed, (first, done, failed) = replayer.record.sealed_counts, self.ledger.dropped
+        # Compacted tasks are counted when the replay reaches them.
+        compacted, (first, done, failed) = replayer.record.compacted_counts, self.ledger.dropped
         first = first if self.ledger.has_retired else -1
-        self.ledger.dropped = first, done - sealed.done, failed - sealed.failed
-        for peer, count in sealed.tallies:
+        self.ledger.dropped = first, done - compacted.done, failed - compacted.failed
+        for peer, count in compacted.tallies:
             self.tallies[PeerId(peer)].done -= count
 
     def in_transit(self) -> list[TaskRange]:

@@ -65,7 +65,7 @@ def describe(
         replicas=known.replicas or ([known.leader] if known.leader else []),
         recovered=bool(known.branch or (outcome and outcome.recovered)),
         failed_alone=bool(outcome and outcome.alone_in and outcome.recovered) or UNSET,
-        needs=sorted({*spec.needs, *known.needs} - {features.FLOOR}),
+        needs=sorted({*spec.needs, *known.needs} - {features.MINIMUM_VERSION}),
         stages=known.stages,
         peers=known.peers,
         exit_code=outcome.exit_code if outcome else None,
@@ -159,7 +159,7 @@ def _with_commands(stages: list[Stage], counts: CommandCounts | None) -> list[St
     """Correct the stages of a batch job by what only its script knows, and return them.
 
     A failed command is a task that is done, and a command that waits for the job's limit is not a
-    task yet. There are two stages if a part of the job's one stage has been sealed.
+    task yet. There are two stages if a part of the job's one stage has been compacted.
     """
     if counts and stages and min(counts.failed, counts.done_max) >= 0:
         failed, done = counts.failed, counts.done_max
@@ -175,14 +175,14 @@ def _with_commands(stages: list[Stage], counts: CommandCounts | None) -> list[St
 
 def logged_progress(job_state: JobState) -> Description:
     """Return a description with only the stages and the peers, computed from a job's log."""
-    # The sealed part of a stage is counted among the removed stages.
-    dropped, is_sealed = job_state.dropped, bool(job_state.sealed_work.volumes)
+    # The compacted part of a stage is counted among the removed stages.
+    dropped, is_compacted = job_state.dropped, bool(job_state.compacted_history.volumes)
     stages = _dropped(dropped.first, dropped.done, dropped.failed, job_state.has_retired) + [
         Stage(
             index=index,
             name=stage.name,
             total=stage.declared.count
-            if is_sealed
+            if is_compacted
             else max(stage.total or 0, stage.declared.count),
             open=stage.total is None,
             done=stage.done,

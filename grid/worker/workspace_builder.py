@@ -37,7 +37,7 @@ from grid.protocol.errors import PeerError, RefusedError, in_one_line
 from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, kind_of
 from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.reports import trace
-from grid.protocol.sealing import unseal
+from grid.protocol.env_encryption import decrypt_env
 from grid.storage import payload as payloads
 from grid.storage import trees
 from grid.storage.blobs.blob import StoreFull
@@ -113,7 +113,7 @@ async def open_workspace(
         await marker.holders()
     if inherited is not None:
         spec = msgspec.structs.replace(spec, inputs=inherited.inputs, lay_out=True)
-    decrypted = unseal(spec, key)
+    decrypted = decrypt_env(spec, key)
     sandbox_spec, spare = await _choose_sandbox(spec, services, caller)
     builder = _Builder(job, spec, services, data, sandbox_spec, spare)
     workspace = None

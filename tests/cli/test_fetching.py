@@ -36,8 +36,8 @@ def peer_with(page: bytes) -> tuple[Any, str, list[File]]:
         ]
     )
     entries = [
-        OutputFile(listing.STAND_IN, BlobRef(PAGE, len(page)), start=1),
-        OutputFile(listing.STAND_IN, PACK),
+        OutputFile(listing.PLACEHOLDER, BlobRef(PAGE, len(page)), start=1),
+        OutputFile(listing.PLACEHOLDER, PACK),
     ]
     return client, "job", [listing.entry_of(entry) for entry in entries]
 

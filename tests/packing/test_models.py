@@ -110,7 +110,7 @@ def test_paths_and_patterns_choose_files(server: Hub, endings: list[str], names:
     assert submission.notes == [
         f"sent with the job: hf://org/model@{commit} ({len(names)} files, {size})"
     ]
-    assert submission.needs == [features.FLOOR, features.MODELS]
+    assert submission.needs == [features.MINIMUM_VERSION, features.MODELS]
 
 
 def test_submitters_cache_folder_does_not_replace_the_jobs(server: Hub) -> None:

@@ -55,7 +55,7 @@ def test_messages_flow_again_after_a_queue_was_discarded():
 def test_a_hub_can_neither_change_a_letter_nor_return_it_to_its_sender():
     end = Detour(1, KEY, is_leader=False)
     numbered = end.by_hub([Beat(b"secret", 1)], 10, HUB, 0.0)
-    letter = end.seal(A, B, numbered, NONCE)
+    letter = end.encrypt(A, B, numbered, NONCE)
     assert b"secret" not in letter.sealed
     assert end.open(letter) == numbered
     for bad in (
@@ -71,6 +71,6 @@ def test_a_full_bundle_of_the_largest_letters_fits_into_a_frame():
     end, message = Detour(1 << 62, KEY, is_leader=False), Beat(bytes(7_900), 1)
     message = Beat(bytes(7_900 + detour.UNACKNOWLEDGED_BYTES_MAX - len(encode(message))), 1)
     end.sent = end.received = 1 << 61
-    letter = end.seal(A, B, end.by_hub([message], 0, HUB, 0.0), NONCE)
+    letter = end.encrypt(A, B, end.by_hub([message], 0, HUB, 0.0), NONCE)
     assert len(letter.sealed) <= LETTER_BYTES_MAX
     assert len(encode(Bundle((letter,) * LETTERS_MAX))) <= MESSAGE_BYTES_MAX

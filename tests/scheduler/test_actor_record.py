@@ -64,7 +64,7 @@ class Job:
             self.call(origin_of(self.ledger, {}, (stage.index, task, -1)), 0, Parcel(b"%d" % task))
             self.ledger.complete(stage.index, FUNCTION, task, task + 1)
 
-    def seal(self, blob: bytes) -> bytes:
+    def compact(self, blob: bytes) -> bytes:
         draft = Draft(self.table, self.work())
         data = draft.encode()
         self.record.add(draft.event(blob, len(data), self.table, self.work()))
@@ -82,7 +82,7 @@ def test_new_tasks_of_interleaved_stages_need_no_read_and_old_ones_need_one() ->
         for stage in stages:
             for first in 10 * number, 500 + 10 * number:
                 job.run(stage, range(first, first + 10))
-        job.seal(b"%d" % number)
+        job.compact(b"%d" % number)
     assert not job.table.callers
     for stage in stages:
         found = [job.volumes_of(stage, task) for task in (0, 49, 50, 499, 525, 550)]
@@ -97,7 +97,7 @@ def test_unanswered_call_stays_in_the_table_and_its_neighbours_move() -> None:
     job.call(SCRIPT, 0, Parcel(b"0"))
     job.record.add(ActorCalled(b"slow", SCRIPT, 1, ((b"d", Parcel(b"x")),)))
     job.call(SCRIPT, 2, Parcel(b"2"))
-    moved = decoder.decode(job.seal(b"v")).callers[SCRIPT.path]
+    moved = decoder.decode(job.compact(b"v")).callers[SCRIPT.path]
     assert {at: made.answer.data for at, made in moved.items()} == {0: b"0", 2: b"2"}
     assert list(job.table.callers[SCRIPT.identity].calls) == [1]
 
@@ -144,8 +144,8 @@ def test_snapshot_frees_the_volume_with_its_actors_list_but_not_the_answers(monk
     )
     job.record.add(ActorCalled(b"b", SCRIPT, 0, ((b"d", stored(1)),)), [stored(1)])
     job.record.add(ActorAnswered(b"b", 0, (Parcel(bytes(200)),)))
-    assert not decoder.decode(job.seal(b"list")).callers
-    job.seal(b"answers")
+    assert not decoder.decode(job.compact(b"list")).callers
+    job.compact(b"answers")
     job.record.add(ActorSaved(b"b", 1, Parcel(b"state")))
     job.record.tidy()
     assert list(job.table.volumes) == [b"answers"]

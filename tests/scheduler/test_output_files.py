@@ -43,9 +43,9 @@ async def keep(
     entries, error, *_ = await keep_output(
         workspace(tmp_path, **env), tmp_path / "work/driver", services, "outcome"
     )
-    files = [listing.entry_of(entry) for entry in entries if entry.name != listing.STAND_IN]
+    files = [listing.entry_of(entry) for entry in entries if entry.name != listing.PLACEHOLDER]
     for entry in entries:
-        if entry.name == listing.STAND_IN and entry.start:
+        if entry.name == listing.PLACEHOLDER and entry.start:
             files += listing.unpack_page(await store.read(entry.blob.id, 0, entry.blob.size))
     files = plain(files)
     for file in files:
@@ -103,7 +103,7 @@ async def test_long_list_of_files_goes_into_pages(
     entries, files, error = await keep(tmp_path)
     assert not error
     assert {file["name"]: len(file["data"]) for file in files} == sizes
-    assert {entry.name for entry in entries} == {listing.STAND_IN}
+    assert {entry.name for entry in entries} == {listing.PLACEHOLDER}
     assert sum(bool(entry.start) for entry in entries) == 4
     assert [file["name"] for file in files if file["name"] != "3/large"] == sorted(
         sizes.keys() - {"3/large"}

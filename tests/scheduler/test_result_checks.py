@@ -8,7 +8,7 @@ from grid.protocol.errors import FencedError, RefusedError
 from grid.protocol.evidence import RECEIPT_DOMAIN
 from grid.protocol.signed import COMPLETION_DOMAIN, Completion, sign
 from grid.scheduler.helpers.completions import Completions
-from grid.scheduler.verify.ruling import Basis, Vote, rule
+from grid.scheduler.verify.decision import Basis, Vote, decide
 from grid.scheduler.verify.verifier import Verifier
 from tests.doubles.fakes import JOB
 from tests.doubles.material import LEADER, OTHER, THIEF
@@ -71,5 +71,5 @@ def test_task_varies_only_if_a_quorum_says_so(reads, basis):
         Vote(peer, peer, peer, probed=True, reads=flags)
         for peer, flags in zip((b"a", b"b"), reads, strict=True)
     ]
-    ruling = rule(votes, 2, None, final=True, explain=lambda one, other: "")
-    assert (ruling and ruling.basis) is basis
+    decision = decide(votes, 2, None, final=True, explain=lambda one, other: "")
+    assert (decision and decision.basis) is basis

@@ -16,7 +16,7 @@ from grid.api.pickling.pickler import cloud_dumps
 from grid.api.pickling.values import OUT_OF_BAND_BYTES, Pickled, pickle_value
 from grid.ipc.control_client import ControlError
 from grid.peer.policy.trust import TrustList
-from grid.protocol import codec, sealing
+from grid.protocol import codec, env_encryption
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobOptions
 from grid.protocol.policy import Policy, Refusal, refusal
@@ -89,16 +89,16 @@ def test_trust_in_the_owners_machines_can_be_undone_and_damage_does_not_restore_
 
 def test_only_the_jobs_key_opens_its_values() -> None:
     key, env = b"k" * 32, {"TOKEN": "open sesame \udce9"}
-    job = replace(FOREIGN, sealed_env=sealing.seal(env, key))
-    wrapped = sealing.wrap(key, b"job", THIEF)
+    job = replace(FOREIGN, sealed_env=env_encryption.encrypt_env(env, key))
+    wrapped = env_encryption.wrap(key, b"job", THIEF)
     assert b"sesame" not in codec.encode(job)
     assert key not in wrapped
-    assert sealing.unseal(job, sealing.unwrap(wrapped, b"job", THIEF)) == env
+    assert env_encryption.decrypt_env(job, env_encryption.unwrap(wrapped, b"job", THIEF)) == env
     for other, wrong in ((job, b""), (job, b"short"), (job, b"x" * 32), (FOREIGN, key)):
         with pytest.raises(RefusedError):
-            sealing.unseal(other, wrong)
+            env_encryption.decrypt_env(other, wrong)
     with pytest.raises(RefusedError):
-        sealing.unwrap(wrapped, b"job", OTHER)
+        env_encryption.unwrap(wrapped, b"job", OTHER)
 
 
 def test_values_travel_in_pickles_as_references() -> None:

@@ -15,7 +15,7 @@ import pytest
 from dht.core.identity import PeerId
 from grid.ipc.verification import TRUST_RESULTS, TRUSTED_SHARE, Mode
 from grid.scheduler.verify.escrow import LAG_S
-from grid.scheduler.verify.ruling import Basis, Vote
+from grid.scheduler.verify.decision import Basis, Vote
 from grid.scheduler.verify.trust import Trust
 from grid.scheduler.verify.validator import Conditions, Validator
 from simulations.experiments.sabotage import KINDS, Saboteur
@@ -72,11 +72,11 @@ def job(
         decisions = validator.take(0, votes, now) + (
             validator.sweep(0, now) if step % (20 * len(peers)) == 0 else []
         )
-        relied.update(frozenset(vote.peer for vote in each.ruling.witnesses) for each in decisions)
+        relied.update(frozenset(vote.peer for vote in each.decision.witnesses) for each in decisions)
         if caught and any(map({*caught}.issuperset, relied)):
             return False
         total["results"] += len(decisions)
-        total["wrong"] += sum(each.ruling.witnesses[0].hash != b"right" for each in decisions)
+        total["wrong"] += sum(each.decision.witnesses[0].hash != b"right" for each in decisions)
         if total["results"] >= end:
             break
     return True
@@ -122,7 +122,7 @@ def test_results_do_not_wait_long_for_later_ones() -> None:
         Conditions({A: A}, 0.0, 0.0, queued=True),
     )
     assert not validator.take(0, {0: Vote(A, A, b"right")}, now)
-    assert [each.ruling.basis for each in validator.sweep(0, now._replace(now_s=LAG_S))] == [
+    assert [each.decision.basis for each in validator.sweep(0, now._replace(now_s=LAG_S))] == [
         Basis.TRUSTED
     ]
 

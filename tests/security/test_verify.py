@@ -39,11 +39,11 @@ from grid.protocol.signed import Signed, sign
 from grid.replication.state.job_state import JobState
 from grid.replication.state.snapshot import decode_state, encode_state
 from grid.scheduler.verify import differences
-from grid.scheduler.verify.account import Account
+from grid.scheduler.verify.findings import Findings
 from grid.scheduler.verify.owners import Owners
-from grid.scheduler.verify.ruling import Basis, Vote
+from grid.scheduler.verify.decision import Basis, Vote
 from grid.scheduler.verify.trust import Trust
-from grid.scheduler.verify.validator import Conditions, Decision, Validator
+from grid.scheduler.verify.validator import Conditions, DecidedTask, Validator
 from grid.worker import result_hashes
 from grid.worker.child.probe import Probe
 from simulations.experiments import sabotage
@@ -71,7 +71,7 @@ class Panel:
         self.now = Conditions({peer: peer for peer in peers}, 0.0, 100.0)
         self.task = 0
 
-    def run(self, peer: PeerId | None, *liars: PeerId, reads: int = 0) -> Decision | None:
+    def run(self, peer: PeerId | None, *liars: PeerId, reads: int = 0) -> DecidedTask | None:
         """A peer runs a new task. Return what comes of it."""
         self.task += 1
         while peer is not None:
@@ -82,25 +82,25 @@ class Panel:
                 probed=True,
                 reads=reads,
             )
-            for decision in self.validator.take(0, {self.task: vote}, self.now):
-                return decision
+            for decided in self.validator.take(0, {self.task: vote}, self.now):
+                return decided
             peer = self.validator.ballots[0][self.task].checker
         return None
 
-    def decide(self, peer: PeerId, *liars: PeerId, reads: int = 0) -> Decision:
-        decision = self.run(peer, *liars, reads=reads)
-        assert decision is not None
-        return decision
+    def decide(self, peer: PeerId, *liars: PeerId, reads: int = 0) -> DecidedTask:
+        decided = self.run(peer, *liars, reads=reads)
+        assert decided is not None
+        return decided
 
 
 def test_trust_is_earned_by_valid_results_and_lost_by_one_bad_one() -> None:
     panel = Panel(ME, A, share=0.1)
-    bases = [panel.decide(A).ruling.basis for _ in range(TRUST_RESULTS + 1000)]
+    bases = [panel.decide(A).decision.basis for _ in range(TRUST_RESULTS + 1000)]
     assert bases[:TRUST_RESULTS] == [Basis.AGREED] * TRUST_RESULTS
     assert 70 < bases[TRUST_RESULTS:].count(Basis.AGREED) < 130
-    caught = next(each for _ in range(1000) if (each := panel.decide(A, A)).ruling.dissent)
-    assert (caught.ruling.witnesses[0].peer, caught.liars) == (ME, [])  # word against word
-    assert {panel.decide(A).ruling.basis for _ in range(TRUST_RESULTS)} == {Basis.AGREED}
+    caught = next(each for _ in range(1000) if (each := panel.decide(A, A)).decision.dissent)
+    assert (caught.decision.witnesses[0].peer, caught.liars) == (ME, [])  # word against word
+    assert {panel.decide(A).decision.basis for _ in range(TRUST_RESULTS)} == {Basis.AGREED}
 
 
 def test_neither_the_same_owner_nor_a_volunteer_confirms_a_result() -> None:
@@ -113,12 +113,12 @@ def test_neither_the_same_owner_nor_a_volunteer_confirms_a_result() -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_colluders_in_the_majority_frame_nobody(seed: int) -> None:
     panel = Panel(ME, A, B, C, D, seed=seed)
-    assert {panel.decide(A, B, C, D).ruling.witnesses[0].hash for _ in range(30)} == {b"right"}
+    assert {panel.decide(A, B, C, D).decision.witnesses[0].hash for _ in range(30)} == {b"right"}
     assert sorted(panel.validator.trust.quarantined) == [B, C, D]
 
 
 def test_leader_alone_against_a_quorum_decides_nothing() -> None:
-    assert Panel(ME, A, B).decide(ME, ME).ruling.basis is Basis.CONTRADICTED
+    assert Panel(ME, A, B).decide(ME, ME).decision.basis is Basis.CONTRADICTED
 
 
 def test_leader_without_slots_goes_by_the_majority_and_never_by_a_tie() -> None:
@@ -127,8 +127,8 @@ def test_leader_without_slots_goes_by_the_majority_and_never_by_a_tie() -> None:
 
 
 def test_time_stamps_that_agree_by_chance_convict_nobody() -> None:
-    decision = Panel(ME, A, B).decide(A, A, reads=CLOCK)
-    assert (decision.liars, [cause for _, cause in decision.ruling.dissent]) == (
+    decided = Panel(ME, A, B).decide(A, A, reads=CLOCK)
+    assert (decided.liars, [cause for _, cause in decided.decision.dissent]) == (
         [],
         ["it reads the clock"],
     )
@@ -140,9 +140,9 @@ def test_later_leader_fails_the_job_when_it_catches_a_peer_that_an_earlier_one_t
 ) -> None:
     failures: list[str] = []
 
-    def lead(state: JobState) -> Account:
+    def lead(state: JobState) -> Findings:
         recorder = SimpleNamespace(again=state.apply, tell=lambda key, text: None)
-        return Account(
+        return Findings(
             state.notes,
             cast(Any, recorder),
             lambda peers: b"+".join(peers).decode(),
@@ -170,13 +170,13 @@ def test_difference_that_may_have_grown_from_rounding_is_no_lie_but_fails_a_job_
         differences.explain(probed((1, 0.5)), probed(other)) for other in ((1, 0.7), (2, 0.7))
     ] == [differences.DRIFT, ""]
     failures: list[str] = []
-    account = Account({}, cast(Any, SimpleNamespace(again=id, tell=max)), str, failures.append)
-    panel = Panel(ME, A, B, share=0.1, trust=account.trust, cause=differences.DRIFT)
-    assert account.enter(
+    findings = Findings({}, cast(Any, SimpleNamespace(again=id, tell=max)), str, failures.append)
+    panel = Panel(ME, A, B, share=0.1, trust=findings.trust, cause=differences.DRIFT)
+    assert findings.enter(
         "f", [panel.decide(A, A), *(panel.decide(A) for _ in range(2 * TRUST_RESULTS))]
     )
-    assert not account.enter("f", [panel.decide(A, A) for _ in range(100)])
-    assert (account.trust.quarantined, account.trust.streaks[A]) == ([], 0)
+    assert not findings.enter("f", [panel.decide(A, A) for _ in range(100)])
+    assert (findings.trust.quarantined, findings.trust.streaks[A]) == ([], 0)
     assert differences.DRIFT in failures[0]
 
 

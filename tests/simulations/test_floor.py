@@ -34,7 +34,7 @@ FEATURE = "teleport"
 RELEASES = {
     "N": (*features.SUPPORTED, FEATURE),
     "t": features.SUPPORTED,
-    "o": tuple(name for name in features.SUPPORTED if name != features.FLOOR),
+    "o": tuple(name for name in features.SUPPORTED if name != features.MINIMUM_VERSION),
     "f": (),
 }
 """The features of each simulated release. "N" is the next release, which has a new feature, and "t"
@@ -83,7 +83,7 @@ class Story(test_takeover.Story):
 
         async def checked_apply(replica, entries):
             await apply(replica, entries)
-            assert not (replica.has_floor and self.is_old()), "an old machine has read the floor"
+            assert not (replica.has_minimum_version and self.is_old()), "an old machine has read the floor"
 
         async def make_spec(*arguments):
             spec, blobs = await make(*arguments)
@@ -276,7 +276,7 @@ def test_an_upgraded_leader_takes_the_old_machines_out_until_they_are_upgraded(p
         await story.begin_old_job(strict=strict)
         await story.lead_on_new_machine()
         replica = story.replica(new)
-        await story.until(lambda: replica.has_floor)
+        await story.until(lambda: replica.has_minimum_version)
         assert story.names(replica.members) == {new.name}
         await story.until(lambda: story.keepers() == {new.name})
         await story.use()

@@ -166,7 +166,7 @@ class Usurped(world.World):
             known = peer.board.get(job)
             if known is None or not known.live or known.announcement.epoch >= 99:
                 self.violation("a peer believes the lie")
-            if any(replica.fate for replica in held[peer]):
+            if any(replica.stop_reason for replica in held[peer]):
                 self.violation("a replica was given up")
             if any(replica.branch.name or replica.term >= 99 for replica in peer.replicas.all()):
                 self.violation("a replica follows the liar")

@@ -24,7 +24,7 @@ from dht.core.identity import Identity
 from grid.ipc.patterns import SMALL_INPUTS_BYTES_MAX
 from grid.ipc.reuse import book
 from grid.peer.archive import folders
-from grid.protocol import codec, sealing
+from grid.protocol import codec, env_encryption
 from grid.protocol.codec import BlobSizes
 from grid.protocol.job import FINISHED, first_leader
 from grid.replication.state import exposure
@@ -61,7 +61,7 @@ def env_digest(env: Mapping[str, str], key: bytes) -> bytes:
 
 def env_key(kept: Kept, job: bytes, identity: Identity) -> bytes:
     """Return the key of `kept.env_digest`. Raises RefusedError if another peer has wrapped it."""
-    return sealing.unwrap(kept.wrapped_key, job + KEY_DOMAIN.encode(), identity)
+    return env_encryption.unwrap(kept.wrapped_key, job + KEY_DOMAIN.encode(), identity)
 
 
 def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -> list[bytes]:
@@ -74,14 +74,14 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     if state.outcome is None or (state.next_stage and not exposure.is_recorded(state.notes)):
         return []
     epochs = [epoch for _, epoch in recorded_leaders(replica, first_leader(spec))]
-    variables = sealing.unseal(spec, replica.key)
+    variables = env_encryption.decrypt_env(spec, replica.key)
     found = replace(earlier.extract(replica.job, state, epochs), variables=tuple(variables))
     key = replica.key and blake3(replica.key, derive_key_context=KEY_DOMAIN).digest()
     kept = Kept(
         codec.encode(found),
         env_digest(variables, key),
-        sealing.wrap(key, replica.job + KEY_DOMAIN.encode(), identity),
-        (encode_state(state), tuple(epochs)) if state.sealed_work.volumes else None,
+        env_encryption.wrap(key, replica.job + KEY_DOMAIN.encode(), identity),
+        (encode_state(state), tuple(epochs)) if state.compacted_history.volumes else None,
     )
     blobs: BlobSizes = {}
     if kept.sealed or any(stage.key and stage.results for stage in found.stages):
@@ -97,7 +97,7 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
         # Reading the volumes would take long, so all the job's copies on this machine are kept.
         blobs |= {blob: store.size(blob) or 0 for blob in store.pinned_by(owner_of(replica.job))}
         blobs |= {
-            stored.blob: stored.blob_size for stored in state.sealed_work.blobs() if stored.size
+            stored.blob: stored.blob_size for stored in state.compacted_history.blobs() if stored.size
         }
     try:
         # The files are not synced. If a power cut damages them, the tasks merely run again.
@@ -117,10 +117,10 @@ async def whole(kept: Kept, job: bytes, store: BlobStore) -> bytes:
     if kept.sealed is None:
         return kept.earlier
     state, epochs = decode_state(kept.sealed[0]), kept.sealed[1]
-    paths = [(each, await store.path(BlobId(each.blob))) for each in state.sealed_work.volumes]
+    paths = [(each, await store.path(BlobId(each.blob))) for each in state.compacted_history.volumes]
 
     def extract() -> bytes:
-        earlier.unseal(state, ((volume, path.read_bytes()) for volume, path in paths if path))
+        earlier.restore_history(state, ((volume, path.read_bytes()) for volume, path in paths if path))
         variables = codec.decode(kept.earlier, book.Earlier).variables
         return codec.encode(replace(earlier.extract(job, state, epochs), variables=variables))
 

@@ -93,7 +93,7 @@ class Gossip:
 
     def send(self, peer: PeerId, announcement: Announcement) -> None:
         """Send an announcement to a peer, unless that peer's release would misread it."""
-        knows_minority_failures = self.mesh.supports(peer, features.LONE_FAILURES)
+        knows_minority_failures = self.mesh.supports(peer, features.MINORITY_FAILURES)
         if knows_minority_failures or not isinstance(announcement, LoneFailure):
             self.outgoing.post(peer, announcement)
 

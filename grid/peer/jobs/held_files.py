@@ -64,7 +64,7 @@ class HeldFiles:
     def ended(self, job: JobId, outcome: Outcome, needs: tuple[str, ...]) -> None:
         """Take the outcome of a job of which this peer has a replica."""
         # An outcome that has only pages leaves it to them to name the blobs with the contents.
-        has_only_pages = all(file.name == listing.STAND_IN and file.start for file in outcome.files)
+        has_only_pages = all(file.name == listing.PLACEHOLDER and file.start for file in outcome.files)
         if outcome.files and (features.OUTPUTS in needs or has_only_pages):
             self._begin(job, outcome)
 
@@ -135,7 +135,7 @@ class HeldFiles:
         """
         store, files = self.copy_holder.store, list(map(listing.entry_of, outcome.files))
         for file in outcome.files:
-            if file.name == listing.STAND_IN and file.start:
+            if file.name == listing.PLACEHOLDER and file.start:
                 if file.blob.size > listing.PAGE_BYTES_MAX:
                     raise ValueError(f"a page of the list of files has {file.blob.size} bytes")
                 path = await self.copy_holder.fetcher.fetch(

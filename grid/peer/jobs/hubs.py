@@ -150,7 +150,7 @@ class Hubs:
             return detour.directly(new, size, hub)
         numbered = detour.by_hub(new, size, hub, trio.current_time())
         nonce = secrets.token_bytes(NONCE_BYTES)
-        self._carry(PeerId(hub), detour.seal(self.mesh.id, peer, numbered, nonce))
+        self._carry(PeerId(hub), detour.encrypt(self.mesh.id, peer, numbered, nonce))
         return ()
 
     def _carry(self, peer: PeerId, letter: Letter) -> None:

@@ -36,7 +36,7 @@ def why_queued(held: HostedJob, jobs: JobRegistry, machines: Machines) -> list[R
     if home in suitable:
         suitable = [home]
     # A job that asks for more cores than a machine has takes all of them.
-    occupancies = filter(None, map(machines.accounts.get, suitable))
+    occupancies = filter(None, map(machines.occupancies.get, suitable))
     cpus = needs.within(max(occupancy.slots for occupancy in occupancies)).cpus
     text = "the job waits for " + ("a free slot" if cpus == 1 else f"{cpus} free slots")
     if wanted:

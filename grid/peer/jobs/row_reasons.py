@@ -85,7 +85,7 @@ class RowReasons:
         if any(each.code in ("no-slot", *LACKS.values()) for each in reasons):
             with trio.move_on_at(until_s):
                 machines = await self.machines(run)
-                if all(machines.accounts.values()) and not machines.suitable(NOTHING):
+                if all(machines.occupancies.values()) and not machines.suitable(NOTHING):
                     return "no machine can run its tasks", True
                 reasons = explain(run, here, names, machines)
         for each in reasons:

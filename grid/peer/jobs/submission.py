@@ -37,7 +37,7 @@ from grid.ipc.units import checked_gpus, too_little_memory
 from grid.peer.asking import for_each
 from grid.peer.members.profile import user
 from grid.peer.params import bad_request
-from grid.protocol import features, limits, sealing
+from grid.protocol import features, limits, env_encryption
 from grid.protocol.gossip.needs import in_words
 from grid.protocol.job import (
     WHEEL_NAME,
@@ -195,7 +195,7 @@ class Submissions:
         rejected. The pins are then released, as they are on cancellation.
         """
         self.check_allowed()
-        key = secrets.token_bytes(sealing.KEY_BYTES) if submission.get("env") else b""
+        key = secrets.token_bytes(env_encryption.KEY_BYTES) if submission.get("env") else b""
         try:
             make = self.retry if self.retry and submission.get("retry") else self._make
             spec, blobs = await make(submission, pins, key)
@@ -232,7 +232,7 @@ class Submissions:
         if problem := too_little_memory(spec.options.memory_bytes):
             notes.append(problem)
         hellos = filter(None, map(self.mesh.hello, self.mesh.connected()))
-        if older := sorted(each.name for each in hellos if features.FLOOR not in each.features):
+        if older := sorted(each.name for each in hellos if features.MINIMUM_VERSION not in each.features):
             notes.append(release.floor_advice(older))
         if not self.access.trust.policy.sandbox and not self.access.refusal(spec):
             notes.append(
@@ -311,7 +311,7 @@ class Submissions:
     def _all_keep_records(self) -> bool:
         """Return True if `features.RECORDS` would keep no connected machine out of a job."""
         supports = self.mesh.supports
-        able = [peer for peer in self.mesh.connected() if supports(peer, features.FLOOR)]
+        able = [peer for peer in self.mesh.connected() if supports(peer, features.MINIMUM_VERSION)]
         return all(supports(peer, features.RECORDS) for peer in able)
 
     async def _make(
@@ -322,7 +322,7 @@ class Submissions:
         store.leave_free(limits.FREE_BYTES_MIN)
         options = submission.get("options") or {}
         gpus, priority = _checked_demands(options)
-        needs = {features.FLOOR, *msgspec.convert(submission.get("needs") or (), features.Names)}
+        needs = {features.MINIMUM_VERSION, *msgspec.convert(submission.get("needs") or (), features.Names)}
         # Earlier releases would use Python 3.15 if it is installed, and give wrong results on it.
         if submission["python"] == "3.15" and features.COMMANDS not in needs:
             needs.add(features.PYTHON_315)
@@ -378,7 +378,7 @@ class Submissions:
             inputs=await adopt(str(submission["manifest"])) if submission.get("manifest") else None,
             stdin=await put(await trio.Path(str(stdin)).read_bytes()) if stdin else None,
             env=tuple(sorted((submission.get("locale") or {}).items())),
-            sealed_env=sealing.seal(submission.get("env") or {}, key),
+            sealed_env=env_encryption.encrypt_env(submission.get("env") or {}, key),
             owner_name=user(),
             cwd=str(submission.get("cwd") or ""),
             left=tuple(submission.get("left") or ()),

@@ -54,7 +54,7 @@ async def _files_by_blob(job: JobId, held_files: HeldFiles) -> Counter[bytes] | 
         with trio.move_on_after(PAGES_S), suppress(ControlError, OSError, *BLOB_ERRORS):
             outcome = codec.decode((await held_files.queries.ask(job, "outcome", {}))[1], Outcome)
             files = await held_files.listed(job, outcome, owner)
-            named = (file for file in files if file.whole and file.name != listing.STAND_IN)
+            named = (file for file in files if file.whole and file.name != listing.PLACEHOLDER)
             return Counter(bytes.fromhex(file.blob) for file in named)
         return None
     finally:

@@ -76,7 +76,7 @@ class Profile:
         if self.options.until_s:
             return placement.Tenure.BORROWED
         is_workstation = self.options.when_idle or self.options.hours not in (None, "off")
-        return placement.Tenure.DESK if is_workstation else placement.Tenure.STEADY
+        return placement.Tenure.WORKSTATION if is_workstation else placement.Tenure.STEADY
 
     @property
     def address(self) -> str:

@@ -252,7 +252,7 @@ class Access:
         for peer in (self.jobs.me, *sorted(self.mesh.connected())):
             if (
                 (missing := self.missing(peer, spec))
-                and features.FLOOR not in missing
+                and features.MINIMUM_VERSION not in missing
                 and (known := self._of(peer))
                 and policy.has_role(known[0], spec)
             ):

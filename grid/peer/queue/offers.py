@@ -133,7 +133,7 @@ class Offers:
         self._asked[peer] = asked
         if self.takes_reservations(peer):
             self.send(peer, asked.message)
-        elif self.mesh.supports(peer, features.FLOOR):
+        elif self.mesh.supports(peer, features.MINIMUM_VERSION):
             self.nursery.start_soon(self._ask_older_peer, peer)
         else:
             self.heard(peer, Offer())

@@ -33,7 +33,7 @@ from grid.ipc.phrases import first_few
 from grid.peer.control import Call, job_in
 from grid.peer.members.profile import user
 from grid.peer.takeover import in_place, input_copies
-from grid.protocol import features, sealing
+from grid.protocol import features, env_encryption
 from grid.protocol.job import BlobRef, JobId, JobSpec, Steps
 from grid.storage.blobs.blob import BLOB_ERRORS, BlobId
 from grid.storage.blobs.manifest import Manifest
@@ -82,9 +82,9 @@ class Retries:
             submitter=self.reuse.membership.identity.public,
             owner_name=user(),
             created_s=time.time(),
-            sealed_env=sealing.seal(submission["env"], key),
+            sealed_env=env_encryption.encrypt_env(submission["env"], key),
             after=msgspec.convert(submission["after"], Steps),
-            needs=tuple(sorted({*old.spec.needs, features.FLOOR})),
+            needs=tuple(sorted({*old.spec.needs, features.MINIMUM_VERSION})),
             reuse=None,
             reuses=old.job,
         )

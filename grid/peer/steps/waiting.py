@@ -293,7 +293,7 @@ class _Wait:
     async def _files_of(self, outcome: Outcome) -> list[File]:
         files = []
         for file in outcome.files:
-            if file.name != listing.STAND_IN:
+            if file.name != listing.PLACEHOLDER:
                 files.append(listing.entry_of(file))
             elif file.start:
                 page = await self._read(Stored(file.blob.id, file.blob.size, 0, file.blob.size))

@@ -1,9 +1,9 @@
 """Takes the machines of releases before 0.10.0 out of an older job, before this peer runs it.
 
-A job that this release accepts needs `features.FLOOR` from the start. A job that an earlier release
-has accepted may have older replicas and helpers. They would misread the events, tasks and results
-that this release makes, and any replica may become the leader. The script therefore starts here
-only after these steps:
+A job that this release accepts needs `features.MINIMUM_VERSION` from the start. A job that an
+earlier release has accepted may have older replicas and helpers. They would misread the events,
+tasks and results that this release makes, and any replica may become the leader. The script
+therefore starts here only after these steps:
 
 1. The job's files are copied to the replicas that stay.
 2. The minimum version is added to the job's needs, so that no older machine gets a replica or a
@@ -35,19 +35,19 @@ files can usually be copied later too, because a removed replica deletes them on
 
 async def raise_floor(replica: Replica, copies: CopyManager, candidates: Candidates) -> list[str]:
     """Return once no older machine can take part in the job, with the lines to tell its user."""
-    if replica.has_floor:
+    if replica.has_minimum_version:
         return []
     me, mesh, state = candidates.jobs.me, candidates.mesh, replica.job_state
-    staying = [peer for peer in replica.voters if peer == me or mesh.supports(peer, features.FLOOR)]
+    staying = [peer for peer in replica.voters if peer == me or mesh.supports(peer, features.MINIMUM_VERSION)]
     older = [peer for peer in replica.voters if peer not in staying and mesh.hello(peer)]
     if older:
         # Results are not copied, because they can be computed again.
         blobs = dict(replica.info.blobs)
         blobs.update((each.blob, each.size) for each in state.vital_blobs())
         await copies.durable(blobs, staying, COPY_S)
-    replica.needs.add(replica.spec, [features.FLOOR])
+    replica.needs.add(replica.spec, [features.MINIMUM_VERSION])
     replica.upkeep.unpark_all()
-    while not replica.has_floor:
+    while not replica.has_minimum_version:
         await replica.progress.park()
     if not older:
         return []

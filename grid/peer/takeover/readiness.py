@@ -41,7 +41,7 @@ from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, kind_of
 from grid.protocol.messages import Prepare, Prepared
-from grid.protocol.sealing import unseal
+from grid.protocol.env_encryption import decrypt_env
 from grid.scheduler.job_run import reason_for
 from grid.storage.disk_health import has_room, require_room
 from grid.storage.job_blobs import JobData
@@ -134,7 +134,7 @@ class Readiness:
             )
         # Check the job's encryption key before the trial. A wrong key is the sender's fault, and
         # must not make this machine count as unable to start the job.
-        unseal(entry.spec, request.key)
+        decrypt_env(entry.spec, request.key)
         return self.check(job, entry.spec, request.key)
 
     def check(self, job: JobId, spec: JobSpec, key: bytes) -> Prepared:

@@ -444,7 +444,7 @@ class ReplicatedRun(JobRun):
         replica = self.replica
         if self.spec.options.strict or replica.resigned_term == self.epoch:
             return False
-        if replica.stuck or replica.fate in (StopReason.FAILED, StopReason.BROKEN):
+        if replica.stuck or replica.stop_reason in (StopReason.FAILED, StopReason.BROKEN):
             return False
         # A failure without the majority counts only in this history.
         has_failed_alone = script.driver.status and minority.unmet(replica, ())

@@ -22,7 +22,7 @@ from typing import Final
 from dht.core.identity import PeerId
 from dht.core.membership import Chain
 from grid.protocol import limits
-from grid.protocol.branches import LONE, Standing, wins
+from grid.protocol.branches import MINORITY_FAILURE, Standing, wins
 from grid.protocol.gossip.needs import NeedTable
 from grid.protocol.job import FINAL, PENDING, JobId, JobSpec, first_leader
 from grid.protocol.messages import Announcement, LoneFailure
@@ -47,7 +47,7 @@ def standing(announcement: Announcement) -> Standing:
         announcement.branch,
         announcement.epoch,
         announcement.version,
-        LONE if isinstance(announcement, LoneFailure) else announcement.state in FINAL,
+        MINORITY_FAILURE if isinstance(announcement, LoneFailure) else announcement.state in FINAL,
     )
 
 

@@ -11,8 +11,8 @@ tasks. A need is never withdrawn.
 The table is looked up by a job's description rather than its id. This suits
 `grid.peer.policy.access`, which is given the description when it decides whether a peer may run a
 job. That module excludes a peer that lacks a needed feature. Such a peer doesn't store the job's
-log, lead the job or run its tasks. The exceptions are `features.HISTORY` and `features.SEALS`: a
-peer that lacks them may still run tasks.
+log, lead the job or run its tasks. The exceptions are `features.HISTORY` and
+`features.FILE_FINGERPRINTS`: a peer that lacks them may still run tasks.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class NeedTable:
     def of_helpers(self, spec: JobSpec) -> tuple[str, ...]:
         """Return the features that a peer needs to run the job's tasks, without keeping its log."""
         return tuple(
-            name for name in self.of(spec) if name not in (features.HISTORY, features.SEALS)
+            name for name in self.of(spec) if name not in (features.HISTORY, features.FILE_FINGERPRINTS)
         )
 
     def add(self, spec: JobSpec, names: Iterable[str]) -> None:

@@ -95,7 +95,7 @@ class ReplicaInfo(codec.Struct, frozen=True):
     blobs: tuple[SizedBlob, ...] = ()
     """The hash and size of each file that a peer needs in order to run the job's script."""
     wrapped_key: bytes = b""
-    """The job's key, encrypted for this peer (see `grid.protocol.sealing`)."""
+    """The job's key, encrypted for this peer (see `grid.protocol.env_encryption`)."""
     lineage: Lineage = ()
     """The chain of signatures which proves that this peer was asked to hold a replica."""
 

@@ -287,7 +287,7 @@ class ActorTable(msgspec.Struct, array_like=True):
             self._trim(event)
             return []
         if isinstance(event, ActorsArchived):
-            self._sealed(event)
+            self._compacted(event)
             return []
         actor = self.actors.get(event.actor)
         answers: list[Answer] = []
@@ -363,7 +363,7 @@ class ActorTable(msgspec.Struct, array_like=True):
         del actor.calls[: count - actor.base]
         actor.base, actor.archived, actor.snapshot = count, 0, snapshot
 
-    def _sealed(self, event: ActorsArchived) -> None:
+    def _compacted(self, event: ActorsArchived) -> None:
         volume = self.volumes.setdefault(
             event.blob, Volume(event.size, event.spans, event.first_turn)
         )

@@ -288,7 +288,7 @@ class Sealed(Event, tag=42, frozen=True):
 
 
 class Unsealed(Event, tag=43, frozen=True):
-    """Sealed tasks are about to be declared again, so their sealed outcomes stop counting."""
+    """Compacted tasks are about to be declared again, so their compacted outcomes stop counting."""
 
     tallies: tuple[tuple[bytes, int], ...]
     """The number of those tasks that each peer had completed."""
@@ -311,7 +311,7 @@ class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """If the caller is a task, the stage in which it made its first call."""
     path: bytes = b""
     """The caller's key in a volume (see `grid.scheduler.actors.callers`). The script's is empty.
-    Earlier releases drop this field, and a task without it is never sealed.
+    Earlier releases drop this field, and a task without it is never compacted.
     """
 
 

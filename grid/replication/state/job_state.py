@@ -136,7 +136,7 @@ class JobState:
         """The values that the job's leaders have stored for later leaders, by key."""
         self.needs: tuple[str, ...] = ()
         self.actors = ActorTable()
-        self.sealed_work = SealedWork()
+        self.compacted_history = SealedWork()
         self._apply: dict[type, Callable[[Any], None]] = {
             events.StageOpened: self._opened,
             events.SegmentsCut: self._cut,
@@ -154,8 +154,8 @@ class JobState:
             events.FilesAnswered: self.answers.append,
             events.Noted: self._noted,
             events.Needed: self._needed,
-            events.Sealed: self._sealed,
-            events.Unsealed: self._unsealed,
+            events.Sealed: self._compacted,
+            events.Unsealed: self._restored,
             events.Restarted: self._restarted,
             **dict.fromkeys(get_args(events.ActorEvent), self._actor),
         }
@@ -177,7 +177,7 @@ class JobState:
         arguments, results, checkpoints, volumes, and values that tasks have stored. The blobs to
         which only a volume refers are not included.
         """
-        yield from self.sealed_work.blobs()
+        yield from self.compacted_history.blobs()
         yield from self.vital_blobs()
         for stage in self.stages.values():
             yield from itertools.chain.from_iterable(stage.blobs.values())
@@ -200,8 +200,8 @@ class JobState:
         return bool(self.checkpoints)
 
     def failures(self) -> Iterator[events.TaskFailed]:
-        """Yield the state's failures. Of the sealed ones, it has only the first few."""
-        yield from (failure for _, failure in self.sealed_work.failures)
+        """Yield the state's failures. Of the compacted ones, it has only the first few."""
+        yield from (failure for _, failure in self.compacted_history.failures)
         for stage in self.stages.values():
             yield from stage.failures.values()
 
@@ -219,8 +219,8 @@ class JobState:
         if event.stage in self.stages or not 0 <= event.stage < NUMBER_MAX:
             return
         stage = self.stages[event.stage] = StageRecord(self.names, event)
-        if event.stage in self.sealed_work.task_blobs:
-            _, stage.blobs = self.sealed_work.task_blobs.pop(event.stage)
+        if event.stage in self.compacted_history.task_blobs:
+            _, stage.blobs = self.compacted_history.task_blobs.pop(event.stage)
         self.next_stage = max(self.next_stage, event.stage + 1)
 
     def _cut(self, event: events.SegmentsCut) -> None:
@@ -352,7 +352,7 @@ class JobState:
     def _discarded(self, event: events.Discarded) -> None:
         for index, task, blob in event.blobs:
             stage = self.stages.get(index)
-            blobs = stage.blobs if stage else self.sealed_work.task_blobs.get(index, (0, {}))[1]
+            blobs = stage.blobs if stage else self.compacted_history.task_blobs.get(index, (0, {}))[1]
             if task in blobs:
                 blobs[task] = tuple(
                     Stored(blob, each.blob_size, 0, 0) if each.blob == blob else each
@@ -486,11 +486,11 @@ class JobState:
             if not (index in kept if stage.parent is None else stage.parent[0] in self.stages):
                 gone.append((self.stages.pop(index), 0, limits.TASKS_MAX))
         self.actors.checkpointed(kept, event.calls)
-        self.sealed_work.keep_only(kept)
+        self.compacted_history.keep_only(kept)
         self.answers[:] = [answer for answer in self.answers if answer.loop < event.loop]
         self._drop(gone)
 
-    def _sealed(self, event: events.Sealed) -> None:
+    def _compacted(self, event: events.Sealed) -> None:
         listed = [*event.parts, *((index, 0, limits.TASKS_MAX) for index in event.finished)]
         parts = sorted(
             (index, self.root_of(self.stages[index]), lo, hi)
@@ -499,18 +499,18 @@ class JobState:
         )
         if not parts or not 0 <= event.size < NUMBER_MAX:
             return
-        sealed_work, finished = self.sealed_work, {*event.finished}
-        sealed_work.add(event, [root for _, root, _, _ in parts])
+        compacted_history, finished = self.compacted_history, {*event.finished}
+        compacted_history.add(event, [root for _, root, _, _ in parts])
         gone = [(self.stages[index], lo, hi) for index, _, lo, hi in parts]
         for (stage, lo, hi), (index, root, _, _) in zip(gone, parts, strict=True):
-            room = FAILURES_KEPT_MAX - len(sealed_work.failures)
+            room = FAILURES_KEPT_MAX - len(compacted_history.failures)
             failed = sorted(among(stage.failures, lo, hi))[:room]
-            sealed_work.failures += [(root, stage.failures[task]) for task in failed]
+            compacted_history.failures += [(root, stage.failures[task]) for task in failed]
             if index in finished:
                 self.stages.pop(index, None)
                 if stage.blobs:
                     # A replica that has loaded a snapshot must encode the same state alike.
-                    sealed_work.task_blobs[index] = root, dict(sorted(stage.blobs.items()))
+                    compacted_history.task_blobs[index] = root, dict(sorted(stage.blobs.items()))
         self._drop(gone)
 
     def _drop(self, parts: list[tuple[StageRecord, int, int]]) -> None:
@@ -533,7 +533,7 @@ class JobState:
             self.stages = {index: stage.copy(self.names) for index, stage in self.stages.items()}
         self.inline_bytes = sum(stage.weight for stage in self.stages.values())
 
-    def _unsealed(self, event: events.Unsealed) -> None:
+    def _restored(self, event: events.Unsealed) -> None:
         dropped = Counter(dict(self.dropped.tallies))
         gone = dropped & Counter(dict(event.tallies))
         self.tallies = dict(Counter(self.tallies) - gone)
@@ -547,7 +547,7 @@ class JobState:
             del self.notes[key]
         self.stages, self.tallies, self.checkpoints = {}, {}, {}
         self.names, self.dropped = Names(), Dropped()
-        self.actors, self.sealed_work = ActorTable(), SealedWork()
+        self.actors, self.compacted_history = ActorTable(), SealedWork()
         self.answers.clear()
         self.inline_bytes = 0
 

@@ -145,7 +145,7 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
             job_state.notes,
             job_state.needs,
             job_state.actors.pack() if job_state.actors.actors else b"",
-            _packed(job_state.sealed_work),
+            _packed(job_state.compacted_history),
         )
     )
     # The fields from `needs` on are left out while they are empty, so that a job which uses none of
@@ -155,9 +155,9 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
     return codec.encode(fields)
 
 
-def _packed(sealed_work: SealedWork) -> bytes:
+def _packed(history: SealedWork) -> bytes:
     # The canonical encoder can't sort integer keys. Their order is the same on all replicas anyway.
-    return msgpack.Encoder().encode(sealed_work) if sealed_work != SealedWork() else b""
+    return msgpack.Encoder().encode(history) if history != SealedWork() else b""
 
 
 def _stage(stage: StageRecord, renumbering: _Renumbering) -> _Stage:
@@ -217,12 +217,12 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     job_state.notes, job_state.needs = snapshot.notes, snapshot.needs
     if snapshot.actors:
         job_state.actors = ActorTable.unpack(snapshot.actors)
-    job_state.sealed_work = sealed_work = (
+    job_state.compacted_history = history = (
         codec.decode(snapshot.history, SealedWork) if snapshot.history else SealedWork()
     )
-    if not 0 <= sealed_work.unmerged <= len(sealed_work.volumes):
+    if not 0 <= history.unmerged <= len(history.volumes):
         raise ValueError(
-            f"{sealed_work.unmerged} of {len(sealed_work.volumes)} volumes can't be unmerged"
+            f"{history.unmerged} of {len(history.volumes)} volumes can't be unmerged"
         )
     before = -1
     for packed in snapshot.stages:

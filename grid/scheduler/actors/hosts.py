@@ -88,8 +88,8 @@ class _Host:
     save_at: int = 0
     """The number of calls that the script's checkpoint wants in a snapshot, or 0."""
     was_asked_to_save: bool = False
-    sealed_calls: dict[int, Received] | None = field(default_factory=dict)
-    """The sealed calls that a rebuild has reached, or None while they are being read."""
+    compacted_calls: dict[int, Received] | None = field(default_factory=dict)
+    """The compacted calls that a rebuild has reached, or None while they are being read."""
 
 
 class Hosts(StageOwner):
@@ -187,20 +187,20 @@ class Hosts(StageOwner):
             return
         end = min(actor.end, host.done + AHEAD_MAX)
         if host.sent >= actor.base:
-            # The next calls are in memory, so the sealed ones are not needed any more.
+            # The next calls are in memory, so the compacted ones are not needed any more.
             calls = actor.calls[host.sent - actor.base : end - actor.base]
-            if host.sealed_calls:
-                host.sealed_calls = {}
-        elif host.sealed_calls is not None and host.sent in host.sealed_calls:
+            if host.compacted_calls:
+                host.compacted_calls = {}
+        elif host.compacted_calls is not None and host.sent in host.compacted_calls:
             # The next calls are in the volume that was read last.
             calls = [
-                host.sealed_calls[at] for at in range(host.sent, end) if at in host.sealed_calls
+                host.compacted_calls[at] for at in range(host.sent, end) if at in host.compacted_calls
             ]
         else:
             # The next volume must be read. Its calls may be large, so that waits until the worker
             # has answered those of the previous volume.
-            if host.sealed_calls is not None and host.done == host.sent:
-                host.sealed_calls = None
+            if host.compacted_calls is not None and host.done == host.sent:
+                host.compacted_calls = None
                 self._record.volume_store.later(partial(self._read_volume, host, host.sent))
             return
         host.sent = end = host.sent + len(calls)
@@ -212,12 +212,12 @@ class Hosts(StageOwner):
             link.post(wire.ActorWork((), save=True), b"")
 
     async def _read_volume(self, host: _Host, number: int) -> None:
-        """Read the sealed calls that include call `number`, and continue the rebuild."""
+        """Read the compacted calls that include call `number`, and continue the rebuild."""
         volume_store, calls = self._record.volume_store, dict[int, Received]()
         for blob in volume_store.may_have((ACTOR_PATH + host.actor, number)):
             if number in (found := (await volume_store.read(blob)).lists.get(host.actor, {})):
                 calls = found
-        host.sealed_calls = calls
+        host.compacted_calls = calls
         if calls or host.link is None or host.sent != number:
             self._feed(host)
         else:

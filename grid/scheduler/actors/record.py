@@ -92,7 +92,7 @@ class ActorRecord:
         """The blobs that hold arguments or answers of calls in the table. One that a volume names
         is not among them, because it must stay for as long as that volume does.
         """
-        self._is_sealing = False
+        self._is_compacting = False
         self._steps = 0.0
         self._size = 0
         """`_steps` counts the blobs' growth. `_size` is the table's size after the last volume."""
@@ -167,7 +167,7 @@ class ActorRecord:
     def is_backlogged(self) -> bool:
         """True if the actors must get no calls until `caught_up` is called."""
         return self._lag_steps > 1 or (
-            self._is_sealing
+            self._is_compacting
             and self.table.size > min(self._size + GROWTH_BYTES_MAX, TABLE_BYTES_MAX)
         )
 
@@ -186,7 +186,7 @@ class ActorRecord:
         """Free blobs and begin a volume, if that is due. Call this when the table has grown."""
         table = self.table
         self._size = min(self._size, table.size)
-        if self._is_sealing or (self._steps < 1 and table.size - self._size < VOLUME_BYTES):
+        if self._is_compacting or (self._steps < 1 and table.size - self._size < VOLUME_BYTES):
             return
         self._steps = 0.0
         obsolete = [
@@ -199,10 +199,10 @@ class ActorRecord:
         self.add(ActorsTrimmed((), spare))
         self._free(obsolete + sorted(self._blobs.difference(dict(table.recent_blobs()))))
         if table.size - self._size >= VOLUME_BYTES / 2 and self._nursery is not None:
-            self._is_sealing = True
-            self._nursery.start_soon(self._seal)
+            self._is_compacting = True
+            self._nursery.start_soon(self._compact)
 
-    async def _seal(self) -> None:
+    async def _compact(self) -> None:
         """Move the answered calls into volumes. If that fails, they stay until the next try."""
         recorder = self._scheduler.recorder
         try:
@@ -223,7 +223,7 @@ class ActorRecord:
                     "grid.checkpoint in the script's loop, which drops the earlier calls"
                 )
                 self.volume_store.disk_failed(OSError(errno.ENOSPC, why))
-        self._is_sealing, self._size = False, self.table.size
+        self._is_compacting, self._size = False, self.table.size
         self.caught_up()
 
     async def _store(self, draft: Draft) -> None:

@@ -266,7 +266,7 @@ class Actors:
         return self.table.callers.get(origin.identity) or Caller(origin, {})
 
     async def _read(self, link: Link, message: wire.ActorCalls) -> None:
-        """Set `link.page` to the sealed calls that include the first of `message`."""
+        """Set `link.page` to the compacted calls that include the first of `message`."""
         path, position = link.origin.path, message.first
         for blob in self.record.volume_store.may_have((path, position)):
             found = (await self.record.volume_store.read(blob)).callers.get(path)
@@ -357,7 +357,7 @@ class Actors:
         ):
             return
 
-        async def visit_sealed(task: int, origin: Origin) -> None:
+        async def visit_compacted(task: int, origin: Origin) -> None:
             visit(task, await self._recall(origin))
 
         above = stage_origin(ledger, self.hosts.stages, stage)
@@ -369,7 +369,7 @@ class Actors:
                 visit(task, caller)
             elif volume_store.may_have((above.path + number, HEADER)):
                 origin = origin_of(ledger, self.hosts.stages, (index, task, -1))
-                volume_store.later(partial(visit_sealed, task, origin))
+                volume_store.later(partial(visit_compacted, task, origin))
 
     def resumed(self, peer: bytes, index: int, task: int) -> None:
         """Note that a task starts from its checkpoint, and so needn't repeat all its calls."""
@@ -385,7 +385,7 @@ class Actors:
 
     def may_complete(self, peer: bytes, index: int, lo: int, hi: int) -> bool:
         """Fail the job unless the tasks' runs on `peer` made all their calls. Return False if the
-        job has failed. A sealed task that has repeated no call at all fails it a moment later.
+        job has failed. A compacted task that has repeated no call at all fails it a moment later.
         """
 
         def check(task: int, caller: Caller) -> None:

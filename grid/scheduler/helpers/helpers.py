@@ -169,7 +169,7 @@ class Helpers:
             self._slots_of,
             self._timed,
         )
-        self._placement = Placement(scheduler, self._speculator, data, self.poke, copies)
+        self._placement = Placement(scheduler, self._speculator, data, self.wake_idle_peers, copies)
         self.granter = Granter(
             scheduler.runner,
             data,
@@ -342,7 +342,7 @@ class Helpers:
         """Return how many more tasks the peer holds than it can run at once."""
         return self.scheduler.claims.total(peer) - self._slots_of(peer)
 
-    def poke(self) -> None:
+    def wake_idle_peers(self) -> None:
         """Notify waiting peers that there are tasks.
 
         At most one peer is notified for each queued task. A waiting peer is also notified if it
@@ -586,7 +586,7 @@ class Helpers:
             self._copies.set_congested(is_slow or is_behind)
         if not self.scheduler.runner.is_exclusive and self._speculator.sweep(now_s, arrivals):
             self._copy_here()
-            self.poke()
+            self.wake_idle_peers()
 
     def _copy_here(self) -> None:
         """Run duplicates of late tasks on this machine, if it has idle slots."""
@@ -681,7 +681,7 @@ class Helpers:
             )
             self.scheduler.gate.sweep(now_s, bool(expects_more))
             if self.scheduler.runner.queue:
-                self.poke()
+                self.wake_idle_peers()
             # Peers that were sent away may not find the last spare tasks among their neighbours.
             self._spare = self._referrals.spare(self._speculator.suspect) if self._sends_away else 0
             for peer in self._idle.recall(self._spare):

@@ -43,14 +43,16 @@ be asked for a blob again, which wastes time but does no harm.
 
 
 class Placement:
-    """The locations of one job's blobs. `poke` tells the waiting peers to ask for tasks again."""
+    """The locations of one job's blobs. `wake_idle_peers` tells the waiting peers to ask for tasks
+    again.
+    """
 
     def __init__(
         self,
         scheduler: Dispatcher,
         speculator: Speculator,
         data: JobData,
-        poke: Callable[[], None],
+        wake_idle_peers: Callable[[], None],
         copies: CopyManager | None = None,
     ) -> None:
         self.locality = Locality(self._all_holders, lambda: data.bytes_per_s or COPY_BYTES_PER_S)
@@ -60,7 +62,7 @@ class Placement:
         self._runner = scheduler.runner
         self._speculator = speculator
         self._data = data
-        self._wake_peers = poke
+        self._wake_peers = wake_idle_peers
         self._copies = copies
         self._holders = BoundedTable[bytes, list[PeerId]](BLOBS_WATCHED_MAX)
         self._lost = BoundedTable[PeerId, None](LOST_MAX)

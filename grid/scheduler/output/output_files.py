@@ -252,7 +252,7 @@ class _FileList:
         """Return the outcome's entries. Files whose page could not be stored may be left out."""
         if self._pages:
             named = islice(self.contents, NAMED_FILES_MAX)
-            whole = [*self._pages, *(OutputFile(listing.STAND_IN, blob) for blob in named)]
+            whole = [*self._pages, *(OutputFile(listing.PLACEHOLDER, blob) for blob in named)]
             # A job counts as fetched once all blobs here have been read, and its files may then be
             # evicted. One blob of files therefore stays, so that reading the list is not enough.
             return tuple(whole if _fit_outcome(whole) else whole[: len(self._pages) + 1])
@@ -266,7 +266,7 @@ class _FileList:
         page = BlobRef(
             bytes(await self._store.put(data, durable=True, owner=self._owner)), len(data)
         )
-        self._pages.append(OutputFile(listing.STAND_IN, page, start=len(self._pending)))
+        self._pages.append(OutputFile(listing.PLACEHOLDER, page, start=len(self._pending)))
         self._pending, self._pending_bytes = [], 0
 
 

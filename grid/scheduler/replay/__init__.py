@@ -31,8 +31,8 @@ Other peers keep running the tasks that they already hold, and the remaining tas
 - `replayer.py` connects a replay to the scheduler, and fetches recorded results from other peers.
 - `matching.py` decides which recorded results belong to the script's calls. Read it first.
 - `reading.py` prepares the record, and `record.py` finds a stage in it. The record of a long job
-  lies mostly on disk (`grid.scheduler.history`). `sealed_record.py` indexes that part, and
-  `unsealer.py` puts tasks from it back into the log.
+  lies mostly on disk (`grid.scheduler.history`). `compacted_record.py` indexes that part, and
+  `restorer.py` puts tasks from it back into the log.
 - `changed_files.py` keeps the results that don't depend on a file which differs in this run.
 - `causes.py` tells the user why other results could not be used.
 - `entries.py` reads what the record says about a range of tasks.

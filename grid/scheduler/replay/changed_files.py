@@ -37,7 +37,7 @@ UNKNOWN: Final = "a file that the script has written"
 
 def first_mixed(job_state: JobState) -> float:
     """Return the lowest number of a stage that may be mixed, or infinity."""
-    if features.SEALS not in job_state.needs:
+    if features.FILE_FINGERPRINTS not in job_state.needs:
         return float("inf")
     note = job_state.notes.get(NOTE, b"")
     return int(note[:18]) if note.isdigit() else 0
@@ -60,7 +60,9 @@ class ChangedFiles:
     first_mixed: float
     recorder: Recorder
     require: Callable[[], object] | None
-    """A function that makes the job need `features.SEALS`, or None if a replica lacks that."""
+    """A function that makes the job need `features.FILE_FINGERPRINTS`, or None if a replica lacks
+    that.
+    """
     _stages: dict[int, _Checked] = field(default_factory=dict, init=False)
 
     def opened(self, stage: int, loose: bytes, files: tuple[OwnFile, ...], is_mixed: bool) -> None:
@@ -99,26 +101,26 @@ class ChangedFiles:
         """Return the file that invalidates the segment with a task's earlier result, or ""."""
         if (checked := self._stages.get(stage)) is None:
             return ""
-        if (seal := _seal_of(body)) is None:
+        if (fingerprint := _fingerprint_of(body)) is None:
             return _described(checked.files)
         named = next((names for lo, hi, names in reversed(checked.named) if lo <= task < hi), ())
-        marks = {*seal.marks, *map(file_use.mark, named)}
-        if Seal.of(b"", marks, checked.files).digest == seal.digest:
+        marks = {*fingerprint.marks, *map(file_use.mark, named)}
+        if Seal.of(b"", marks, checked.files).digest == fingerprint.digest:
             return ""
         # The result is invalid. The samples, which are shortened hashes, tell which file to blame.
         used = file_use.used(checked.files, marks)[: file_use.SAMPLES_MAX]
-        return _described([each for each in used if each[1] & 0xFFFFFFFF not in seal.samples])
+        return _described([each for each in used if each[1] & 0xFFFFFFFF not in fingerprint.samples])
 
     def excuses(self, stage: int, task: int, function: bytes, body: Payload) -> bool:
         """Return True if a helper's result counts, although an earlier leader sent its function."""
         checked = self._stages.get(stage)
-        if checked is None or (seal := _seal_of(body)) is None:
+        if checked is None or (fingerprint := _fingerprint_of(body)) is None:
             return False
-        is_alike = checked.loose == function or checked.loose[: file_use.LOOSE_BYTES] == seal.loose
+        is_alike = checked.loose == function or checked.loose[: file_use.LOOSE_BYTES] == fingerprint.loose
         return is_alike and not self.objection(stage, task, body)
 
 
-def _seal_of(body: Payload) -> Seal | None:
+def _fingerprint_of(body: Payload) -> Seal | None:
     size = payloads.size_of(body)
     end = min(size, file_use.SEAL_BYTES_MAX)
     head = payloads.read_part(body, 0, min(size, HEAD.size))

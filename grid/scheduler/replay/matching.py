@@ -138,7 +138,7 @@ class RecordMatcher:
         """The blobs that each task has stored, by stage and task. They include the blobs stored by
         the tasks that it started.
         """
-        stored = {index: blobs for index, (_, blobs) in job_state.sealed_work.task_blobs.items()}
+        stored = {index: blobs for index, (_, blobs) in job_state.compacted_history.task_blobs.items()}
         stored |= {index: stage.blobs for index, stage in record.live.items()}
         for index in sorted(stored, reverse=True):
             for task, blobs in stored[index].items():
@@ -151,7 +151,7 @@ class RecordMatcher:
         for stage in record.live.values():
             if stage.lost is not None:
                 turns.update(self._lost(stage, turns))
-        self.order: Order[Any] = Order(turns, record.sealed_turns())
+        self.order: Order[Any] = Order(turns, record.compacted_turns())
         self._has_actors = bool(job_state.actors.actors)
         script = job_state.actors.callers.get(SCRIPT.identity)
         for lo, hi, turn in script.turns() if script is not None else ():
@@ -175,10 +175,10 @@ class RecordMatcher:
         found: list[Range] = []
         for lost in list(stage.lost.all()):
             end = lost.turn + lost.hi - lost.lo
-            for sealed in self.record.sealed_turns(lost.turn):
-                if sealed[0] >= end:
+            for compacted in self.record.compacted_turns(lost.turn):
+                if compacted[0] >= end:
                     break
-                turns.add(*sealed)
+                turns.add(*compacted)
             found += turns.gaps(lost.turn, end)
             for a, b in turns.intersect(lost.turn, end):
                 lo, hi = lost.lo + a - lost.turn, lost.lo + b - lost.turn

@@ -52,21 +52,21 @@ async def read_record(
     them, and the script has not started yet. If this peer loses the leadership meanwhile, this call
     is cancelled before the next leader's events are applied.
     """
-    if not (job_state.stages or job_state.has_retired or job_state.sealed_work.volumes):
+    if not (job_state.stages or job_state.has_retired or job_state.compacted_history.volumes):
         return None
     record = None
-    if job_state.sealed_work.volumes and copies is not None:
+    if job_state.compacted_history.volumes and copies is not None:
         record = await _index(job_state, copies, folder / "history-index")
     return await trio.to_thread.run_sync(Recorded, job_state, record, abandon_on_cancel=True)
 
 
 async def _index(job_state: JobState, copies: CopyManager, path: Path) -> JobRecord:
     # Most peers never need SQLite.
-    from grid.scheduler.replay.sealed_record import SealedRecord
+    from grid.scheduler.replay.compacted_record import CompactedRecord
 
-    record = await trio.to_thread.run_sync(SealedRecord, job_state, path, abandon_on_cancel=True)
+    record = await trio.to_thread.run_sync(CompactedRecord, job_state, path, abandon_on_cancel=True)
     retries = 0
-    for volume in reversed(job_state.sealed_work.volumes):
+    for volume in reversed(job_state.compacted_history.volumes):
         while (data := await read_volume(copies, volume)) is None and retries < FETCH_RETRIES_MAX:
             retries += 1
             await trio.sleep(FETCH_AGAIN_S)

@@ -1,6 +1,6 @@
 """A copy of what earlier leaders have recorded about a job's stages, for one replay.
 
-`JobRecord` serves a job whose stages are all in its state. `sealed_record.py` extends it for
+`JobRecord` serves a job whose stages are all in its state. `compacted_record.py` extends it for
 jobs that have moved finished work to disk. This module does no I/O.
 """
 
@@ -54,7 +54,7 @@ class JobRecord:
         """The sum of `usable` over all stages."""
         self.arguments: list[Stored] = []
         """The parts of blobs that hold the arguments of submitted calls."""
-        self.sealed_counts = Dropped()
+        self.compacted_counts = Dropped()
         """The part of `JobState.dropped` that a replay will count again."""
         self.alike: dict[bytes, dict[bytes, int]] = {}
         """The functions with each loose identity, each with the number of its first stage."""
@@ -94,7 +94,7 @@ class JobRecord:
         return free.pop(0) if free and first is not None else None
 
     def upcoming(self, kind: Kind, count: int) -> Iterator[Fragment]:
-        """Yield the sealed fragments of the earliest `count` stages of this kind that are still
+        """Yield the compacted fragments of the earliest `count` stages of this kind that are still
         free, in order. Stop at the first stage that doesn't consist of a single fragment.
         """
         return iter(())
@@ -108,7 +108,7 @@ class JobRecord:
         return self.live.get(stage)
 
     def fragments(self, stage: int, lo: int, hi: int) -> list[Fragment]:
-        """Return the sealed fragments that overlap [lo, hi), without tasks declared since."""
+        """Return the compacted fragments that overlap [lo, hi), without tasks declared since."""
         return []
 
     def parts(self, kind: Kind) -> Iterator[StageRange]:
@@ -133,7 +133,7 @@ class JobRecord:
         """Return True if `spend` was called for this recorded stage."""
         return False
 
-    def sealed_turns(self, lo: int = 0) -> Iterator[Range]:
+    def compacted_turns(self, lo: int = 0) -> Iterator[Range]:
         """Yield the ranges of the turns that are not in `live`, in order, from about `lo` on."""
         return iter(())
 

@@ -51,7 +51,7 @@ from grid.scheduler.replay.causes import Causes
 from grid.scheduler.replay.changed_files import ChangedFiles
 from grid.scheduler.replay.matching import Reuse
 from grid.scheduler.replay.record import First
-from grid.scheduler.replay.unsealer import Unsealer
+from grid.scheduler.replay.restorer import Restorer
 from grid.scheduler.tasks.dispatcher import Dispatcher, Item
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
@@ -109,12 +109,12 @@ class Replayer:
         copies: CopyManager | None,
         nursery: trio.Nursery,
         counts: StoredBlobs | None = None,
-        require_seals: Callable[[], object] | None = None,
+        require_fingerprints: Callable[[], object] | None = None,
     ) -> None:
         """Begin the replay and its grace period.
 
         `copies` fetches blobs from other peers. `counts` tracks which tasks have stored which
-        blobs. `require_seals` is `ChangedFiles.require`.
+        blobs. `require_fingerprints` is `ChangedFiles.require`.
         """
         self._counts = counts or StoredBlobs()
         self._needs_discarded = recorded.needs_discarded
@@ -135,8 +135,8 @@ class Replayer:
         self._grace = trio.CancelScope(deadline=trio.current_time() + GRACE_S)
         self._grace_limit_s = trio.current_time() + GRACE_MAX_S
         self.record = recorded.matcher.record
-        self._unsealer = Unsealer(recorded.matcher, recorder.again)
-        self.files = ChangedFiles(recorded.first_mixed, recorder, require_seals)
+        self._restorer = Restorer(recorded.matcher, recorder.again)
+        self.files = ChangedFiles(recorded.first_mixed, recorder, require_fingerprints)
         self._causes = Causes(self.record.first_parts)
         self._quiet_sweeps = 0
         self._seen = (-1, -1)
@@ -205,7 +205,7 @@ class Replayer:
         if self._replay.has_leftovers(stage.index):
             self._causes.differs(f"an argument of {stage.name}")
         self._replay.forget(stage.index, stage.cancelled)
-        self._unsealer.forget(stage.index)
+        self._restorer.forget(stage.index)
         self.files.forget(stage.index)
 
     def preview(self, function: bytes, count: int) -> list[wire.Previewed]:
@@ -300,7 +300,7 @@ class Replayer:
         """Return the tasks of [lo, hi) that the record can't answer, unless they have to wait."""
         works = [TaskRange(stage.index, *part) for part in self._unanswered(stage, lo, hi)]
         for work in works:
-            self._unsealer.restore(*work)
+            self._restorer.restore(*work)
             for bare in self._replay.bare(*work):
                 self._recorder.again(Redo(stage.index, *bare))
                 self._causes.not_kept += bare[1] - bare[0]
@@ -332,7 +332,7 @@ class Replayer:
             run = [each for _, each in group]
             (first, lo), hi = run[0], run[-1][1] + 1
             part = data[offsets[lo] : offsets[hi]] if data is not None else None
-            self._unsealer.make_way(stage, first, first + sum(row[0] for row in table[lo:hi]))
+            self._restorer.make_way(stage, first, first + sum(row[0] for row in table[lo:hi]))
             self._recorder.segments(stage, first, table[lo:hi], part)
 
     # ---- taking from the record ----
@@ -410,7 +410,7 @@ class Replayer:
             return
         for _, blob in stored:
             self._counts.withdraw(blob.blob)
-        self._unsealer.restore(*work)
+        self._restorer.restore(*work)
         self._recorder.again(Redo(*work))
         self._scheduler.run_again(work)
 

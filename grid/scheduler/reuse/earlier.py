@@ -22,9 +22,9 @@ from grid.replication.state.records import StageRecord
 from grid.scheduler.history.fragments import Fragment, newest_first
 from grid.scheduler.replay.entries import covered
 
-SEALED_STAGES_MAX = 50_000
-SEALED_BYTES_MAX = 128 << 20
-"""The limits on the sealed work that a later job can reuse. Its further tasks run again."""
+COMPACTED_STAGES_MAX = 50_000
+COMPACTED_BYTES_MAX = 128 << 20
+"""The limits on the compacted history that a later job can reuse. Its further tasks run again."""
 NAMESPACE = "class namespace"
 """The key of the note that holds `Earlier.namespace`, in a job that has reused another."""
 REUSED = "reused job"
@@ -60,12 +60,12 @@ def extract(job: bytes, state: JobState, epochs: Iterable[int]) -> book.Earlier:
     )
 
 
-def unseal(state: JobState, volumes: Iterable[tuple[Volume, bytes]]) -> None:
-    """Put sealed work back into an ended job's state, so that `extract` finds it.
+def restore_history(state: JobState, volumes: Iterable[tuple[Volume, bytes]]) -> None:
+    """Put compacted history back into an ended job's state, so that `extract` finds it.
 
     `volumes` must be oldest first. The new job holds all reusable work in memory, so no further
-    volume is read once `SEALED_STAGES_MAX` or `SEALED_BYTES_MAX` is reached. Raises ValueError if a
-    volume is damaged.
+    volume is read once `COMPACTED_STAGES_MAX` or `COMPACTED_BYTES_MAX` is reached. Raises
+    ValueError if a volume is damaged.
     """
     found: list[Fragment] = []
     stages: set[int] = set()
@@ -75,7 +75,7 @@ def unseal(state: JobState, volumes: Iterable[tuple[Volume, bytes]]) -> None:
         found += reversed(taken)
         stages.update(fragment.opened.stage for fragment in taken)
         size += len(codec.encode(taken))
-        if len(stages) >= SEALED_STAGES_MAX or size >= SEALED_BYTES_MAX:
+        if len(stages) >= COMPACTED_STAGES_MAX or size >= COMPACTED_BYTES_MAX:
             break
     for fragment in reversed(found):
         state.apply(fragment.opened)

@@ -22,10 +22,10 @@ one task in a *ballot*. Votes are counted by owner, not by machine.
    causes, such as reading the clock. A peer is quarantined (barred from the job) only if a quorum
    contradicts it and no honest cause is found.
 
-The invariant. The scheduler receives a result only together with a *ruling*, which names the peers
-that vouch for the result. Those peers are written to the job's log before the result is. If all of
-them are later caught lying, the script may have used a wrong value. This leader or any successor
-then fails the job.
+The invariant. The scheduler receives a result only together with a *decision*, which names the
+peers that vouch for the result. Those peers are written to the job's log before the result is. If
+all of them are later caught lying, the script may have used a wrong value. This leader or any
+successor then fails the job.
 
 An example with `--verify quorum:2`. Peer A returns 145 for `square(12)`. A is not yet trusted, so
 the leader asks peer B, which returns 144. The leader and B then probe the task. Both get 144, and
@@ -37,13 +37,13 @@ pass on their way to the scheduler. The other files are:
 
 - `verifier.py` turns the workers' reports into votes, and passes decided results to the scheduler.
 - `validator.py` decides which results are checked and by which peer. Read it first.
-- `ruling.py` decides a task whose results differ.
+- `decision.py` decides a task whose results differ.
 - `differences.py` looks for an honest explanation in the bytes of two results.
 - `escrow.py` holds a peer's results back until they can be released (step 3 above).
 - `trust.py` tracks how far each peer is trusted.
 - `owners.py` decides which machines count as one owner.
 - `assignment.py` hands out checks and new tasks.
-- `account.py` writes the findings to the job's log and reports them to the user.
+- `findings.py` writes the findings to the job's log and reports them to the user.
 - `runs.py` converts between results and votes.
 
 docs/use/verification.md describes the feature for users.

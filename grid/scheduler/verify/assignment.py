@@ -180,11 +180,11 @@ class Assignment:
         if not shortage or installing:
             self._shortage_since_s = now_s
         elif now_s - self._shortage_since_s > self._wait_s:
-            self.verifier.account.fail(
+            self.verifier.findings.fail(
                 f"{shortage}. Add such a machine, or submit with --verify none"
             )
         elif now_s - self._shortage_since_s > PATIENCE_S:
-            self.verifier.account.tell(
+            self.verifier.findings.tell(
                 shortage, f"{shortage}; waiting up to {self._wait_s:g} s for one"
             )
         return shortage
@@ -200,15 +200,15 @@ class Assignment:
                         f"tasks of {stage.name} {why}, "
                         "so --verify needs a machine of yours that can run them"
                     )
-            elif any(each.checker is None and not each.ruling for each in ballots):
+            elif any(each.checker is None and not each.decision for each in ballots):
                 yield (
                     f"too few owners: results of {stage.name} can't be verified "
                     "without a machine of another owner"
                 )
-            elif able == {} and self.verifier.account.trust.quarantined:
+            elif able == {} and self.verifier.findings.trust.quarantined:
                 yield f"tasks of {stage.name} need a machine that isn't quarantined"
             elif any(len(each.asked) > UNANSWERED_MAX for each in ballots):
-                self.verifier.account.tell(
+                self.verifier.findings.tell(
                     f"late {stage.name}",
                     f"some results of {stage.name} are still waiting for a check",
                 )

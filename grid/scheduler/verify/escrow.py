@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from dht.core.identity import PeerId
-from grid.scheduler.verify.ruling import Ruling, Vote
+from grid.scheduler.verify.decision import Decision, Vote
 
 LAG_RESULTS: Final = 128
 """A result waits for the checks of this many later results. For example, `--verify quorum:N` checks
@@ -51,7 +51,7 @@ class Ballot:
     deadline_s: float = -math.inf
     held: bool = False
     """True while the ballot is in an `Escrow`."""
-    ruling: Ruling | None = None
+    decision: Decision | None = None
     """The verdict on the task, or None while the task needs more runs. A ballot that has a verdict
     may still have to wait in the escrow.
     """
@@ -84,7 +84,7 @@ class Escrow:
         `disputed` is True if the peer and another peer disagree on some result. The peer may then
         be about to be caught, so its results wait for the full `LAG_S`.
         """
-        while self._unchecked and (self._unchecked[0].ruling or not self._unchecked[0].held):
+        while self._unchecked and (self._unchecked[0].decision or not self._unchecked[0].held):
             self._unchecked.popleft()
         checked = self.count - len(self._unchecked)
         while self._held:

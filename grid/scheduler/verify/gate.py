@@ -23,7 +23,7 @@ from grid.protocol.job import FAILED, Stored
 from grid.scheduler.extension import Extension, Run
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.tasks.result_gate import GateContext, Granting, ResultGate
-from grid.scheduler.verify.account import Account
+from grid.scheduler.verify.findings import Findings
 from grid.scheduler.verify.assignment import Assignment
 from grid.scheduler.verify.owners import Owners
 from grid.scheduler.verify.verifier import Members, Verifier
@@ -52,18 +52,18 @@ def open_gate(run: Run, members: Members, context: GateContext) -> ResultGate:
     assert isinstance(recorder, EventRecorder), (
         f"a job with --verify needs an EventRecorder, but has a {type(recorder).__name__}"
     )
-    account = Account(
+    findings = Findings(
         run.replica.job_state.notes,
         recorder,
         members.names,
         lambda why: run.end(FAILED, None, why, "verify"),
     )
-    gate = _VerifyingGate(mode, context, members, account, options.alone_after_s)
+    gate = _VerifyingGate(mode, context, members, findings, options.alone_after_s)
     # A liar is a peer that is proven to have returned a wrong result. The job must fail if it has
-    # used a result that only liars vouched for. `account.save` makes that check. We call it at
+    # used a result that only liars vouched for. `findings.save` makes that check. We call it at
     # once, because an earlier leader may have recorded a liar and then died before it could fail
     # the job.
-    account.save()
+    findings.save()
     return gate
 
 
@@ -93,12 +93,12 @@ class _VerifyingGate(ResultGate):
     allows_referrals = False
 
     def __init__(
-        self, mode: Mode, context: GateContext, members: Members, account: Account, wait_s: float
+        self, mode: Mode, context: GateContext, members: Members, findings: Findings, wait_s: float
     ) -> None:
         super().__init__(context.scheduler)
-        self._account = account
+        self._findings = findings
         self._verifier = Verifier(
-            mode, context, members, account, lambda: self._assignment.hand_out()
+            mode, context, members, findings, lambda: self._assignment.hand_out()
         )
         self._assignment: Assignment = Assignment(context, self._verifier, wait_s)
 
@@ -108,7 +108,7 @@ class _VerifyingGate(ResultGate):
             function = scheduler.ledger.stage(stage).function
             self._verifier.result(scheduler.me, function, work, body, elapsed_us)
         except RefusedError as error:
-            self._account.fail(f"a worker broke the protocol: {error}")
+            self._findings.fail(f"a worker broke the protocol: {error}")
 
     def helper_result(
         self, peer: PeerId, key: bytes, result: ResultRange, body: Payload, stored: Stored | None
@@ -124,7 +124,7 @@ class _VerifyingGate(ResultGate):
     def intercepts_print(self, data: bytes) -> bool:
         if data != LEFT_BEHIND:
             return False
-        self._account.tell("left", data.decode(), always=True)
+        self._findings.tell("left", data.decode(), always=True)
         return True
 
     def admit_call(self, peer: PeerId, stage: int) -> bool:
@@ -135,7 +135,7 @@ class _VerifyingGate(ResultGate):
         return self._verifier.owner_of(peer) or peer
 
     def has_caught(self, peer: PeerId) -> bool:
-        return peer in self._account.trust.quarantined
+        return peer in self._findings.trust.quarantined
 
     def assign(
         self, granter: Granter, peer: PeerId, steal: Steal, by_stealing: Callable[[], Granting]
@@ -153,4 +153,4 @@ class _VerifyingGate(ResultGate):
         self.shortage = self._assignment.sweep(now_s, installing)
 
     def describe(self) -> Verification:
-        return self._account.describe()
+        return self._findings.describe()

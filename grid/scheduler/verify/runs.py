@@ -23,8 +23,8 @@ from grid.ipc.verification import LOCAL, PROBED, READS
 from grid.protocol import codec
 from grid.protocol.signed import Signed
 from grid.scheduler.verify import differences
-from grid.scheduler.verify.ruling import Vote
-from grid.scheduler.verify.validator import Decision
+from grid.scheduler.verify.decision import Vote
+from grid.scheduler.verify.validator import DecidedTask
 from grid.storage import payload as payloads
 from grid.storage.payload import Payload
 from grid.worker import result_hashes
@@ -95,7 +95,7 @@ class Batch(msgspec.Struct):
     elapsed_us: int
 
 
-def batches(decisions: Sequence[Decision]) -> Iterator[Batch]:
+def batches(decisions: Sequence[DecidedTask]) -> Iterator[Batch]:
     """Yield the winning results of the decisions, and skip the failures.
 
     Results are voted on one by one, but the job's log needs an event for each batch. To save
@@ -103,8 +103,8 @@ def batches(decisions: Sequence[Decision]) -> Iterator[Batch]:
     """
     receipt = None
     groups: list[tuple[Batch, list[bytes]]] = []
-    for task, ruling, _, _ in decisions:
-        vote = ruling.witnesses[0]
+    for task, decision, _, _ in decisions:
+        vote = decision.witnesses[0]
         if vote.failed:
             continue
         pickles = result_hashes.plain(vote.item.body)[:1]

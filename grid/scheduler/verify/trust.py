@@ -14,7 +14,7 @@ import msgspec
 
 from dht.core.identity import PeerId
 from grid.ipc.verification import TRUST_RESULTS, Mode
-from grid.scheduler.verify.ruling import DOUBTS, FAILS, Basis, Ruling
+from grid.scheduler.verify.decision import DOUBTS, FAILS, Basis, Decision
 
 
 class Trust(msgspec.Struct, array_like=True):
@@ -23,8 +23,8 @@ class Trust(msgspec.Struct, array_like=True):
     streaks: dict[PeerId, int] = {}
     """The number of consecutive valid results of each peer, capped at the mode's `probation`.
 
-    When a peer's result differs from other peers' results, `ruling.py` looks for an innocent cause,
-    such as a task that reads the clock. If it finds none, or only an inconclusive one (see
+    When a peer's result differs from other peers' results, `decision.py` looks for an innocent
+    cause, such as a task that reads the clock. If it finds none, or only an inconclusive one (see
     `DOUBTS`), the peer's count is set to `probation - TRUST_RESULTS`. The peer then needs
     `TRUST_RESULTS` more valid results to be trusted again.
     """
@@ -42,19 +42,19 @@ class Trust(msgspec.Struct, array_like=True):
             stage, ()
         )
 
-    def learn(self, stage: int, ruling: Ruling, mode: Mode) -> list[PeerId]:
-        """Update the peers' standing from `ruling`, the outcome of comparing one task's results.
+    def learn(self, stage: int, decision: Decision, mode: Mode) -> list[PeerId]:
+        """Update the peers' standing from `decision`, the outcome of comparing one task's results.
 
         Return the newly quarantined peers.
         """
-        for vote in ruling.witnesses if ruling.basis is Basis.AGREED else ():
+        for vote in decision.witnesses if decision.basis is Basis.AGREED else ():
             if not vote.failed:
                 self.streaks[vote.peer] = min(self.streaks.get(vote.peer, 0) + 1, mode.probation)
         known = len(self.quarantined)
-        for vote, cause in ruling.dissent:
+        for vote, cause in decision.dissent:
             if cause in DOUBTS:
                 self.streaks[vote.peer] = mode.probation - TRUST_RESULTS
-                if ruling.proven and not cause and vote.peer not in self.quarantined:
+                if decision.proven and not cause and vote.peer not in self.quarantined:
                     self.quarantined.append(vote.peer)
             elif not (cause == FAILS and vote.failed) and vote.peer not in self.watched.setdefault(
                 stage, []

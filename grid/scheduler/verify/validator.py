@@ -2,14 +2,14 @@
 
 Each run of a task is a *vote* for the hash of its result, and the votes on one task form a
 *ballot*. The peer that ran the task first is the ballot's *author*. A *checker* is a peer that is
-asked to run the task again. A ballot ends with a *ruling*, which says which result counts.
+asked to run the task again. A ballot ends with a *decision*, which says which result counts.
 
 - Every failure is checked, and so is every result of a peer that has not yet earned trust. A
   trusted peer has only a random sample of its results checked.
 - The sample and the checker are drawn after the result has arrived, and a vote that was not
   requested is ignored. A liar therefore can't know whether it will be checked, and an accomplice
   can't volunteer as the checker.
-- The validator asks one checker at a time, until there is a ruling.
+- The validator asks one checker at a time, until there is a decision.
 - If two votes differ, the ballot is *disputed*. The task is then *probed*: it runs again while the
   worker watches for honest causes of the difference, such as reading the clock.
 - An undisputed result is held back briefly in its author's `Escrow`. If the author is caught lying
@@ -30,7 +30,7 @@ from dht.core.identity import PeerId
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.ipc.verification import BATCH_TASKS_MAX, Mode
 from grid.scheduler.verify.escrow import LAG_RESULTS, Ballot, Escrow
-from grid.scheduler.verify.ruling import DOUBTS, FAILS, Basis, Ruling, Vote, count_owners, rule
+from grid.scheduler.verify.decision import DOUBTS, FAILS, Basis, Decision, Vote, count_owners, decide
 from grid.scheduler.verify.trust import Trust
 from grid.worker.task_queue import TaskQueue
 
@@ -73,15 +73,15 @@ class Conditions(NamedTuple):
     """True if some of the stage's tasks have not been started yet."""
 
 
-class Decision(NamedTuple):
+class DecidedTask(NamedTuple):
     """The outcome of a closed ballot."""
 
     task: int
-    ruling: Ruling
+    decision: Decision
     votes: Sequence[Vote]
     """All runs of the task, including those that lost."""
     liars: Sequence[PeerId] = ()
-    """The peers that this ruling has quarantined, which bars them from the job."""
+    """The peers that this decision has quarantined, which bars them from the job."""
 
 
 class Validator:
@@ -120,7 +120,7 @@ class Validator:
         )
         self._open_count = 0
         self._authored: Counter[PeerId] = Counter()
-        """The number of ballots without a ruling, by author."""
+        """The number of ballots without a decision, by author."""
         self._disputes: Counter[PeerId] = Counter()
         """The number of open disputes in which each peer is involved."""
         self._varied: Counter[int] = Counter()
@@ -153,7 +153,7 @@ class Validator:
             return BATCH_TASKS_MAX * slots
         return max(0, max(self.mode.probation, 2 * slots) - self._authored[peer])
 
-    def take(self, stage: int, votes: Mapping[int, Vote], now: Conditions) -> list[Decision]:
+    def take(self, stage: int, votes: Mapping[int, Vote], now: Conditions) -> list[DecidedTask]:
         """Add one peer's votes, and return the decisions that follow from them.
 
         `votes` is keyed by task, and holds only tasks whose outcome is not final yet.
@@ -173,7 +173,7 @@ class Validator:
                 self.open[stage].add(task, task + 1)
                 self._open_count += 1
                 if not (drawn or vote.failed) and self._trusts(vote.peer, stage):
-                    ballot.votes, ballot.ruling = [vote], Ruling(Basis.TRUSTED, [vote])
+                    ballot.votes, ballot.decision = [vote], Decision(Basis.TRUSTED, [vote])
                     continue
                 self._authored[vote.peer] += 1
             # Ignore a vote that was not requested, and an ordinary run where a probe is needed.
@@ -189,12 +189,12 @@ class Validator:
             escrows[new[0].author].add(new, now.now_s)
         return self._decide(stage, changed, now)
 
-    def sweep(self, stage: int, now: Conditions) -> list[Decision]:
+    def sweep(self, stage: int, now: Conditions) -> list[DecidedTask]:
         """Choose a new checker for each ballot whose checker is late, gone or missing.
 
         Returns the decisions that have become possible.
         """
-        ballots = (each for each in self.ballots[stage].values() if not each.ruling)
+        ballots = (each for each in self.ballots[stage].values() if not each.decision)
         late = [
             each.task
             for each in ballots
@@ -208,7 +208,7 @@ class Validator:
         self._withdraw(stage, task, ballot)
         self.open[stage].remove(task, task + 1)
         self._open_count -= 1
-        self._authored[ballot.author] -= not ballot.ruling
+        self._authored[ballot.author] -= not ballot.decision
         if ballot.disputants:
             self.disputed[stage].remove(task, task + 1)
             self._disputes.subtract(ballot.disputants)
@@ -233,7 +233,7 @@ class Validator:
             self.due[ballot.checker].remove(stage, task, task + 1)
             ballot.checker = None
 
-    def _decide(self, stage: int, tasks: list[int], now: Conditions) -> list[Decision]:
+    def _decide(self, stage: int, tasks: list[int], now: Conditions) -> list[DecidedTask]:
         """Advance the ballots of `tasks`, and release the results that have waited long enough.
 
         A result may be checked again when it leaves the escrow. That happens if one of its voters
@@ -249,24 +249,24 @@ class Validator:
             released = escrow.release(lag, now.now_s, self._disputes.get(peer, 0) > 0)
             trusted = None
             for ballot in released:
-                assert ballot.ruling is not None
+                assert ballot.decision is not None
                 if trusted is None:  # Most escrows release nothing, so this is looked up late.
                     trusted = self._trusts(peer, stage)
-                if (trusted or ballot.ruling.basis is Basis.AGREED) and not any(
+                if (trusted or ballot.decision.basis is Basis.AGREED) and not any(
                     vote.peer in liars for vote in ballot.votes
                 ):
                     decisions.append(
-                        Decision(ballot.task, ballot.ruling, self.close(stage, ballot.task))
+                        DecidedTask(ballot.task, ballot.decision, self.close(stage, ballot.task))
                     )
                 else:
-                    ballot.ruling = None
+                    ballot.decision = None
                     self._authored[peer] += 1
                     doubtful.append(ballot.task)
         return sorted(
-            [*decisions, *self._advance(stage, doubtful, now)], key=lambda decision: decision.task
+            [*decisions, *self._advance(stage, doubtful, now)], key=lambda decided: decided.task
         )
 
-    def _advance(self, stage: int, tasks: list[int], now: Conditions) -> list[Decision]:
+    def _advance(self, stage: int, tasks: list[int], now: Conditions) -> list[DecidedTask]:
         """Rule on each task's ballot, or ask the ballot's next checker.
 
         Return a decision for each ballot that is closed as a result.
@@ -281,24 +281,24 @@ class Validator:
         for task in tasks:
             ballot = self.ballots[stage][task]
             self._withdraw(stage, task, ballot)
-            ruling = self._count(
+            decision = self._count(
                 stage,
                 task,
                 ballot,
                 [peer for peer in order if peer not in self.trust.quarantined],
                 now,
             )
-            if ruling is not None:
-                liars = self.trust.learn(stage, ruling, self.mode)
-                if ruling.basis is Basis.VARIES:
+            if decision is not None:
+                liars = self.trust.learn(stage, decision, self.mode)
+                if decision.basis is Basis.VARIES:
                     self._varied[stage] += all(
-                        why not in (*DOUBTS, FAILS) for _, why in ruling.dissent
+                        why not in (*DOUBTS, FAILS) for _, why in decision.dissent
                     )
-                if ballot.held and not (ballot.disputants or ruling.witnesses[0].failed):
-                    ballot.ruling, ballot.asked = ruling, []
+                if ballot.held and not (ballot.disputants or decision.witnesses[0].failed):
+                    ballot.decision, ballot.asked = decision, []
                     self._authored[ballot.author] -= 1
                 else:
-                    decisions.append(Decision(task, ruling, self.close(stage, task), liars))
+                    decisions.append(DecidedTask(task, decision, self.close(stage, task), liars))
             elif ballot.checker is not None:
                 ballot.deadline_s = now.now_s + (
                     PATIENCE_S + PATIENCE_TASKS * now.task_s
@@ -309,10 +309,10 @@ class Validator:
 
     def _count(
         self, stage: int, task: int, ballot: Ballot, peers: list[PeerId], now: Conditions
-    ) -> Ruling | None:
-        """Count a ballot's votes and return its ruling.
+    ) -> Decision | None:
+        """Count a ballot's votes and return its decision.
 
-        If there is no ruling yet, return None and set `ballot.checker` to the first suitable peer
+        If there is no decision yet, return None and set `ballot.checker` to the first suitable peer
         in `peers`, if there is one.
         """
         votes = [vote for vote in ballot.votes if vote.peer not in self.trust.quarantined]
@@ -323,7 +323,7 @@ class Validator:
         if ballot.disputants:
             return self._dispute(ballot, votes, peers, now)
         if count_owners(votes) >= self.mode.quorum:
-            return Ruling(Basis.AGREED, votes)
+            return Decision(Basis.AGREED, votes)
         owners = {vote.owner for vote in votes}
         ballot.checker = min(
             (peer for peer in peers if now.able[peer] not in owners),
@@ -334,10 +334,10 @@ class Validator:
 
     def _dispute(
         self, ballot: Ballot, votes: list[Vote], peers: list[PeerId], now: Conditions
-    ) -> Ruling | None:
-        """Return the ruling on a disputed ballot.
+    ) -> Decision | None:
+        """Return the decision on a disputed ballot.
 
-        If there is no ruling yet, return None and choose the next peer to probe the task. If the
+        If there is no decision yet, return None and choose the next peer to probe the task. If the
         leader can run the task, it acts as the tie-breaker and is asked first.
         """
         tie_breaker = self._me if self._me in peers else None
@@ -353,8 +353,8 @@ class Validator:
         ]
         final = all(peer in ballot.asked for peer in left) and now.now_s >= self._complete_s
         votes.sort(key=lambda vote: -self.trust.streaks.get(vote.peer, 0))
-        ruling = rule(votes, self.mode.quorum, tie_breaker, final, self._explain)
-        if ruling is None and left:
+        decision = decide(votes, self.mode.quorum, tie_breaker, final, self._explain)
+        if decision is None and left:
             ballot.checker = min(
                 left,
                 key=lambda peer: (
@@ -364,4 +364,4 @@ class Validator:
                     turn.get(peer, 0),
                 ),
             )
-        return ruling
+        return decision

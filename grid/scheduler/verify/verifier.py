@@ -37,10 +37,10 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.evidence import RECEIPT_DOMAIN, Receipt
 from grid.protocol.signed import Signed, segment_name, sign
 from grid.scheduler.verify import runs
-from grid.scheduler.verify.account import Account
+from grid.scheduler.verify.findings import Findings
 from grid.scheduler.verify.owners import Owners
-from grid.scheduler.verify.ruling import Basis, Ruling, Vote
-from grid.scheduler.verify.validator import Conditions, Decision, Validator
+from grid.scheduler.verify.decision import Basis, Decision, Vote
+from grid.scheduler.verify.validator import Conditions, DecidedTask, Validator
 from grid.storage import payload as payloads
 from grid.storage.payload import Payload
 from grid.worker import result_hashes
@@ -80,11 +80,11 @@ class Verifier:
         mode: Mode,
         context: GateContext,
         members: Members,
-        account: Account,
+        findings: Findings,
         on_change: Callable[[], None],
     ) -> None:
         scheduler = context.scheduler
-        self.account = account
+        self.findings = findings
         self.nesting: set[int] = set()
         """The stages whose tasks submit further tasks. Only own machines may run these stages, for
         two reasons. First, two runs of such a task would each open their own stage, so the runs
@@ -95,7 +95,7 @@ class Verifier:
         self._began_s = trio.current_time()
         rng = random.Random(secrets.randbits(128))
         self.validator = Validator(
-            mode, scheduler.me, account.trust, rng, runs.explain, self._began_s
+            mode, scheduler.me, findings.trust, rng, runs.explain, self._began_s
         )
         self._scheduler = scheduler
         self._members = members
@@ -121,7 +121,7 @@ class Verifier:
 
     def is_barred(self, peer: PeerId) -> bool:
         """Return True if the peer is quarantined, whether by this job or by an earlier one."""
-        return peer in self.account.trust.quarantined or self._members.is_barred(peer)
+        return peer in self.findings.trust.quarantined or self._members.is_barred(peer)
 
     def is_own(self, peer: PeerId) -> bool:
         """Return True if the peer is the leader or a machine of the job's owner."""
@@ -253,23 +253,23 @@ class Verifier:
 
     def _take(self, peer: PeerId, stage: StageState, votes: dict[int, Vote]) -> None:
         """Count one peer's votes, keyed by task, and settle the tasks that they decide."""
-        self.account.counts["runs"] += len(votes)
+        self.findings.counts["runs"] += len(votes)
         self._scheduler.tallies[peer].executed += len(votes)
         ballots = self.validator.ballots.setdefault(stage.index, {})
-        decisions: list[Decision] = []
+        decisions: list[DecidedTask] = []
         counts, why = self.counts(peer), self.why_own(stage)
         if counts and not why:
             decisions = self.validator.take(stage.index, votes, self.conditions(stage))
         elif counts and self.is_own(peer):
             where = "they run unchecked, only on your machines and on the one that runs the script"
-            self.account.tell(f"own {stage.name}", f"tasks of {stage.name} {why}: {where}")
+            self.findings.tell(f"own {stage.name}", f"tasks of {stage.name} {why}: {where}")
             self._close(stage.index, [task for task in votes if task in ballots])
             decisions = [
-                Decision(task, Ruling(Basis.OWN, [vote]), [vote]) for task, vote in votes.items()
+                DecidedTask(task, Decision(Basis.OWN, [vote]), [vote]) for task, vote in votes.items()
             ]
         # Free the result bytes of every vote that ended up neither in a decision nor in a ballot.
         kept = {
-            decision.task for decision in decisions if votes.get(decision.task) in decision.votes
+            decided.task for decided in decisions if votes.get(decided.task) in decided.votes
         }
         kept.update(
             task for task, vote in votes.items() if task in ballots and vote in ballots[task].votes
@@ -280,15 +280,15 @@ class Verifier:
 
     # ---- decisions ----
 
-    def _settle(self, stage: StageState, decisions: list[Decision]) -> None:
+    def _settle(self, stage: StageState, decisions: list[DecidedTask]) -> None:
         """Record the decisions, and pass the winning results and failures to the scheduler."""
-        if not decisions or self.account.failed:
+        if not decisions or self.findings.failed:
             return
         scheduler = self._scheduler
-        for decision in decisions:
-            self._accuse(decision)
-            _release(vote for vote in decision.votes if vote is not decision.ruling.witnesses[0])
-        if not self.account.enter(stage.name, decisions):
+        for decided in decisions:
+            self._accuse(decided)
+            _release(vote for vote in decided.votes if vote is not decided.decision.witnesses[0])
+        if not self.findings.enter(stage.name, decisions):
             return
         for batch in runs.batches(decisions):
             scheduler.runner.queue.remove(stage.index, batch.lo, batch.hi)
@@ -297,14 +297,14 @@ class Verifier:
             scheduler.tallies[batch.peer].executed -= batch.hi - batch.lo
             place = stage.index, stage.function, batch.lo, batch.hi, batch.lo
             scheduler.complete(batch.peer, *place, batch.body, batch.elapsed_us)
-        for task, ruling, _, _ in decisions:
-            if (vote := ruling.witnesses[0]).failed:
+        for task, decision, _, _ in decisions:
+            if (vote := decision.witnesses[0]).failed:
                 scheduler.runner.queue.remove(stage.index, task, task + 1)
                 scheduler.tallies[vote.peer].executed -= 1
                 # The script unpickles the exception, which can run code. The script therefore gets
                 # only the exception's text, unless enough owners agree on the failure or it comes
                 # from an own machine.
-                believed = ruling.basis is Basis.AGREED or self.is_own(vote.peer)
+                believed = decision.basis is Basis.AGREED or self.is_own(vote.peer)
                 scheduler.fail(
                     vote.peer,
                     stage.index,
@@ -313,22 +313,22 @@ class Verifier:
                     vote.item.body if believed else b"",
                 )
 
-    def _accuse(self, decision: Decision) -> None:
+    def _accuse(self, decided: DecidedTask) -> None:
         """Publish the evidence against the liars of a decision, so that other jobs avoid them too.
 
         This happens only if the leader ran the task itself and the leader's machine belongs to the
         job's owner. Otherwise the quarantine applies to this job alone.
         """
-        me, witnesses = self._scheduler.me, decision.ruling.witnesses
-        for vote, cause in decision.ruling.dissent:
+        me, witnesses = self._scheduler.me, decided.decision.witnesses
+        for vote, cause in decided.decision.dissent:
             if (
-                vote.peer in decision.liars
+                vote.peer in decided.liars
                 and not cause
                 and witnesses[0].peer == me
                 and self._known[me] == self._members.owner
             ):
                 self._members.accuse(
-                    decision.task,
+                    decided.task,
                     (vote.item.receipt, witnesses[0].item.receipt, witnesses[1].item.receipt),
                 )
 
@@ -342,7 +342,7 @@ class Verifier:
 
         A checker is a peer that was asked to run a task again. Call this method once per heartbeat.
         """
-        ledger, trust = self._scheduler.ledger, self.account.trust
+        ledger, trust = self._scheduler.ledger, self.findings.trust
         trust.quarantined += [
             peer for peer in trust.streaks if peer not in trust.quarantined and self.is_barred(peer)
         ]
@@ -358,7 +358,7 @@ class Verifier:
             else:
                 self._close(index, filter(stage.settled.contains, ballots))
                 self._settle(stage, self.validator.sweep(index, self.conditions(stage)))
-        self.account.save()
+        self.findings.save()
         self._on_change()
 
 

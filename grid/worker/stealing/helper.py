@@ -77,7 +77,7 @@ from grid.protocol.messages import (
     decode,
     encode,
 )
-from grid.protocol.sealing import unseal
+from grid.protocol.env_encryption import decrypt_env
 from grid.protocol.signed import Signed, check_grant
 from grid.storage.blobs.blob import StoreFull
 from grid.storage.disk_health import blame_disk, require_room
@@ -599,7 +599,7 @@ class Helper:
         if helped is None:
             # Check the job's encryption key before the workspace is opened. A wrong key is the
             # sender's fault, and must not mark the job as unable to run here.
-            unseal(entry.spec, key)
+            decrypt_env(entry.spec, key)
             helped = self.jobs[job] = HelpedJob(entry.spec, Term.of(entry), key)
             serve = partial(self._serve, job, entry, helped)
             self._nursery.start_soon(self._help, job, entry, helped, serve)

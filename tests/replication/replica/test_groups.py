@@ -88,7 +88,7 @@ async def test_who_could_not_be_told_that_a_founding_was_given_up_hears_of_it_la
         assert not told.closed.is_set()
         world.cut.clear()
         await world.until(told.closed.is_set)
-        assert told.fate == "dismissed"
+        assert told.stop_reason == "dismissed"
 
 
 async def test_events_are_applied_in_order_on_every_member(

@@ -45,7 +45,7 @@ def test_ties_of_age_go_by_id() -> None:
 
 
 def test_desks_and_then_borrowed_machines_come_last_however_old_they_are() -> None:
-    tenures = placement.Tenure.BORROWED, placement.Tenure.DESK, placement.Tenure.STEADY
+    tenures = placement.Tenure.BORROWED, placement.Tenure.WORKSTATION, placement.Tenure.STEADY
     ranks = {
         peer: placement.rank(placement.hello_info(1.0 + age, tenure=tenure), 100.0)
         for age, (peer, tenure) in enumerate(zip(AGES, tenures, strict=False))

@@ -40,7 +40,7 @@ async def test_a_replica_stops_before_an_entry_with_an_unknown_event(peers, auto
             payloads = codec.encode((output(1, b"b"), UNKNOWN)), events.encode([output(2, b"c")])
             leader.loop.push(fx.Propose(payloads))
             await world.until(follower.closed.is_set)
-            assert follower.fate == "broken"
+            assert follower.stop_reason == "broken"
             assert applied(world[2]) == [output(0, b"a")]
 
 

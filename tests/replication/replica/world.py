@@ -123,7 +123,7 @@ class Host:
     def gone(self, replica: Replica) -> None:
         if replica.job_state.outcome is not None:
             self.final.add(replica.job)
-        self.said.append(("gone", replica.branch.name, replica.fate))
+        self.said.append(("gone", replica.branch.name, replica.stop_reason))
 
     # ---- knowledge ----
 

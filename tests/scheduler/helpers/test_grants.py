@@ -348,13 +348,13 @@ async def test_empty_victim_parks_the_thief_and_names_others(make: Make) -> None
     assert answer.hints == (first.id,)
     assert answer.parked
     team.page(10)
-    team.helpers.poke()
+    team.helpers.wake_idle_peers()
     assert {peer for peer, message in team.outgoing.sent if isinstance(message, Poke)} == {
         first.id,
         second.id,
     }
     team.outgoing.sent.clear()
-    team.helpers.poke()
+    team.helpers.wake_idle_peers()
     assert team.outgoing.sent == []
 
 

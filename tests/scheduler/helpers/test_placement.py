@@ -37,7 +37,7 @@ def declare(team: Team, *holders: int) -> None:
     )
     data = segment_bytes(0, len(holders))
     team.producer.handle(wire.Page(0, 0, (len(holders),), (len(data),), reads=reads), data)
-    team.helpers.poke()
+    team.helpers.wake_idle_peers()
 
 
 async def test_task_goes_to_its_data_and_stays_there_as_long_as_a_move_takes(

@@ -1,4 +1,4 @@
-"""Tests the previews with which a restarted script passes through sealed small maps."""
+"""Tests the previews with which a restarted script passes through compacted small maps."""
 
 import base64
 
@@ -15,18 +15,18 @@ from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.matching import RecordMatcher
 from grid.scheduler.replay.reading import Recorded
 from grid.scheduler.replay.replayer import Replayer
-from tests.scheduler.replay.sealing import read, seal
+from tests.scheduler.replay.compaction import read, compact
 from tests.scheduler.replay.test_replay import F, P, cut, done, failed, fold, opened, segment
 from tests.scheduler.replay.test_replayer import Log
-from tests.scheduler.replay.test_sealed import one_map
+from tests.scheduler.replay.test_compacted import one_map
 from tests.scheduler.test_scheduler import ME, World
 
 BLOB = Stored(b"b" * 32, 9, 0, 9, (P,))
 
 
-def sealed(*events):
+def compacted(*events):
     state, volumes = fold(*events), {}
-    seal(state, volumes)
+    compact(state, volumes)
     return state, read(state, volumes)
 
 
@@ -43,7 +43,7 @@ def sealed(*events):
 def test_preview_ends_before_a_map_that_the_leader_must_handle(rest):
     total = 2 if len(rest) > 1 else 1
     middle = opened(1, ordered=True), cut(1, 0, 1, segment([1])), *rest, StageClosed(1, total)
-    matcher = RecordMatcher(*sealed(*one_map(0, [0]), *middle, *one_map(2, [2])))
+    matcher = RecordMatcher(*compacted(*one_map(0, [0]), *middle, *one_map(2, [2])))
     assert [each.opened.stage for each in matcher.upcoming(F, 9)] == [0]
 
 
@@ -53,7 +53,7 @@ async def test_repeated_maps_are_counted_and_never_used_again(tmp_path):
         world = World(nursery, tmp_path)
         scheduler = world.scheduler
         scheduler.ledger.next_stage = 3
-        state, record = sealed(*events)
+        state, record = compacted(*events)
         recorder = EventRecorder(scheduler.job, ME, Log(state), None, world.spool)
         scheduler.recorder = recorder
         replayer = Replayer(Recorded(state, record), scheduler, recorder, None, nursery)

@@ -32,8 +32,8 @@ from grid.replication.state.snapshot import decode_state, encode_state
 from grid.scheduler.replay.items import digest
 from grid.scheduler.replay.matching import RecordMatcher
 from grid.scheduler.replay.record import JobRecord
-from grid.scheduler.replay.unsealer import Unsealer
-from tests.scheduler.replay.sealing import read, seal
+from grid.scheduler.replay.restorer import Restorer
+from tests.scheduler.replay.compaction import read, compact
 
 T = TypeVar("T")
 P = b"p" * 20
@@ -87,7 +87,7 @@ class Epoch:
         self.run = run
         self.dice = dice
         self.replay = RecordMatcher(job_state, record)
-        self.unsealer = Unsealer(self.replay, job_state.apply)
+        self.restorer = Restorer(self.replay, job_state.apply)
         for stored in self.replay.needed():
             self.replay.supply(stored, blobs.get(stored))
         self.delivered: list[tuple[Call, str]] = []
@@ -123,7 +123,7 @@ class Epoch:
             arguments: Where = None
             if count > 1:
                 arguments = self.blobs.put(data) if self.dice.random() < 0.5 else data
-            self.unsealer.make_way(stage, first, first + count)
+            self.restorer.make_way(stage, first, first + count)
             events.append(SegmentsCut(stage, first, ((count, len(data), digest(data)),), arguments))
             events += [one.event for one in verdict.reuse]
         self.propose(*events)
@@ -141,7 +141,7 @@ class Epoch:
             ), "of another call"
             self.offers.append((stage, one.lo, one.hi, list(zip(own, values, strict=True))))
         for task in missing:
-            self.unsealer.restore(stage, task, task + 1)
+            self.restorer.restore(stage, task, task + 1)
         if missing:
             self.todo.append((stage, sorted(missing.items())))
 
@@ -293,12 +293,12 @@ class Leaders(RuleBasedStateMachine):
                 if gone & set(values):
                     gone.update(values)
                     matcher = RecordMatcher(self.job_state, self.record())
-                    Unsealer(matcher, self.job_state.apply).restore(stage, one.lo, one.hi)
+                    Restorer(matcher, self.job_state.apply).restore(stage, one.lo, one.hi)
                     self.job_state.apply(Redo(stage, one.lo, one.hi))
             if len(gone) == before:
                 break
         if any(gone & set(values) for _, _, values in self.recorded()):
-            # The sealed rest of a replaced segment can't be marked as lost at its old position.
+            # The compacted rest of a replaced segment can't be marked as lost at its old position.
             self.job_state = decode_state(snapshot)
             return
         self.history = [(call, None if value in gone else value) for call, value in self.history]
@@ -320,7 +320,7 @@ class Leaders(RuleBasedStateMachine):
         ]
 
     @rule(seed=st.integers(0, 1 << 32))
-    def seal(self, seed: int) -> None:
+    def compact(self, seed: int) -> None:
         """Move some stages, and the start of the others, into a volume."""
         dice = random.Random(seed)
         starts = {
@@ -328,7 +328,7 @@ class Leaders(RuleBasedStateMachine):
             for index in self.job_state.stages
             if dice.random() < 0.5
         }
-        seal(self.job_state, self.volumes, starts)
+        compact(self.job_state, self.volumes, starts)
 
     @rule()
     def power_off(self) -> None:
@@ -371,7 +371,7 @@ def test_many_leaders_in_a_row(seed: int) -> None:
         if dice.random() < 0.3 and leaders.history:
             leaders.lose(dice.getrandbits(32))
         if dice.random() < 0.5:
-            leaders.seal(dice.getrandbits(32))
+            leaders.compact(dice.getrandbits(32))
         if dice.random() < 0.3:
             leaders.power_off()
     assert len(leaders.history) == len(leaders.calls)

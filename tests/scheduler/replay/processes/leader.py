@@ -225,7 +225,7 @@ class Run:
                 known.write_bytes(self._blobs[ref])
                 _post(child, wire.Reply(number, path=str(known)))
             case wire.Preview(number):
-                # This leader seals nothing, so its previews are empty.
+                # This leader compacts nothing, so its previews are empty.
                 empty = base64.b64encode(msgspec.msgpack.encode([])).decode()
                 _post(child, wire.Reply(number, text=empty))
             case wire.Same(number, ranges):

@@ -1,4 +1,4 @@
-"""Declares sealed tasks in the log again, when a replay must change what is recorded about them.
+"""Declares compacted tasks in the log again, when a replay must change what is recorded about them.
 
 A job's state ignores events about a stage or a task that it doesn't have. Such an event must
 therefore be preceded by the events that open the stage and declare the task. The volume keeps its
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from grid.scheduler.replay.matching import RecordMatcher
 
 
-class Unsealer:
-    """Remembers which sealed tasks one replay has declared again."""
+class Restorer:
+    """Remembers which compacted tasks one replay has declared again."""
 
     def __init__(self, matcher: RecordMatcher, log: Callable[[JobEvent], None]) -> None:
         self._record = matcher.record
@@ -48,7 +48,7 @@ class Unsealer:
                 if view.total is not None:
                     self._log(StageClosed(stage, view.total))
         self._declared[stage].add(lo, hi)
-        # The sealed outcomes of these tasks are counted in `JobState.dropped`, and their new
+        # The compacted outcomes of these tasks are counted in `JobState.dropped`, and their new
         # outcomes will be counted again.
         tallies: Counter[bytes] = Counter()
         failed = 0
@@ -60,7 +60,7 @@ class Unsealer:
             self._log(Unsealed(tuple((+tallies).items()), failed))
 
     def restore(self, stage: int, lo: int, hi: int) -> None:
-        """Put the sealed segments that overlap [lo, hi) back into the log, with their outcomes.
+        """Put the compacted segments that overlap [lo, hi) back into the log, with their outcomes.
 
         Call this before any of these tasks runs.
         """

@@ -34,17 +34,17 @@ if TYPE_CHECKING:
     from grid.scheduler.ledger import Ledger
     from grid.storage.blobs.store import BlobStore
 
-SEAL_EVENTS: Final = 8_000
-"""Finished work is sealed after this many events. A short job never gets that far."""
+COMPACT_EVENTS: Final = 8_000
+"""Finished work is compacted after this many events. A short job never gets that far."""
 MERGED_BYTES_MAX: Final = 16 << 20
 """Volumes are merged only if they take at most this much together."""
 OPEN_FAILURES_MAX: Final = 1_000
-"""A history that lacks its majority leaves this many of the latest failures unsealed."""
+"""A history that lacks its majority leaves this many of the latest failures in memory."""
 POLL_S: Final = 0.5
 """The interval at which the leader checks whether a volume is due."""
 
 
-class Sealer(Extension):
+class Compactor(Extension):
     """The extension that keeps the state of a job with a log small."""
 
     def __init__(
@@ -56,14 +56,14 @@ class Sealer(Extension):
         delete: DeleteBlobs,
     ) -> None:
         """`delete` deletes blobs once the events so far are committed."""
-        assert run.replica is not None, "only a job with a log seals its work"
+        assert run.replica is not None, "only a job with a log compacts its work"
         self.tasks = (self._watch,)
         self._run, self._replica, self._copies = run, run.replica, run.copies
         self._recorder = recorder
         self._ledger = ledger
         self._store = store
         self._delete = delete
-        for volume in self._replica.job_state.sealed_work.volumes:
+        for volume in self._replica.job_state.compacted_history.volumes:
             self._copies.add(volume.blob, volume.size, vital=True)
 
     @property
@@ -87,13 +87,13 @@ class Sealer(Extension):
                     last_progress = self._progress - rows
                 events = self._progress - last_progress
                 is_due = (
-                    events >= SEAL_EVENTS
+                    events >= COMPACT_EVENTS
                     or state.inline_bytes - last_inline_bytes >= INLINE_JOB_BYTES // 2
                 )
                 if is_due:
                     last_progress = self._progress
                     try:
-                        while await self._seal():
+                        while await self._compact():
                             pass
                     except StoreFull as error:
                         self._run.disk_failed(OSError(errno.ENOSPC, in_one_line(error)))
@@ -101,7 +101,7 @@ class Sealer(Extension):
                         self._run.disk_failed(error)
                     last_inline_bytes = min(state.inline_bytes, INLINE_JOB_BYTES)
 
-    async def _seal(self) -> bool:
+    async def _compact(self) -> bool:
         """Write one volume. Return True if more finished work may be waiting."""
         recorder, ledger, store = self._recorder, self._ledger, self._store
         # The state lags behind the ledger. Once the events up to this moment are applied, nothing
@@ -129,7 +129,7 @@ class Sealer(Extension):
         return draft.is_full
 
     def _leave_failures_out(self, opened: RangeSet, settled: StageTasks) -> None:
-        """Remove the failed tasks from `settled`, because a sealed task can't be reopened."""
+        """Remove the failed tasks from `settled`, because a compacted task can't be reopened."""
         room = OPEN_FAILURES_MAX
         for index, stage in sorted(self._replica.job_state.stages.items(), reverse=True):
             if 0 < len(stage.failures) <= room and opened.contains(index):
@@ -140,8 +140,8 @@ class Sealer(Extension):
 
     async def _mergeable(self) -> dict[bytes, bytes]:
         """Return the volumes that the next one should replace, oldest first, by their hashes."""
-        sealed = self._replica.job_state.sealed_work
-        latest = sealed.volumes[-sealed.unmerged :] if sealed.unmerged >= MERGED_VOLUMES else []
+        compacted = self._replica.job_state.compacted_history
+        latest = compacted.volumes[-compacted.unmerged :] if compacted.unmerged >= MERGED_VOLUMES else []
         if sum(volume.size for volume in latest) > MERGED_BYTES_MAX:
             return {}
         found = {}

@@ -5,7 +5,7 @@ returned a wrong result is a *liar*. It is *quarantined*, which means that it ge
 The peers that returned an accepted result are said to *vouch* for it.
 
 If the job's leader dies, another peer continues from the log. That peer needs to know which peers
-are trusted, and on which peers the job has relied. `Account` therefore logs which group of peers
+are trusted, and on which peers the job has relied. `Findings` therefore logs which group of peers
 vouched for a result, before the result itself enters the log. A leader may later catch a liar. That
 leader then fails the job if the script has used a result for which only liars vouched.
 """
@@ -22,19 +22,19 @@ from dht.core.callbacks import NamesOf
 from dht.core.identity import PeerId
 from grid.protocol import codec
 from grid.replication.state.events import Noted, Notes
-from grid.scheduler.verify.ruling import DOUBTS, Basis, Vote
+from grid.scheduler.verify.decision import DOUBTS, Basis, Vote
 from grid.scheduler.verify.trust import Trust
 
 if TYPE_CHECKING:
     from grid.ipc.answers.jobs import Verification
     from grid.scheduler.recorder import EventRecorder
-    from grid.scheduler.verify.validator import Decision
+    from grid.scheduler.verify.validator import DecidedTask
 
 COUNTS, TRUST, RELIED = "verify counts", "verify trust", "verify relied "
-"""The keys of the account's notes in the log. `RELIED` is followed by a group's number."""
+"""The keys of the findings' notes in the log. `RELIED` is followed by a group's number."""
 FAILING: Final = "verify failing "
 """This prefix and a peer's id form the key of the note with that peer's first error. The same key
-in `Account.counts` counts the tasks that failed on the peer and succeeded on another.
+in `Findings.counts` counts the tasks that failed on the peer and succeeded on another.
 """
 FAILING_SHOWN_MAX: Final = 8
 ERROR_BYTES_MAX: Final = 200
@@ -51,7 +51,7 @@ may have thousands of functions.
 """
 
 
-class Account:
+class Findings:
     """The findings of verification in one job.
 
     `notes` holds the notes that earlier leaders wrote to the log. `names` returns the names of
@@ -87,14 +87,14 @@ class Account:
         self._names = names
         self._fail = fail
 
-    def enter(self, function: str, decisions: Sequence[Decision]) -> bool:
+    def enter(self, function: str, decisions: Sequence[DecidedTask]) -> bool:
         """Record the outcomes of verifying tasks of `function`. Return False if the results of
         those tasks must not be used.
         """
-        for task, ruling, _, liars in decisions:
-            witnesses = tuple(sorted({vote.peer for vote in ruling.witnesses}))
-            if ruling.basis is Basis.CONTRADICTED:
-                others = self._names(dict.fromkeys(vote.peer for vote, _ in ruling.dissent))
+        for task, decision, _, liars in decisions:
+            witnesses = tuple(sorted({vote.peer for vote in decision.witnesses}))
+            if decision.basis is Basis.CONTRADICTED:
+                others = self._names(dict.fromkeys(vote.peer for vote, _ in decision.dissent))
                 leader = f"{self._names(witnesses)}, which runs the script,"
                 self.fail(
                     f"{leader} got a different result for task {task} of {function} "
@@ -102,23 +102,23 @@ class Account:
                 )
                 return False
             self._rely(witnesses)
-            if not ruling.witnesses[0].failed:
-                self.counts[ruling.basis.value] += 1
-                self.counts["outvoted"] += ruling.basis is Basis.AGREED and any(
-                    not vote.failed for vote, _ in ruling.dissent
+            if not decision.witnesses[0].failed:
+                self.counts[decision.basis.value] += 1
+                self.counts["outvoted"] += decision.basis is Basis.AGREED and any(
+                    not vote.failed for vote, _ in decision.dissent
                 )
-                for vote in {vote.peer: vote for vote, _ in ruling.dissent if vote.failed}.values():
+                for vote in {vote.peer: vote for vote, _ in decision.dissent if vote.failed}.values():
                     self._fails_alone(function, task, vote, witnesses)
-            for vote, cause in ruling.dissent:
+            for vote, cause in decision.dissent:
                 if vote.peer in liars:
                     liar = self._names([vote.peer])
                     what = f"{liar} returned a wrong result for task {task} of {function}"
                     text = f"{what}, as {self._names(witnesses)} have shown; {liar} is quarantined"
                     self._recorder.tell(f"verify liar {vote.peer.hex()}", text)
                 elif not vote.failed and vote.peer not in self.trust.quarantined:
-                    self._differs(function, task, vote.peer, cause, witnesses, ruling.basis)
+                    self._differs(function, task, vote.peer, cause, witnesses, decision.basis)
         self._recorder.again(Noted(COUNTS, codec.encode(dict(self.counts))))
-        if any(decision.ruling.dissent for decision in decisions):
+        if any(decided.decision.dissent for decided in decisions):
             self.save()
         return not self.failed
 

@@ -2,7 +2,7 @@
 
 A difference does not prove a lie, because the task may not be deterministic. So the `Validator`
 first has the task *probed*: the task runs again while the worker watches whether it reads the
-clock, random numbers and the like. The validator then passes all runs to `rule`, as votes. Votes
+clock, random numbers and the like. The validator then passes all runs to `decide`, as votes. Votes
 are counted by owner (the person to whom a machine belongs), and the *quorum* is the number of
 owners that must agree.
 
@@ -84,7 +84,7 @@ class Basis(enum.StrEnum):
     """A quorum agrees against the leader. No result counts, and the job fails."""
 
 
-class Ruling(NamedTuple):
+class Decision(NamedTuple):
     """The decision on one task."""
 
     basis: Basis
@@ -148,14 +148,14 @@ def _is_steady(probe: Vote, votes: Sequence[Vote]) -> bool:
     return all(vote.hash == probe.hash or vote.failed for vote in votes if vote.peer == probe.peer)
 
 
-def rule(
+def decide(
     votes: Sequence[Vote],
     quorum: int,
     tie_breaker: PeerId | None,
     final: bool,
     explain: Callable[[Vote, Vote], str],
-) -> Ruling | None:
-    """Return the ruling on a disputed task, or None if another run is needed.
+) -> Decision | None:
+    """Return the decision on a disputed task, or None if another run is needed.
 
     `votes` lists the most trusted peers first. `tie_breaker` is the leader if it can run the task,
     and None otherwise. `final` is True if there is no other peer to ask. `explain` returns an
@@ -182,18 +182,18 @@ def rule(
     has_margin = tally.support - tally.opposition >= required_margin
     if has_quorum and (has_tie_breaker or has_margin):
         ordinary_run_agrees = any(vote.hash == best.hash and not vote.probed for vote in votes)
-        return Ruling(Basis.AGREED, tally.agreeing(best), dissent, proven=ordinary_run_agrees)
+        return Decision(Basis.AGREED, tally.agreeing(best), dissent, proven=ordinary_run_agrees)
 
     # 3. The task is nondeterministic if more owners than a quorum have probed it, and no two agree.
     if count_owners(probes) > quorum and max(tally.support, tally.opposition) <= 1:
         dissent = [(vote, UNSTEADY if why in DOUBTS else why) for vote, why in dissent]
-        return Ruling(Basis.VARIES, [best], dissent)
+        return Decision(Basis.VARIES, [best], dissent)
 
     # 4. Use the tie-breaker's result unverified, unless a quorum contradicts it for no known cause.
     all_are_innocent = all(why not in DOUBTS for _, why in dissent)
     if must_break_tie or (has_tie_breaker and all_are_innocent):
         is_contradicted = tally.opposition >= quorum and any(not why for _, why in dissent)
-        return Ruling(Basis.CONTRADICTED if is_contradicted else Basis.VARIES, [best], dissent)
+        return Decision(Basis.CONTRADICTED if is_contradicted else Basis.VARIES, [best], dissent)
 
     # 5. As a last resort, use the best result unverified. It may come from a liar, who could claim
     # that the task varies, so that claim counts only if a quorum makes it.
@@ -201,5 +201,5 @@ def rule(
     quorum_saw_variation = count_owners(varying) >= quorum
     differs_innocently = (explain(vote, best) not in DOUBTS for vote, _ in dissent)
     if final and (best.failed or quorum_saw_variation or all(differs_innocently)):
-        return Ruling(Basis.VARIES, [best], dissent)
+        return Decision(Basis.VARIES, [best], dissent)
     return None

@@ -1,4 +1,4 @@
-"""Seals a job's state and reads it back, without a leader or a blob store."""
+"""Compacts a job's state and reads it back, without a leader or a blob store."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from grid.replication.state.events import Sealed
 from grid.replication.state.history import MERGED_VOLUMES
 from grid.scheduler.history import fragments
 from grid.scheduler.replay.record import JobRecord
-from grid.scheduler.replay.sealed_record import SealedRecord
+from grid.scheduler.replay.compacted_record import CompactedRecord
 
 
-def seal(job_state, volumes, settled=None, opened=None):
-    """Seal everything, except for the tasks that `settled` leaves out of the stages it names."""
+def compact(job_state, volumes, settled=None, opened=None):
+    """Compact everything, except for the tasks that `settled` leaves out of the stages it names."""
     opened = RangeSet([(0, job_state.next_stage)]) if opened is None else opened
-    draft, sealed = fragments.Draft(job_state, opened, settled or {}), job_state.sealed_work
-    older = sealed.volumes[-MERGED_VOLUMES:] if sealed.unmerged == MERGED_VOLUMES else []
+    draft, compacted = fragments.Draft(job_state, opened, settled or {}), job_state.compacted_history
+    older = compacted.volumes[-MERGED_VOLUMES:] if compacted.unmerged == MERGED_VOLUMES else []
     data = fragments.encode(draft.fragments, [volumes[each.blob] for each in older])
     blob = blake3(data).digest()
     volumes[blob] = data
@@ -29,10 +29,10 @@ def seal(job_state, volumes, settled=None, opened=None):
 
 def read(job_state, volumes):
     """Return the record that a new leader would replay."""
-    if not job_state.sealed_work.volumes:
+    if not job_state.compacted_history.volumes:
         return JobRecord(job_state)
     with tempfile.TemporaryDirectory() as folder:
-        record = SealedRecord(job_state, Path(folder) / "index")
-    for volume in reversed(job_state.sealed_work.volumes):
+        record = CompactedRecord(job_state, Path(folder) / "index")
+    for volume in reversed(job_state.compacted_history.volumes):
         record.add(volume, volumes[volume.blob])
     return record

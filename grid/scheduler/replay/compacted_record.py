@@ -76,7 +76,7 @@ def _first_key(first: First) -> bytes | None:
     return None if first is None else codec.encode(first)
 
 
-class SealedRecord(JobRecord):
+class CompactedRecord(JobRecord):
     """The record of a job that has volumes. Any method may raise OSError."""
 
     has_volumes = True
@@ -85,7 +85,7 @@ class SealedRecord(JobRecord):
         """Create the database at `path`. Call `add` for each volume next, newest first."""
         super().__init__(job_state)
         self.blobs: dict[bytes, Stored] = {}
-        """The blobs with sealed arguments and results, as far as a leader can track them."""
+        """The blobs with compacted arguments and results, as far as a leader can track them."""
         self._span = 0
         """The largest number of tasks in a fragment."""
         self._views = BoundedTable[int, tuple[int, int, StageRecord]](VIEWS_MAX)
@@ -123,8 +123,8 @@ class SealedRecord(JobRecord):
 
     def add(self, volume: Volume, data: bytes) -> None:
         """Index a volume that is older than all those so far. Raises ValueError if it's damaged."""
-        tallies = Counter(dict(self.sealed_counts.tallies))
-        failed = self.sealed_counts.failed
+        tallies = Counter(dict(self.compacted_counts.tallies))
+        failed = self.compacted_counts.failed
         for whole in newest_first(volume, data):
             stage = whole.opened.stage
             newer = RangeSet(self._overlapping("lo, hi", stage, whole.lo, whole.hi))
@@ -134,7 +134,7 @@ class SealedRecord(JobRecord):
             failed += len(fragment.failures)
             for done in fragment.results:
                 tallies[done.peer] += done.hi - done.lo
-        self.sealed_counts = Dropped(-1, failed, tuple(tallies.items()))
+        self.compacted_counts = Dropped(-1, failed, tuple(tallies.items()))
 
     def _add_fragment(self, fragment: Fragment) -> None:
         opened, segments, results = fragment.opened, fragment.segments, fragment.results
@@ -236,15 +236,15 @@ class SealedRecord(JobRecord):
     def is_spent(self, stage: int) -> bool:
         return bool(self._query("SELECT 1 FROM stages WHERE stage = ? AND is_spent", stage))
 
-    def sealed_turns(self, lo: int = 0) -> Iterator[Range]:
+    def compacted_turns(self, lo: int = 0) -> Iterator[Range]:
         start = "SELECT coalesce(max(lo), 0) FROM turns WHERE lo <= ?"
         return self._scan(f"SELECT lo, hi FROM turns WHERE lo >= ({start}) ORDER BY lo", lo)
 
     def cuts(self) -> Iterator[StageCuts]:
         rows = self._scan("SELECT data FROM fragments ORDER BY stage, lo, hi")
-        sealed = ((each.opened, each.segments) for each in (decoder.decode(row[0]) for row in rows))
+        compacted = ((each.opened, each.segments) for each in (decoder.decode(row[0]) for row in rows))
         live = ((stage.opened, list(stage.segments.all())) for stage in self.live.values())
-        merged: Iterable[Any] = heapq.merge(sealed, live, key=lambda pair: pair[0].stage)
+        merged: Iterable[Any] = heapq.merge(compacted, live, key=lambda pair: pair[0].stage)
         for _, group in itertools.groupby(merged, lambda pair: pair[0].stage):
             opened, segments = next(group)
             if opened.parent is None and not opened.submitted:

@@ -33,12 +33,12 @@ _NONCE: Final = bytes(SecretBox.NONCE_SIZE)
 """A fixed nonce is safe here, because each key encrypts only one message."""
 
 
-def seal(env: Mapping[str, str], key: bytes) -> bytes:
+def encrypt_env(env: Mapping[str, str], key: bytes) -> bytes:
     """Encrypt `env` for `JobSpec.sealed_env`. The key must never have been used before."""
     return _encrypt(codec.encode(sorted(env.items())), key) if env else b""
 
 
-def unseal(spec: JobSpec, key: bytes) -> dict[str, str]:
+def decrypt_env(spec: JobSpec, key: bytes) -> dict[str, str]:
     """Decrypt a job's variables. Raises RefusedError for a wrong key, CodecError for bad data."""
     if not (spec.sealed_env or key):
         return {}
