@@ -20,16 +20,16 @@ from dht.core.membership import MembershipError
 from dht.core.records import Record, RecordError
 from dht.node import Node
 
-GRANT_KIND = "grant"
+TERMS_KIND = "grant"
 
 
-def _check_grant_record(record: Record) -> None:
-    grant = _decoded_grant(record)
+def _check_terms_record(record: Record) -> None:
+    grant = _decoded_terms(record)
     if peer_id(grant.key) != record.key:
         raise RecordError("the record's key does not match the key of the invite in it")
 
 
-def _decoded_grant(record: Record) -> Grant:
+def _decoded_terms(record: Record) -> Grant:
     try:
         return decode(record.value, Grant)
     except CodecError as error:
@@ -38,10 +38,10 @@ def _decoded_grant(record: Record) -> Grant:
 
 def register(node: Node) -> None:
     """Make `node` refuse malformed terms. Call this function once, before `Node.run`."""
-    node.validate(GRANT_KIND, _check_grant_record)
+    node.validate(TERMS_KIND, _check_terms_record)
 
 
-async def publish_grant(node: Node, grant: Grant) -> int:
+async def publish_terms(node: Node, grant: Grant) -> int:
     """Publish terms that this node has signed, and return how many peers acknowledged them.
 
     The terms stay published until the invite expires.
@@ -49,32 +49,32 @@ async def publish_grant(node: Node, grant: Grant) -> int:
     if grant.chain[-1].key != node.membership.identity.public:
         raise MembershipError("only the inviter can publish an invite's terms")
     value = encode(msgspec.structs.replace(grant, chain=()))
-    return await node.publish(GRANT_KIND, peer_id(grant.key), value, grant.expires_s - node.clock())
+    return await node.publish(TERMS_KIND, peer_id(grant.key), value, grant.expires_s - node.clock())
 
 
-async def find_grant(node: Node, public: bytes, terms: bytes) -> Grant | None:
+async def find_terms(node: Node, public: bytes, terms: bytes) -> Grant | None:
     """Search the DHT for an invite's valid terms, and return them or None.
 
     `public` is the invite's public key. `terms` is the hash of what the invite allows, and must
     equal `Grant.terms`.
     """
-    return _valid_grant(node, await node.lookup(peer_id(public), GRANT_KIND), public, terms)
+    return _valid_terms(node, await node.lookup(peer_id(public), TERMS_KIND), public, terms)
 
 
-def held_grant(node: Node, public: bytes, terms: bytes) -> Grant | None:
+def held_terms(node: Node, public: bytes, terms: bytes) -> Grant | None:
     """Return an invite's valid terms from local storage, or None. The arguments are those of
-    `find_grant`.
+    `find_terms`.
     """
-    return _valid_grant(node, node.held(peer_id(public), GRANT_KIND), public, terms)
+    return _valid_terms(node, node.held(peer_id(public), TERMS_KIND), public, terms)
 
 
-def _valid_grant(node: Node, records: list[Record], public: bytes, terms: bytes) -> Grant | None:
+def _valid_terms(node: Node, records: list[Record], public: bytes, terms: bytes) -> Grant | None:
     for record in records:
         chain = node.chain_of(record.issuer)
         if chain is None:
             continue
         try:
-            grant = msgspec.structs.replace(_decoded_grant(record), chain=chain)
+            grant = msgspec.structs.replace(_decoded_terms(record), chain=chain)
             check_grant(node.membership.grid, grant, node.clock(), node.membership.amendments)
         except (MembershipError, RecordError):
             continue

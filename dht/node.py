@@ -34,7 +34,7 @@ from dht.core.membership import Chain, Membership, MembershipError
 from dht.core.records import LIFETIME_S_MAX, Record, RecordError, Validator, make_record, newest
 from dht.kademlia.contact import Contact, Target
 from dht.kademlia.crawling import Census, ContactCrawl, Crawl, ValueCrawl
-from dht.kademlia.hearsay import Report
+from dht.kademlia.indirect_reports import Report
 from dht.kademlia.protocol import Protocol
 from dht.kademlia.rpc import Unanswered
 from dht.kademlia.saved import SavedContacts
@@ -43,7 +43,7 @@ from dht.kademlia.tuning import Tuning
 from dht.kademlia.tunnel import TUNNEL, Tunnel, Tunnelled
 from dht.kademlia.upkeep import REPLICAS, Upkeep, places
 from dht.network import Address, DatagramSocket, Network
-from dht.supervision import Overseer
+from dht.supervision import Supervisor
 
 __all__ = ["Contact", "Node", "Unanswered"]
 
@@ -156,7 +156,7 @@ class Node:
             upkeep = Upkeep(protocol, self._tuning, self.known, self.ready)
             self._running = protocol
             async with trio.open_nursery() as nursery:
-                parts = Overseer(nursery)
+                parts = Supervisor(nursery)
                 parts.keep(protocol.rpc.serve)
                 parts.keep(upkeep.run)
                 parts.keep(upkeep.every, REPUBLISH_TICK_S, self._republish)
@@ -243,11 +243,11 @@ class Node:
         """Return whether `peer` has announced its shutdown and has not been heard from since."""
         return self._running is not None and peer in self._running.left
 
-    def hearsay(self) -> Mapping[PeerId, Report]:
+    def indirect_reports(self) -> Mapping[PeerId, Report]:
         """Return the last report of each member that answers others, but has long stopped answering
-        this peer (see `dht.kademlia.hearsay`).
+        this peer (see `dht.kademlia.indirect_reports`).
         """
-        return {} if self._running is None else self._running.hearsay.reports
+        return {} if self._running is None else self._running.indirect_reports.reports
 
     async def locate(self, peer: PeerId) -> Contact | None:
         """Find `peer` in the routing table or by a lookup. Return None if it does not answer."""

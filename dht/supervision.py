@@ -2,8 +2,8 @@
 
 A peer does many things concurrently: it leads jobs, runs tasks for other peers, and answers
 messages and commands. In trio, an exception in one task cancels every other task of its nursery, so
-a single bug would stop the whole peer. Each independent activity is therefore started through an
-`Overseer` or run inside `contained`. Both log the exception and let the others continue.
+a single bug would stop the whole peer. Each independent activity is therefore started through a
+`Supervisor` or run inside `contained`. Both log the exception and let the others continue.
 
 Within an activity, nurseries propagate exceptions as usual, so the activity ends as a whole.
 Cancellation is never caught.
@@ -20,14 +20,14 @@ from typing import Final, Protocol, TypeAlias
 import trio
 
 AGAIN_S: Final = 1.0
-"""The pause before `Overseer.keep` restarts a function that has raised an exception."""
+"""The pause before `Supervisor.keep` restarts a function that has raised an exception."""
 log = logging.getLogger(__name__)
 
 AsyncFunction: TypeAlias = Callable[..., Awaitable[object]]
 
 
 class Nursery(Protocol):
-    """An object that can start tasks: a `trio.Nursery` or an `Overseer`."""
+    """An object that can start tasks: a `trio.Nursery` or a `Supervisor`."""
 
     def start_soon(self, function: AsyncFunction, /, *arguments: object) -> None:
         """Run `function(*arguments)` in a task."""
@@ -71,7 +71,7 @@ def log_fault(what: str, error: BaseException) -> None:
     )
 
 
-class Overseer:
+class Supervisor:
     """Starts tasks in a nursery so that an exception in one task ends only that task."""
 
     def __init__(self, nursery: trio.Nursery) -> None:

@@ -5,6 +5,6 @@
 - `protocol.py` makes and answers each kind of request.
 - `contact.py` and `routing.py` hold the known peers, and `saved.py` writes them to disk.
 - `crawling.py` performs lookups, and `storage.py` stores records.
-- `hearsay.py` notices members that answer other peers, but not this one.
+- `indirect_reports.py` notices members that answer other peers, but not this one.
 - `upkeep.py` does the background work, at the intervals in `tuning.py`.
 """

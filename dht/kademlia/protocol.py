@@ -53,7 +53,7 @@ from dht.core.messages import (
 from dht.core.records import Record, RecordError, antipode, verify_record
 from dht.core.trust import Trust
 from dht.kademlia.contact import Contact, Target
-from dht.kademlia.hearsay import Hearsay, Report
+from dht.kademlia.indirect_reports import IndirectReports, Report
 from dht.kademlia.introductions import Introductions
 from dht.kademlia.routing import Table
 from dht.kademlia.rpc import Rpc, Unanswered
@@ -136,7 +136,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self._gone_s = BoundedTable[bytes, float](GONE_MAX, lambda id_, _: self.left.discard(id_))
         # The ids of the peers in `_gone_s` that announced their shutdown.
         self.left: set[bytes] = set()
-        self.hearsay = Hearsay()
+        self.indirect_reports = IndirectReports()
         self.attention = trio.Event()
         # The time at which a contact was last removed for not answering.
         self.lost_s = float("-inf")
@@ -158,7 +158,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self.suspects.pop(contact.id, None)
         self.named.pop(contact.id, None)
         self.left.discard(contact.id)
-        self.hearsay.forget(contact.id)
+        self.indirect_reports.forget(contact.id)
         if state.advertised is not None:
             contact = Contact(contact.key, state.advertised)
         head = self.router.add_contact(contact)
@@ -211,7 +211,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
 
     def _remember_gone(self, contact: Contact) -> None:
         self.named.pop(contact.id, None)
-        self.hearsay.missed(contact.id, trio.current_time())
+        self.indirect_reports.missed(contact.id, trio.current_time())
         self._gone_s.renew(contact.id, trio.current_time())
 
     def meet(self, contact: Contact, *, is_fresh: bool = False) -> None:
@@ -445,7 +445,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             held = self.router.get(named)
             if held is None:
                 self.meet(named)
-                self.hearsay.reported(named.id, report, size)
+                self.indirect_reports.reported(named.id, report, size)
             contacts.append(held or named)
         return contacts
 

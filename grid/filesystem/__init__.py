@@ -13,7 +13,7 @@ The catalogue:
 - `answers.py` computes listings and health reports.
 - `replica.py` runs one Raft replica of the catalogue.
 - `group.py` creates and joins the group of replicas, and recovers from the loss of a majority.
-- `keepers.py` remembers the group's last known members, which the recovery needs.
+- `last_replicas.py` remembers the group's last known members, which the recovery needs.
 - `client.py` sends changes and queries to the group's leader.
 
 The contents:
@@ -29,6 +29,6 @@ Requests and permissions:
 - `node.py` builds all the parts on one peer, and answers other peers.
 - `messages.py` defines the requests between peers, and `peers.py` sends them.
 - `access.py` decides which peer may make which request.
-- `witnesses.py` decides whether to believe a peer's claims about the catalogue.
+- `leader_claims.py` decides whether to believe a peer's claims about the catalogue.
 - `views.py` signs the definitions of SQL views.
 """

@@ -29,7 +29,7 @@ import trio
 from msgspec.structs import replace
 
 from dht.core.identity import PeerId
-from grid.filesystem import witnesses
+from grid.filesystem import leader_claims
 from grid.filesystem.events import Content, Errno, Operation, Outcome, WritePacked
 from grid.filesystem.group import Group
 from grid.filesystem.messages import VOTERS, Commit, Count, Found, List, Locate, Statuses
@@ -222,11 +222,11 @@ class CatalogueClient:
         statuses = await self._peers.survey()
         reported = [status.standing for status in statuses.values() if status.standing]
         standings = [
-            each for each in witnesses.believed(statuses, self._peers.may_submit) if each.end[1]
+            each for each in leader_claims.believed(statuses, self._peers.may_submit) if each.end[1]
         ]
-        if best := witnesses.best_leader(standings):
+        if best := leader_claims.best_leader(standings):
             self.leader = best.leader
-        elif witnesses.best_leader(reported):
+        elif leader_claims.best_leader(reported):
             # A peer claims to lead, but too few other peers confirm the claim. That peer might have
             # files that the other replicas lack, and a stale answer from those replicas would omit
             # them. So wait until there is a confirmed leader, which can merge the files.

@@ -101,7 +101,7 @@ class Contents:
             for blob in contents:
                 store.discard(blob)
             if outcome is None and contents:
-                node.overseer.start_soon(self._abandon, tuple(contents.values()), job)
+                node.supervisor.start_soon(self._abandon, tuple(contents.values()), job)
 
     async def _abandon(self, contents: tuple[Content, ...], job: bytes) -> None:
         """Arrange for the copies of a failed write to be deleted.

@@ -137,7 +137,7 @@ class Confirmed(_Value, frozen=True, tag=7):
     replicas were unreachable. This operation records that most of the peers that held the old
     replicas are reachable again, and that those peers hold no competing catalogue. The old replicas
     that are still unreachable are a minority, so they can't elect a leader among themselves.
-    `keepers.py` has the exact rule.
+    `last_replicas.py` has the exact rule.
     """
 
 

@@ -20,7 +20,7 @@ therefore resigns in favour of a voter with more connections, which is B in the 
 Branching: Raft stops when most replicas are unreachable, but users still need their files. After
 `ALONE_S` without a leader, the survivor with the most up-to-date log therefore founds a new group
 from its copy. This is called a branch, and each group's log is called a history. A branch is
-provisional until most of the old group's voters answer again (see `keepers.py`).
+provisional until most of the old group's voters answer again (see `last_replicas.py`).
 
 Merging: when two histories meet, `Standing.rank` decides which one continues. Each replica of the
 losing history stops and sends its files to the winner. It deletes its own log only after the winner
@@ -45,8 +45,8 @@ import trio
 
 from dht.core.callbacks import Entropy
 from dht.core.identity import PeerId
-from dht.supervision import Overseer
-from grid.filesystem import keepers, witnesses
+from dht.supervision import Supervisor
+from grid.filesystem import last_replicas, leader_claims
 from grid.filesystem.catalogue import CONFLICTS, Catalogue
 from grid.filesystem.events import Confirmed, Event, Merge, Operation, Outcome
 from grid.filesystem.messages import (
@@ -113,7 +113,7 @@ class Group:
         disk: Disk,
         rng: random.Random,
         entropy: Entropy,
-        overseer: Overseer,
+        supervisor: Supervisor,
     ) -> None:
         self.replica: CatalogueReplica | None = None
         """The replica on this peer, if there is one."""
@@ -126,7 +126,7 @@ class Group:
         self._disk = disk
         self._rng = rng
         self._entropy = entropy
-        self._overseer = overseer
+        self._supervisor = supervisor
         self._alone_s = 0.0
         self._unread = False
         """True if a log on disk could not be opened yet. No new replica may overwrite that log."""
@@ -286,8 +286,8 @@ class Group:
         Two conditions must hold. The group's leader has removed the replica from the group, and the
         leader's log is at least as up to date as the replica's.
         """
-        best = witnesses.best_leader(
-            witnesses.believed(await self._peers.survey(), self._peers.may_submit)
+        best = leader_claims.best_leader(
+            leader_claims.believed(await self._peers.survey(), self._peers.may_submit)
         )
         mine = replica.standing
         if best is None or best.history != mine.history or mine.leader is not None:
@@ -328,7 +328,7 @@ class Group:
 
     def _start(self, journal: Journal) -> CatalogueReplica:
         self.replica, self._alone_s = CatalogueReplica(journal, self._post, self._rng), 0.0
-        self._overseer.start_soon(self.replica.run)
+        self._supervisor.start_soon(self.replica.run)
         return self.replica
 
     def _places(self) -> list[Path]:
@@ -372,12 +372,12 @@ class Group:
         """
         statuses = await self._peers.survey(replica.standing if replica.leads() else None)
         mine = replica.standing
-        standings = witnesses.believed(statuses, self._peers.may_submit)
+        standings = leader_claims.believed(statuses, self._peers.may_submit)
         # A peer can falsely claim to lead, so `standings` omits any leader with too little support
         # from other peers, together with its followers. `doubted` is true if the local replica was
         # omitted.
         best, doubted = (
-            witnesses.best_leader(standings),
+            leader_claims.best_leader(standings),
             all(each.node != mine.node for each in standings),
         )
         async with self.lock:
@@ -416,7 +416,7 @@ class Group:
         await self._create(state)
 
     async def _confirm(self, replica: CatalogueReplica, statuses: Statuses) -> None:
-        if replica.state.awaited and keepers.are_back(
+        if replica.state.awaited and last_replicas.are_back(
             replica.state.awaited, replica.history, statuses, self._peers.members.revoked()
         ):
             # All peers must learn the confirmed group's members before the next write, and they

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from dht.core.callbacks import Entropy
 from dht.core.codec import decode
 from dht.core.identity import PeerId
-from dht.supervision import Overseer
+from dht.supervision import Supervisor
 from grid.filesystem import access, answers, repair
 from grid.filesystem import messages as asked
 from grid.filesystem.catalogue import CONFLICTS, PACKED, covers
@@ -33,7 +33,7 @@ from grid.filesystem.client import CatalogueClient, GrantsOf
 from grid.filesystem.events import Errno, Event, Merge, Outcome, WritePacked
 from grid.filesystem.group import CHANGING_S, Group
 from grid.filesystem.holdings import Holdings
-from grid.filesystem.keepers import Keepers
+from grid.filesystem.last_replicas import LastReplicas
 from grid.filesystem.peers import NoAnswer, Peers
 from grid.filesystem.replica import CatalogueReplica
 from grid.filesystem.scrub import Scrubber
@@ -71,24 +71,24 @@ class FileNode:
         journal_disk: Disk,
         rng: random.Random,
         entropy: Entropy,
-        overseer: Overseer,
+        supervisor: Supervisor,
         *,
         grants: GrantsOf = lambda job: (),
         is_borrowed: bool = False,
     ) -> None:
         self.peers = peers
         self.fetcher = fetcher
-        self.overseer = overseer
+        self.supervisor = supervisor
         self.awake = False
         self.leaving = False
         self.is_borrowed = is_borrowed
-        self.group = Group(folder, peers, self._post, journal_disk, rng, entropy, overseer)
+        self.group = Group(folder, peers, self._post, journal_disk, rng, entropy, supervisor)
         self.catalogue = CatalogueClient(peers, self.group, grants)
         self.holdings = Holdings(folder, fetcher, peers.me, quota_bytes, rng)
         self.cache = ReadCache(folder / "cached", fetcher.store, self.holdings.quota_bytes)
         self.scrubber = Scrubber(self.holdings, peers, self.catalogue)
         self._access = access.FileAccess(peers, self.group, self.catalogue, works_for)
-        self._keepers = Keepers(self.group.home, folder / "keepers", journal_disk)
+        self._last_replicas = LastReplicas(self.group.home, folder / "keepers", journal_disk)
         self._listings = answers.Listings(rng)
         peers.answer = self._answer
 
@@ -108,10 +108,10 @@ class FileNode:
         for each in (folder, *folder.parents[:2]):
             sync_folder(self.fetcher.store.disk, each)
         self.awake = True
-        self.overseer.keep(self.group.run)
-        self.overseer.keep(self.scrubber.run)
-        self.overseer.keep(repair.run, self.group, self.peers)
-        self.overseer.keep(self._tidy)
+        self.supervisor.keep(self.group.run)
+        self.supervisor.keep(self.scrubber.run)
+        self.supervisor.keep(repair.run, self.group, self.peers)
+        self.supervisor.keep(self._tidy)
 
     async def _tidy(self) -> None:
         while True:
@@ -185,7 +185,7 @@ class FileNode:
                 # submit jobs). If any other peer claims to lead, we forget who the leader is.
                 # `CatalogueClient` then asks the other peers.
                 self.catalogue.leader = peer if self.peers.may_submit(peer) else None
-            await self._keepers.hear(leader)
+            await self._last_replicas.hear(leader)
         held, replica = self.holdings, self.group.replica
         return asked.Status(
             replica.standing if replica is not None else None,
@@ -197,7 +197,7 @@ class FileNode:
             self.scrubber.checking,
             held.version,
             boot_time_s(),
-            self._keepers.last,
+            self._last_replicas.last,
             len(self.peers.mesh.connected()),
             self.is_borrowed,
             self.cache.used_bytes,

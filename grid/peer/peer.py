@@ -29,7 +29,7 @@ import trio
 from dht.kademlia.saved import decode_contacts
 from dht.network import Address, Network, RealNetwork
 from dht.node import Node
-from dht.supervision import Overseer
+from dht.supervision import Supervisor
 from grid.ipc.control_client import DISPLACED, DISPLACED_TEXT, ControlError
 from grid.peer.assembly.connections import Connections
 from grid.peer.assembly.leadership import Leadership
@@ -144,7 +144,7 @@ class Peer:
                 await self._start(nursery, local, net, limits)
                 await self._reports.ready(net.members, net.disconnection)
                 await trio.sleep_forever()
-        if self.mesh.twins.displaced.is_set():
+        if self.mesh.duplicates.displaced.is_set():
             (home.path / DISPLACED).touch()
             raise ControlError("twin", *DISPLACED_TEXT)
         if membership.amendments.is_revoked(membership.chain):
@@ -177,7 +177,7 @@ class Peer:
             local,
             self.mesh,
             node,
-            Overseer(nursery),
+            Supervisor(nursery),
             bootstrap,
             self._reports,
             lambda job: self._work.helper.over(job),
@@ -189,7 +189,7 @@ class Peer:
 
     async def _stop_if_displaced(self, node: Node) -> None:
         """Stop the peer if it must yield to a clone, another machine with the same identity."""
-        await self.mesh.twins.displaced.wait()
+        await self.mesh.duplicates.displaced.wait()
         # Leave the DHT without a goodbye message. The other machine has the same id, so a goodbye
         # would make peers conclude that the other machine has left.
         node.polite = False
@@ -236,7 +236,7 @@ class Peer:
         await lead.rest_controller.start(leaving.hand_over_files, leaving.leave, self.stop.cancel)
         await nursery.start(lead.replicas.run)
         self.router.ready.set()
-        wiring.start(net.overseer)
+        wiring.start(net.supervisor)
         await nursery.start(local.machine.control(local.home).serve, wiring.commands)
         if options.trust:
             with trio.move_on_after(BOOTSTRAP_S):

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
 
 if TYPE_CHECKING:
     from dht.core.identity import PeerId
-    from dht.supervision import Overseer
+    from dht.supervision import Supervisor
     from grid.peer.control import Handler
     from grid.protocol.messages import Message
     from grid.transport.hello import Hello
@@ -79,10 +79,10 @@ class Wiring:
         """Declare a background task. With `restart`, it starts again after an exception."""
         self._tasks.append((function, restart))
 
-    def start(self, overseer: Overseer) -> None:
+    def start(self, supervisor: Supervisor) -> None:
         """Start the declared background tasks."""
         for function, restart in self._tasks:
-            (overseer.keep if restart else overseer.start_soon)(function)
+            (supervisor.keep if restart else supervisor.start_soon)(function)
 
     def lost(self, peer: PeerId) -> None:
         """Call the listeners in `on_lost`."""

@@ -34,7 +34,7 @@ from msgspec.structs import replace
 
 from dht.core.callbacks import Clock, Entropy, NameOf, PeerPredicate
 from dht.core.identity import Identity, PeerId, short_id
-from dht.supervision import Overseer
+from dht.supervision import Supervisor
 from grid.protocol import codec, queueing, env_encryption
 from grid.protocol.branches import Branch, Standing, endorse
 from grid.protocol.codec import CodecError, SizedBlob
@@ -185,7 +185,7 @@ class ReplicaManager:
         # Each item is the job, the branch and this peer's incarnation in an abandoned group.
         self._given_up: deque[tuple[bytes, bytes, int]] = deque(maxlen=GIVEN_UP_MAX)
         self._loaded = trio.Event()
-        self._nursery: Overseer | None = None
+        self._nursery: Supervisor | None = None
 
     # ---- starting and stopping replicas ----
 
@@ -193,7 +193,7 @@ class ReplicaManager:
         """Load the replicas on disk, and run them and all later ones until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
-                self._nursery = Overseer(nursery)
+                self._nursery = Supervisor(nursery)
                 for place in self._store.places():
                     if (record := dormant.load(place)) and self._place(record.info) == place:
                         self._note_dormant(record)
@@ -263,7 +263,7 @@ class ReplicaManager:
                 log.warning("%s can't be removed: %s", place, error)
 
     @property
-    def _running(self) -> Overseer:
+    def _running(self) -> Supervisor:
         if self._nursery is None:
             raise RefusedError("this peer is shutting down")
         return self._nursery

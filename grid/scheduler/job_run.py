@@ -523,7 +523,7 @@ class JobRun:
                             self._bequeath(tenancy)
             finally:
                 nursery.cancel_scope.cancel()
-                if self._services.is_throwaway:
+                if self._services.is_local_grid:
                     # The job's next leader will offer the same GPUs.
                     self._services.slots.gpus.devices = ()
 
@@ -594,7 +594,7 @@ class JobRun:
 
     async def find_gpus(self) -> None:
         """Prepare for tasks that ask for GPUs. A local grid offers none before this call."""
-        if self._services.is_throwaway and (scheduler := self.scheduler) is not None:
+        if self._services.is_local_grid and (scheduler := self.scheduler) is not None:
             tell = partial(scheduler.recorder.tell, "no-gpus")
             await offer_local_gpus(scheduler, self._services.slots, tell)
 

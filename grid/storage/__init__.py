@@ -8,7 +8,7 @@ Blobs that belong to a job:
 - `job_blobs.py` answers a job's processes when they store or request a blob.
 - `stored_blobs.py` counts references, so that `grid.discard` frees only unused blobs.
 - `read_cache.py` limits the blobs that a peer keeps because it has read them from `grid://`.
-- `loans.py` makes blobs readable inside a job's sandbox.
+- `hard_links.py` makes blobs readable inside a job's sandbox.
 - `filling.py` fetches the content of a job's files when its processes open them.
 - `copies.py` keeps copies of a job's blobs on other peers, as `copy_plan.py` decides.
 - `needed.py` encodes the set of blobs that a job still needs after a checkpoint, which is a saved

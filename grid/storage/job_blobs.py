@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from grid.storage.blobs.fetch import Fetcher
     from grid.storage.blobs.inputs import InputTree
     from grid.storage.blobs.store import BlobStore
-    from grid.storage.loans import Loans
+    from grid.storage.hard_links import HardLinks
 
 REQUESTS_MAX = 4096
 """The limit on one job's unanswered requests. Each thread makes one request at a time, so only a
@@ -152,7 +152,7 @@ class JobData:
         requesting task, or None for the driver. The download is then tried once more. On the
         leader, `JobRun` assigns it, because its `LostBlobs` is built on this object.
         """
-        self.loans: Loans | None = None
+        self.links: HardLinks | None = None
         """The hard links through which a sandboxed job reads blobs. This is None if the job has no
         sandbox and reads the store's files directly.
         """
@@ -226,11 +226,11 @@ class JobData:
             self.fetched.append(blob)
         return path
 
-    async def lend(self, path: Path) -> Path:
+    async def expose(self, path: Path) -> Path:
         """Take a path that `JobData.path` returned, and return a path at which the job's processes
         can read the same file. Raises OSError.
         """
-        return path if self.loans is None else await self.loans.lend(path)
+        return path if self.links is None else await self.links.expose(path)
 
     async def read(self, ref: BlobRef, holders: Sequence[PeerId] = ()) -> bytes:
         """Return the whole content of a blob, and download the blob first if necessary."""
@@ -406,17 +406,17 @@ class JobData:
             match message:
                 case wire.Put(id_):
                     reply = wire.Reply(id_, text=(await self._put(message, data, task)).hex())
-                case wire.Fetch(id_, ref, name=name) if name and self.loans is not None:
-                    reply = wire.Reply(id_, path=str(self.loans.name(bytes.fromhex(ref), name)))
+                case wire.Fetch(id_, ref, name=name) if name and self.links is not None:
+                    reply = wire.Reply(id_, path=str(self.links.name(bytes.fromhex(ref), name)))
                 case wire.Fetch(id_):
                     reply = wire.Reply(
-                        id_, path=str(await self.lend(await self._stored_path(message, task)))
+                        id_, path=str(await self.expose(await self._stored_path(message, task)))
                     )
                 case wire.OpenInput(id_, name):
                     reply = wire.Reply(id_, path=str(await self._input(name)))
                 case wire.ListInputs(id_):
                     reply = wire.Reply(
-                        id_, path=str(await self.lend(self.manifest)) if self.manifest else ""
+                        id_, path=str(await self.expose(self.manifest)) if self.manifest else ""
                     )
                 case wire.Files(id_) if self.files is not None:
                     # The script's own requests are recorded, and so don't come this way.
@@ -504,7 +504,7 @@ class JobData:
         after a failure. A checkpoint makes most earlier blobs unnecessary.
         """
         self.store.trim(self.owner, needed)
-        self.delete(self.loans.release(needed) if self.loans is not None else ())
+        self.delete(self.links.release(needed) if self.links is not None else ())
         self.fetched = [blob for blob in self.fetched if blob in needed]
         self.counts.trim(needed)
         self._stored_bytes -= sum(
@@ -539,8 +539,8 @@ class JobData:
             self._stored_bytes -= self._sizes.pop(blob, 0)
             self.store.unpin(self.owner, blob)
             self.store.discard(blob)
-            if self.loans is not None:
-                self.loans.end(blob)
+            if self.links is not None:
+                self.links.end(blob)
 
     def close(self) -> None:
         """Release all of the job's blobs, because the job has ended on this peer.

@@ -71,14 +71,14 @@ class SharedFile(SpoolFile):
     a file.
 
     The peer keeps its own descriptor of the block, because the process may exit first. `owners`
-    counts the references in the peer, and `lent` the workers that are reading the block.
+    counts the references in the peer, and `readers` the workers that are reading the block.
     When both are zero, `released` is called once. Its argument is true if every worker has unmapped
     the block. Only in that case may the process reuse the block.
 
     `Spool.share` creates instances, and `Spool.close` closes any that remain when the job ends.
     """
 
-    __slots__ = ("_fd", "_released", "clean", "lent", "name", "size")
+    __slots__ = ("_fd", "_released", "clean", "readers", "name", "size")
 
     def __init__(self, path: str, released: Callable[[bool], None], pid: int | None = None) -> None:
         self._fd = memory.open_shared(path, SHARED_BYTES_MAX, pid)
@@ -90,7 +90,7 @@ class SharedFile(SpoolFile):
         """
         self.size = os.fstat(self._fd).st_size
         self._released = released
-        self.lent = 0
+        self.readers = 0
         self.clean = True
 
     def release(self) -> None:
@@ -101,12 +101,12 @@ class SharedFile(SpoolFile):
         """Record that a worker has finished with the block. `clean` says that the worker has also
         unmapped it.
         """
-        self.lent -= 1
+        self.readers -= 1
         self.clean = self.clean and clean
         self._settle()
 
     def _settle(self) -> None:
-        if self.owners <= 0 and not self.lent and self._fd >= 0:
+        if self.owners <= 0 and not self.readers and self._fd >= 0:
             self.close()
             self._released(self.clean)
 

@@ -72,7 +72,7 @@ class ReadCache:
         """Return whether a running job has a path to the blob, which is a hard link to its file.
 
         A small blob gets one link even if a sandboxed job only reads its bytes. That link doesn't
-        count, because it is removed once the blob is deleted (see `loans.py`). A large blob is
+        count, because it is removed once the blob is deleted (see `hard_links.py`). A large blob is
         read by range unless its path is wanted.
         """
         return self._store.links(blob) > (1 if self._sizes[blob] > CHUNK_BYTES else 2)

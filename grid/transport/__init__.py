@@ -11,7 +11,7 @@ addresses by their ids.
   `connections.py` runs them until they end, and `blob_reader.py` reads blobs through them.
 - `paths/` reaches peers that can't be dialled, through relays and through NATs.
 - `remote.py` holds each remote peer's connection state.
-- `twins.py` detects cloned machines.
+- `duplicates.py` detects cloned machines.
 - `service.py` passes incoming data to `grid.peer`, which implements the interface in `handler.py`.
 - `outgoing.py` queues messages for senders that cannot wait.
 - `meter.py` counts bytes and measures the speed of file transfers. `compression.py` compresses the

@@ -23,7 +23,7 @@ from grid.transport.limits import (
 )
 from grid.transport.paths.tickets import Tickets
 from grid.transport.remote import Remotes
-from grid.transport.twins import Twins
+from grid.transport.duplicates import DuplicatePeers
 
 
 @dataclass(eq=False)
@@ -33,7 +33,7 @@ class Acceptor:
     remotes: Remotes
     connections: Connections
     tickets: Tickets
-    twins: Twins
+    duplicates: DuplicatePeers
 
     async def decide(self, channel: SecureChannel, began: float) -> Verdict:
         """Decide on an incoming connection with `_accept`, after checking for a cloned machine.
@@ -43,12 +43,12 @@ class Acceptor:
         if channel.hello.purpose == TICKET:
             return await self.tickets.accept(channel)
         if channel.peer == self.remotes.own_id:
-            self.twins.compare_with_self(channel.hello)
+            self.duplicates.compare_with_self(channel.hello)
             return Verdict(
                 Code.REFUSED, "the peer connected to itself, or to a clone of its machine"
             )
         link = self.remotes.of(channel.peer).link
-        if link is not None and (verdict := await self.twins.separate(link, channel.hello)):
+        if link is not None and (verdict := await self.duplicates.separate(link, channel.hello)):
             return verdict
         return self._accept(channel, began)
 

@@ -14,7 +14,7 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.core.rates import Buckets
-from dht.supervision import Overseer
+from dht.supervision import Supervisor
 from grid.protocol import codec
 from grid.transport import compression
 from grid.transport.connections import Connections
@@ -51,7 +51,7 @@ class BlobReader:
     connections: Connections
     dialler: Dialler
     paths: Paths
-    nursery: Callable[[], Overseer]
+    nursery: Callable[[], Supervisor]
 
     def __post_init__(self) -> None:
         self._reverse_dials = Buckets(*REVERSE_DIALS)

@@ -208,7 +208,7 @@ class SecureChannel:
         self.path = path
         self._stream = stream
         self._input = source
-        self._sealer, self._opener = states
+        self._encryptor, self._decryptor = states
         self.hello = hello
         self.peer: PeerId = hello.id
         self.initiator = initiator
@@ -218,11 +218,11 @@ class SecureChannel:
         unusable.
         """
         try:
-            await self._stream.send_all(self._sealed(records))
+            await self._stream.send_all(self._encrypted(records))
         except _LOST as error:
             raise ChannelClosed("connection lost") from error
 
-    def _sealed(self, records: tuple[Buffer, ...]) -> bytearray:
+    def _encrypted(self, records: tuple[Buffer, ...]) -> bytearray:
         buffer = bytearray(sum(_LENGTH.size + len(record) + TAG_BYTES for record in records))
         rest = memoryview(buffer)
         for record in records:
@@ -234,10 +234,10 @@ class SecureChannel:
             size = len(record) + TAG_BYTES
             prefix, rest = rest[: _LENGTH.size], rest[_LENGTH.size :]
             prefix[:] = _LENGTH.pack(size)
-            self._sealer.encrypt_into(prefix, record, rest[:size])
+            self._encryptor.encrypt_into(prefix, record, rest[:size])
             rest = rest[size:]
-            if self._sealer.n % REKEY_RECORDS == 0:
-                self._sealer.rekey()
+            if self._encryptor.n % REKEY_RECORDS == 0:
+                self._encryptor.rekey()
         return buffer
 
     async def receive(self, patience_s: float = math.inf) -> bytes:
@@ -252,11 +252,11 @@ class SecureChannel:
             raise ChannelClosed("the connection's bytes were altered on the way")
         ciphertext = await self._input.exactly(size, patience_s)
         try:
-            record = self._opener.decrypt(prefix, ciphertext)
+            record = self._decryptor.decrypt(prefix, ciphertext)
         except NoiseError as error:
             raise ChannelClosed("the connection's bytes were altered on the way") from error
-        if self._opener.n % REKEY_RECORDS == 0:
-            self._opener.rekey()
+        if self._decryptor.n % REKEY_RECORDS == 0:
+            self._decryptor.rekey()
         return record
 
     def unwrap(self) -> HalfCloseableStream:

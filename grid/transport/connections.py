@@ -16,7 +16,7 @@ import trio
 
 from dht.core.identity import short_id
 from dht.core.membership import Amendments, MembershipError
-from dht.supervision import Overseer, contained
+from dht.supervision import Supervisor, contained
 from grid.transport.channel import SecureChannel
 from grid.transport.limits import (
     BLOB_SERVED_AT_ONCE,
@@ -41,7 +41,7 @@ class Connections:
     remotes: Remotes
     service: Service
     paths: Paths
-    nursery: Callable[[], Overseer]
+    nursery: Callable[[], Supervisor]
     answer: Callable[[Remote, int, bytes], Awaitable[bytes]]
     counters: Counter[str]
 

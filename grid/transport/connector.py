@@ -16,7 +16,7 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.network import Address
-from dht.supervision import Overseer
+from dht.supervision import Supervisor
 from dht.ticks import next_tick
 from grid.transport.connections import Connections
 from grid.transport.dialling import Dialler
@@ -31,7 +31,7 @@ from grid.transport.limits import (
 )
 from grid.transport.paths.paths import Paths
 from grid.transport.remote import Dial, Remote, Remotes
-from grid.transport.twins import Twins
+from grid.transport.duplicates import DuplicatePeers
 
 
 @dataclass(eq=False)
@@ -45,8 +45,8 @@ class Connector:
     connections: Connections
     dialler: Dialler
     paths: Paths
-    twins: Twins
-    nursery: Callable[[], Overseer]
+    duplicates: DuplicatePeers
+    nursery: Callable[[], Supervisor]
     incompatible: Callable[[PeerId, int], None]
     counters: Counter[str]
     rng: random.Random
@@ -111,7 +111,7 @@ class Connector:
         except Refused as refused:
             why = refused.text
             if refused.code == Code.TWIN:
-                self.twins.check_refusal(refused.proof)
+                self.duplicates.check_refusal(refused.proof)
             if refused.code == Code.DUPLICATE and remote.link is None:
                 with trio.move_on_after(HANDSHAKE_S):
                     await remote.up.park()

@@ -34,7 +34,7 @@ the receiver.
 """
 TWIN: Final = 9
 """A request that carries a warning: another process is using the same key as the receiver (see
-`grid.transport.twins`).
+`grid.transport.duplicates`).
 """
 PATH_REQUEST: Final = 10
 PATH_NOTE: Final = 11

@@ -54,7 +54,7 @@ DEAD_S: Final = 6.0
 """
 CLOSE_S: Final = 2.0
 """The time that a closing connection waits for the other side to close too."""
-TWIN_S: Final = 2.0
+DUPLICATE_CHECK_S: Final = 2.0
 """If a second process connects with the key of a connected peer, the first process has this long to
 prove that it is alive. After a power cut, a peer's old connection may still look open. The
 restarted peer then counts as a second process, and is delayed this long.

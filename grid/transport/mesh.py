@@ -13,7 +13,7 @@ dial a peer means to open a connection to it.
   messages, such as heartbeats, overtake the others.
 - Delivery is at most once. A connection that breaks loses its queued and in-flight messages.
 - If two running processes have the same key, for example because a disk was cloned, the process
-  that started first keeps its connection (see `grid.transport.twins`).
+  that started first keeps its connection (see `grid.transport.duplicates`).
 - A misbehaving peer, or an exception while handling its traffic, ends only that peer's connection.
 
 `Mesh` sends messages itself, and builds one object for each other job: `Remotes` knows the state of
@@ -39,7 +39,7 @@ from dht.core.callbacks import Clock, Entropy
 from dht.core.identity import PeerId
 from dht.core.membership import Membership
 from dht.network import Address, Network
-from dht.supervision import Overseer
+from dht.supervision import Supervisor
 from dht.ticks import next_tick
 from grid.transport.acceptor import Acceptor
 from grid.transport.blob_reader import BlobReader
@@ -65,7 +65,7 @@ from grid.transport.paths.routes import Member
 from grid.transport.reception import Reception
 from grid.transport.remote import Remote, Remotes
 from grid.transport.service import Service, check_size
-from grid.transport.twins import Twins
+from grid.transport.duplicates import DuplicatePeers
 
 JOINER_ADDRESSES_MAX: Final = 16
 """A joining machine is given at most this many addresses. It finds the other members in the DHT."""
@@ -121,7 +121,7 @@ class Mesh:
         self._membership = membership
         self._network = network
         self._clock = clock
-        self._nursery: Overseer | None = None
+        self._nursery: Supervisor | None = None
         self.credentials = Credentials(
             membership.grid,
             membership.identity,
@@ -131,7 +131,7 @@ class Mesh:
             entropy=entropy,
             started_s=clock(),
         )
-        self.twins = Twins(self.credentials)
+        self.duplicates = DuplicatePeers(self.credentials)
         self._remotes = Remotes(self.id)
         self._dialler = Dialler(network, self.credentials, locate, self._remotes.addresses)
         self._service = Service(handler, self.counters)
@@ -139,7 +139,7 @@ class Mesh:
         self._offer_methods()
 
     def _build_parts(self, rng: random.Random, relay_bytes_per_s: float) -> None:
-        def nursery() -> Overseer:
+        def nursery() -> Supervisor:
             return self.running
 
         remotes, dialler, counters = self._remotes, self._dialler, self.counters
@@ -164,14 +164,14 @@ class Mesh:
         self._connections = Connections(
             remotes, self._service, paths, nursery, self._answer, counters
         )
-        acceptor = Acceptor(remotes, self._connections, paths.tickets, self.twins)
+        acceptor = Acceptor(remotes, self._connections, paths.tickets, self.duplicates)
         self._blobs = BlobReader(remotes, self._connections, dialler, paths, nursery)
         self._connector = Connector(
             remotes,
             self._connections,
             dialler,
             paths,
-            self.twins,
+            self.duplicates,
             nursery,
             lambda peer, protocol: self.on_incompatible(peer, protocol),
             counters,
@@ -205,7 +205,7 @@ class Mesh:
         listener = await self._network.listen_stream(listen)
         try:
             async with trio.open_nursery() as nursery:
-                self._nursery = Overseer(nursery)
+                self._nursery = Supervisor(nursery)
                 self._nursery.keep(self._housekeeping)
                 self._nursery.keep(self._connector.run)
                 self._nursery.keep(self.paths.routes.run)
@@ -217,7 +217,7 @@ class Mesh:
                 await listener.aclose()
 
     @property
-    def running(self) -> Overseer:
+    def running(self) -> Supervisor:
         """The nursery for this mesh's tasks. Raises PeerUnreachable unless `run` is running."""
         if self._nursery is None or not self._nursery.has_tasks:
             raise PeerUnreachable(self.id, "this peer's mesh is not running")
@@ -303,10 +303,10 @@ class Mesh:
             return None
         return channel.hello
 
-    async def look_for_twin(self, address: Address) -> None:
+    async def look_for_duplicate(self, address: Address) -> None:
         """Check whether another process with this peer's key listens at `address`.
 
-        The result is recorded in `self.twins`.
+        The result is recorded in `self.duplicates`.
         """
         heard: list[Hello] = []
         with suppress(OSError, HandshakeError):
@@ -314,7 +314,7 @@ class Mesh:
         # The newer process stops as soon as it knows. It must finish the handshake first, or the
         # older one would never learn of it.
         for hello in heard:
-            self.twins.compare_with_self(hello)
+            self.duplicates.compare_with_self(hello)
 
     # ---- messages ----
 
@@ -367,7 +367,7 @@ class Mesh:
 
     async def _answer(self, remote: Remote, kind: int, message: bytes) -> bytes:
         if kind == TWIN:
-            return self.twins.answer_report(remote, message)
+            return self.duplicates.answer_report(remote, message)
         if kind == DIAL_ME:
             return await self._blobs.answer_dial_me(remote)
         return await self._service.answer(remote.id, message)

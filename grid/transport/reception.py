@@ -27,7 +27,7 @@ from trio.abc import HalfCloseableStream
 from dht.address import format_address
 from dht.core.rates import source_of
 from dht.network import Listener, local_address
-from dht.supervision import Overseer
+from dht.supervision import Supervisor
 from grid.protocol import codec
 from grid.transport.channel import Path, SecureChannel, Way, respond
 from grid.transport.codes.offers import Offers
@@ -89,7 +89,7 @@ class Reception:
     async def run(self, listener: Listener) -> None:
         """Accept connections until cancelled."""
         async with trio.open_nursery() as nursery:
-            connections = Overseer(nursery)
+            connections = Supervisor(nursery)
             while True:
                 try:
                     stream, remote = await listener.accept()

@@ -63,7 +63,7 @@ async def fill(folder: Path, data: JobData, machine: str) -> None:
     inputs.room_bytes -= size
     for file in files:
         pack = packs[file.pack]
-        source = await data.lend(await data.path(pack.blob, pack.size))
+        source = await data.expose(await data.path(pack.blob, pack.size))
         place = folder / "hub" / file.name.removeprefix(patterns.MODELS)
         await trio.to_thread.run_sync(_put, source, place)
 

@@ -396,7 +396,7 @@ class WorkerSupervisor:
 
     def _ended(self, worker: WorkerHandle) -> None:
         """Fail the task that a dead worker was running, if it is to blame, and queue the rest."""
-        for number in list(worker.lent):
+        for number in list(worker.mapped_files):
             # Release the shared memory that holds the bundle's arguments. `clean=False` prevents
             # its reuse, because processes that the worker forked may still map it.
             worker.unmapped(number, clean=False)

@@ -117,7 +117,7 @@ class WorkerHandle:
         self.cpus = 1
         self.memory_bytes = 0
         """The memory limit of the current task. Zero means that the peer's default applies."""
-        self.lent: dict[int, SharedFile] = {}
+        self.mapped_files: dict[int, SharedFile] = {}
         """The shared memory that the worker has mapped, by bundle number."""
         self._functions: set[int] = set()
         self._first_task: tuple[int, int] | None = None
@@ -276,8 +276,8 @@ class WorkerHandle:
             body = held.body = spool.own(body)
         if not isinstance(body.file, SharedFile):
             return body.file.path, b"", False
-        body.file.lent += 1
-        self.lent[bundle.number] = body.file
+        body.file.readers += 1
+        self.mapped_files[bundle.number] = body.file
         self.child.shared_bytes += body.length
         return body.file.name, b"", True
 
@@ -298,7 +298,7 @@ class WorkerHandle:
 
         `clean` is True if the worker has really unmapped the memory, so that it can be reused.
         """
-        file = self.lent.pop(number, None)
+        file = self.mapped_files.pop(number, None)
         if file is None:
             return
         if clean:

@@ -101,12 +101,12 @@ class Services:
     """The shared folders. A job with `--in-place` needs one even if there is no sandbox."""
     limits: Limits = field(default=Limits(""))
     allows_network: bool = False
-    is_throwaway: bool = False
+    is_local_grid: bool = False
     """True if the peer belongs to a local grid, which runs one job on one machine."""
     relinked: Callable[[bytes, int, int], None] = lambda blob, before_ns, after_ns: None
     """A callback that is called when a hard link to a blob is added or removed. Either action
     changes the file's ctime. Without the callback, the `grid://` file system would take that change
-    as a sign of damage (see `Loans`).
+    as a sign of damage (see `HardLinks`).
     """
     wall_s: Clock = time.time
     name_of: NameOf = short_id

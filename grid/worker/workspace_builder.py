@@ -43,7 +43,7 @@ from grid.storage import trees
 from grid.storage.blobs.blob import StoreFull
 from grid.storage.filling import Filler
 from grid.storage.job_blobs import JobData, Quota
-from grid.storage.loans import Loans
+from grid.storage.hard_links import HardLinks
 from grid.worker import gpu_devices, model_cache
 from grid.worker.in_place.ticket import Ticket
 from grid.worker.processes.fork_server import WorkerStartError
@@ -187,7 +187,7 @@ class _Builder:
         self._sandbox_spec, self._spare = sandbox_spec, spare
         self._processes: JobProcesses | None = None
         self._runner: TaskRunner | None = None
-        self._loans: Loans | None = None
+        self._links: HardLinks | None = None
         self.ticket: Ticket | None = None
         folder = self.folder = (
             services.new_folder() if sandbox_spec is None else sandbox_spec.folder
@@ -210,7 +210,7 @@ class _Builder:
         # Models get links even without a sandbox. ONNX Runtime requires the real files of a model
         # to share a folder, as they do in Hugging Face's own cache.
         if self._sandbox_spec is not None or self._models is not None:
-            self._loans = data.loans = Loans(self.folder / "lent", services.relinked)
+            self._links = data.links = HardLinks(self.folder / "lent", services.relinked)
         tarball = await data.path(spec.code.id, spec.code.size)
         await trio.to_thread.run_sync(unpack, tarball, self._code)
         if inherited is not None:
@@ -275,7 +275,7 @@ class _Builder:
         workdir = spec.in_place.path if spec.in_place else str(below(self._code, spec.cwd))
         unsent = ""
         if spec.unsent:
-            unsent = str(await data.lend(await data.path(spec.unsent.id, spec.unsent.size)))
+            unsent = str(await data.expose(await data.path(spec.unsent.id, spec.unsent.size)))
         ports = None
         if self._sandbox_spec is None and self._kind is JobKind.SCRIPT and not spec.options.network:
             ports = await trio.to_thread.run_sync(resources.listening_ports)
@@ -302,7 +302,7 @@ class _Builder:
             is_remote=services.me != first_leader(spec),
             origin=first_leader(spec).hex(),
             home=str(services.jobs.parent),
-            loans_folder=str(self._loans.folder) if self._loans else "",
+            loans_folder=str(self._links.folder) if self._links else "",
             models=str(self._models or ""),
             counts_ended=True,
             counts_commands=True,
@@ -360,8 +360,8 @@ class _Builder:
         spec, services, data = self._spec, self._services, self._data
         if services.files is not None:
             data.files = partial(services.files, self._job, self.spool.exchange)
-            if self._loans is not None:
-                data.files = partial(self._loans.answer, data.files)
+            if self._links is not None:
+                data.files = partial(self._links.answer, data.files)
         runner = self._runner = TaskRunner(
             services.slots,
             processes,
@@ -422,8 +422,8 @@ class _Builder:
                 await self.ticket.give_back()
             if runner is not None:
                 slots.gpus.release(runner.supervisor.leases)
-            if self._loans is not None:
-                await self._loans.aclose()
+            if self._links is not None:
+                await self._links.aclose()
             self._services.pin_users.remove(self._data.owner)
             if self._data.owner not in self._services.pin_users:
                 self._data.close()
@@ -487,7 +487,7 @@ async def fetch_segment(data: JobData, held: HeldSegment) -> None:
     try:
         if held.body is None:
             path = await data.path(held.blob, held.segment.size, held.holders)
-            held.body = payloads.whole_file(str(await data.lend(path)), owned=False)
+            held.body = payloads.whole_file(str(await data.expose(path)), owned=False)
         # A segment may name hundreds of files, of which this peer's tasks open only a few.
         if data.inputs is not None and not data.inputs.is_deferred:
             for ref in held.segment.refs:

@@ -146,8 +146,8 @@ class DirectoryNode:
         """See `Node.has_left`."""
         return peer in self.left
 
-    def hearsay(self) -> dict[PeerId, Any]:
-        """See `Node.hearsay`. These nodes tell each other nothing."""
+    def indirect_reports(self) -> dict[PeerId, Any]:
+        """See `Node.indirect_reports`. These nodes tell each other nothing."""
         return {}
 
     def _nearest(self, key: bytes) -> list[Contact]:

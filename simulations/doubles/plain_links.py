@@ -92,8 +92,8 @@ class PlainLink(Link):
 
 
 def _is_running(mesh: Any) -> bool:
-    overseer = mesh._nursery
-    return overseer is not None and not overseer._nursery._cancel_status.effectively_cancelled
+    supervisor = mesh._nursery
+    return supervisor is not None and not supervisor._nursery._cancel_status.effectively_cancelled
 
 
 def replacements(scene: Any) -> list[tuple[Any, str, Any]]:

@@ -16,7 +16,7 @@ from dht.core.identity import peer_id
 from dht.core.invite import make_invite
 from dht.core.membership import ROLES, Membership, MembershipError
 from dht.core.records import RecordError, make_record
-from dht.invites import find_grant, publish_grant, register
+from dht.invites import find_terms, publish_terms, register
 from dht.kademlia.contact import Contact, Target
 from dht.kademlia.protocol import Protocol
 from dht.kademlia.storage import (
@@ -720,17 +720,17 @@ async def test_any_member_can_admit_after_the_inviter_left(autojump_clock: MockC
         invite, grant = make_invite(
             inviter, ("h1:4743",), ROLES["worker"], b"", 2, wall_clock(), 200, random.Random(5)
         )
-        assert await publish_grant(grid.nodes[1], grant) == 3
+        assert await publish_terms(grid.nodes[1], grant) == 3
         grid.stop(1)
         admitter = grid.nodes[2]
-        found = await find_grant(admitter, invite.key.public, invite.terms)
+        found = await find_terms(admitter, invite.key.public, invite.terms)
         assert found == grant
-        assert await find_grant(admitter, identity(77).public, invite.terms) is None
-        assert await find_grant(admitter, invite.key.public, b"other terms") is None
+        assert await find_terms(admitter, identity(77).public, invite.terms) is None
+        assert await find_terms(admitter, invite.key.public, b"other terms") is None
         with pytest.raises(MembershipError, match="only the inviter"):
-            await publish_grant(admitter, grant)
+            await publish_terms(admitter, grant)
         await trio.sleep(210)
-        assert await find_grant(admitter, invite.key.public, invite.terms) is None
+        assert await find_terms(admitter, invite.key.public, invite.terms) is None
         nursery.cancel_scope.cancel()
 
 
@@ -749,6 +749,6 @@ async def test_a_forged_grant_is_not_found(autojump_clock: MockClock) -> None:
             grid.members[1].chain,
             bytes(64),
         )
-        await publish_grant(grid.nodes[1], forged)
-        assert await find_grant(grid.nodes[0], honest.key, forged.terms) is None
+        await publish_terms(grid.nodes[1], forged)
+        assert await find_terms(grid.nodes[0], honest.key, forged.terms) is None
         nursery.cancel_scope.cancel()

@@ -368,7 +368,7 @@ async def test_whatever_happens_what_was_acknowledged_stays(
             elif await succeeds(host.put({name: name.encode()})):
                 kept[name] = name.encode()
 
-        host.node.overseer.start_soon(act)
+        host.node.supervisor.start_soon(act)
         await trio.sleep(rng.random() * 4)
     for host in hosts:
         if not host.running:

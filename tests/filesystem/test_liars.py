@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from dht.core.membership import ROLES, Membership
 from grid.filesystem import messages as asked
-from grid.filesystem import views, witnesses
+from grid.filesystem import views, leader_claims
 from grid.filesystem.catalogue import Catalogue, decode
 from grid.filesystem.events import Event, Outcome, Remove, Rename
 from grid.filesystem.group import ALONE_S, CATALOGUE
@@ -82,7 +82,7 @@ async def test_a_worker_does_not_lead_by_its_own_word(
             await liar.node.peers.ask(victim, release)
     await trio.sleep(3)
     assert true.leads()
-    assert claim not in witnesses.believed(
+    assert claim not in leader_claims.believed(
         await leader.node.peers.survey(), leader.node.peers.may_submit
     )
     assert await list(world.hosts.values())[-1].files() == FILES

@@ -11,7 +11,7 @@ from cli.commands import fs
 from grid.filesystem.node import TIDY_S
 from grid.ipc import file_requests
 from grid.storage import read_cache
-from grid.storage.loans import Loans
+from grid.storage.hard_links import HardLinks
 from tests.cli import run_command
 from tests.filesystem.world import Host, World, until
 
@@ -83,13 +83,13 @@ async def test_restarted_peer_still_limits_what_it_read_before(
 async def test_files_that_a_job_uses_stay_until_it_ends(world: World, autojump_clock) -> None:
     laptop = await laptop_beside_files(world)
     (laptop.home / "job").mkdir()
-    loans = Loans(laptop.home / "job" / "lent", laptop.service.relinked)
+    links = HardLinks(laptop.home / "job" / "lent", laptop.service.relinked)
     for name in "abcde":
-        lent = await loans.lend(await read(laptop, name))
+        lent = await links.expose(await read(laptop, name))
         if name in "abc":
-            loans.name(bytes.fromhex(lent.name), name)
+            links.name(bytes.fromhex(lent.name), name)
     assert await kept(laptop) == "abc"
-    await loans.aclose()
+    await links.aclose()
     assert await kept(laptop) == "bc"
 
 

@@ -14,7 +14,7 @@ import msgspec
 import trio
 
 from dht.core.identity import PeerId
-from dht.supervision import Overseer
+from dht.supervision import Supervisor
 from grid.api.remote_files.fs import Info
 from grid.filesystem.node import FileNode
 from grid.filesystem.peers import NoAnswer, Peers
@@ -95,7 +95,7 @@ class Host:
             )
             parts = peers, Fetcher(store, self.read_blob), self.quota_bytes, self.world.works_for
             self.node = FileNode(
-                self.home / "files", *parts, store.disk, rng, rng.randbytes, Overseer(self._nursery)
+                self.home / "files", *parts, store.disk, rng, rng.randbytes, Supervisor(self._nursery)
             )
             self.service = FileService(self.node, MEMBERSHIP, bytes.hex)
             await self.node.start()

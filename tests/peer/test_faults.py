@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dht import supervision
-from dht.supervision import Overseer, contained
+from dht.supervision import Supervisor, contained
 
 
 async def test_a_fault_in_one_task_leaves_the_others(caplog: pytest.LogCaptureFixture) -> None:
@@ -20,10 +20,10 @@ async def test_a_fault_in_one_task_leaves_the_others(caplog: pytest.LogCaptureFi
             raise KeyError("x")
 
     async with trio.open_nursery() as nursery:
-        overseer = Overseer(nursery)
-        overseer.start_soon(fails)
+        supervisor = Supervisor(nursery)
+        supervisor.start_soon(fails)
         await trio.testing.wait_all_tasks_blocked()
-        overseer.start_soon(trio.to_thread.run_sync, done.is_set)
+        supervisor.start_soon(trio.to_thread.run_sync, done.is_set)
         done.set()
     assert [record.levelno for record in caplog.records] == [logging.ERROR]
     assert "fails" in caplog.text
@@ -41,7 +41,7 @@ async def test_what_is_to_last_begins_anew(
             raise OSError("no luck")
 
     async with trio.open_nursery() as nursery:
-        Overseer(nursery).keep(lasts, 3)
+        Supervisor(nursery).keep(lasts, 3)
     assert [round(at - begun[0], 3) for at in begun] == [
         0,
         supervision.AGAIN_S,

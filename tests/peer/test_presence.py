@@ -36,7 +36,7 @@ class World:
             has_left=lambda peer: peer in self.left,
         )
         mesh = self.mesh = SimpleNamespace(
-            connected=lambda: list(self.answer), twins=SimpleNamespace(found={})
+            connected=lambda: list(self.answer), duplicates=SimpleNamespace(found={})
         )
         self.presence = Presence(
             Names(ME, "desk", dict),
@@ -134,7 +134,7 @@ async def test_end_of_a_job(autojump_clock: MockClock, world: World) -> None:
 async def test_copy_of_a_machine_is_told_of_once(autojump_clock: MockClock, world: World) -> None:
     told = []
     for _ in range(2):
-        world.mesh.twins.found[LAP] = "10.0.0.9:4743"
+        world.mesh.duplicates.found[LAP] = "10.0.0.9:4743"
         told += await world.look()
         assert world.presence.copies() == {LAP: "10.0.0.9:4743"}
     assert len(told) == 1

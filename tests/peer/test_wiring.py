@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 import trio
 
-from dht.supervision import AGAIN_S, Overseer
+from dht.supervision import AGAIN_S, Supervisor
 from grid.peer.policy.access import RULES
 from grid.peer.wiring import Wiring
 from grid.protocol import messages
@@ -47,7 +47,7 @@ async def test_a_failed_task_starts_again_unless_it_is_declared_to_run_once(auto
     wiring.task(partial(fail, "once"), restart=False)
     with trio.move_on_after(1.5 * AGAIN_S):
         async with trio.open_nursery() as nursery:
-            wiring.start(Overseer(nursery))
+            wiring.start(Supervisor(nursery))
     assert sorted(runs) == ["kept", "kept", "once"]
 
 

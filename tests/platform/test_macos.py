@@ -139,8 +139,8 @@ def test_the_fork_server_loads_no_module_that_links_to_a_framework():
     done = python("""
 import sys
 sys.platform = "darwin"
-from grid.worker.child import zygote
-zygote.preload()
+from grid.worker.child import fork_server
+fork_server.preload()
 print(*sys.modules)
 """)
     loaded = set(done.stdout.split())

@@ -58,7 +58,7 @@ def test_shared_memory_outlives_its_child(world: World) -> None:
 def test_shared_memory_comes_back_after_all_who_see_it(world: World, worker_first: bool) -> None:
     body, file = world.share()
     file.owners += 1
-    file.lent += 2
+    file.readers += 2
     for last in (False, True):
         (file.give_back(clean=True) if worker_first else payloads.release(body))
         assert not world.told
@@ -68,7 +68,7 @@ def test_shared_memory_comes_back_after_all_who_see_it(world: World, worker_firs
 
 def test_shared_memory_that_a_worker_kept_is_not_reusable(world: World) -> None:
     body, file = world.share()
-    file.lent += 2
+    file.readers += 2
     file.give_back(clean=False)
     payloads.release(body)
     assert not world.told, "a worker may be about to map it"
@@ -87,7 +87,7 @@ def test_what_is_no_memory_is_refused(world: World) -> None:
 
 def test_shared_memory_goes_with_the_job(world: World) -> None:
     body, file = world.share()
-    file.lent += 1
+    file.readers += 1
     path = body.file.path
     world.spool.close()
     assert not os.path.exists(path)

@@ -286,7 +286,7 @@ async def test_cancel_closes_the_stream(autojump_clock: Any, grid: Grid) -> None
 async def test_altered_record(grid: Grid) -> None:
     for position in range(4 + 5 + 16):
         one, two = await pair(grid)
-        sealed = one._sealed((b"hello",))
+        sealed = one._encrypted((b"hello",))
         sealed[position] ^= 0x10
         await one._stream.send_all(sealed)
         await one._stream.send_eof()
@@ -296,18 +296,18 @@ async def test_altered_record(grid: Grid) -> None:
 
 async def test_replayed_left_out_and_cut_records(grid: Grid) -> None:
     one, two = await pair(grid)
-    first = one._sealed((b"first",))
+    first = one._encrypted((b"first",))
     await one._stream.send_all(first + first)
     assert await two.receive() == b"first"
     with pytest.raises(ChannelClosed, match="altered"):
         await two.receive()
     one, two = await pair(grid)
-    one._sealed((b"left out",))
+    one._encrypted((b"left out",))
     await one.send(b"second")
     with pytest.raises(ChannelClosed, match="altered"):
         await two.receive()
     one, two = await pair(grid)
-    await one._stream.send_all(one._sealed((b"cut short",))[:-1])
+    await one._stream.send_all(one._encrypted((b"cut short",))[:-1])
     await one._stream.send_eof()
     with pytest.raises(ChannelClosed, match="closed"):
         await two.receive()
@@ -323,13 +323,13 @@ async def test_huge_length_takes_no_memory(grid: Grid) -> None:
 async def test_rekeys_on_both_sides(grid: Grid, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channel_module, "REKEY_RECORDS", 4)
     one, two = await pair(grid)
-    first_key = one._sealer._aead
+    first_key = one._encryptor._aead
     for number in range(30):
         await one.send(b"%d" % number, b"again")
         assert await two.receive() == b"%d" % number
         assert await two.receive() == b"again"
-    assert one._sealer.n == two._opener.n == 60
-    assert one._sealer._aead is not first_key
+    assert one._encryptor.n == two._decryptor.n == 60
+    assert one._encryptor._aead is not first_key
 
 
 async def test_call_off_between_proofs(grid: Grid) -> None:

@@ -285,7 +285,7 @@ async def test_a_false_peer_gets_one_proof_and_passes_off_no_invite(
             guesses.append(theirs := await channel.receive(Guess))
         except BrokenOff:
             return
-        await channel.send(Answer(State.USED, exchange.finish(theirs.element).seal("a trap")))
+        await channel.send(Answer(State.USED, exchange.finish(theirs.element).encrypt("a trap")))
 
     async with responder(memory_world, grid, partial(pose, with_other_words(CODE))) as address:
         error = await failure(memory_world, CODE, address, address, address)

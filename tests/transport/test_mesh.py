@@ -647,9 +647,9 @@ async def test_older_of_two_machines_with_one_identity_is_kept(
         with suppress(PeerUnreachable):
             await copy.mesh.connect(one.id, [one.address])
         with trio.fail_after(within(5)):
-            await displaced.mesh.twins.displaced.wait()
-        assert not kept.mesh.twins.displaced.is_set()
-        assert one.mesh.twins.found == {two.id: "{}:{}".format(*displaced.address)}
+            await displaced.mesh.duplicates.displaced.wait()
+        assert not kept.mesh.duplicates.displaced.is_set()
+        assert one.mesh.duplicates.found == {two.id: "{}:{}".format(*displaced.address)}
         assert await one.mesh.request(two.id, b"still here", within(5)) == b"still here"
         assert await kept.mesh.request(one.id, b"and there", within(5)) == b"and there"
         nursery.cancel_scope.cancel()
@@ -673,14 +673,14 @@ async def test_copies_of_one_machine_agree_who_stays(
     async with trio.open_nursery() as nursery:
         for peer in (caller, called):
             await peer.start(nursery)
-        await caller.mesh.look_for_twin(called.address)
+        await caller.mesh.look_for_duplicate(called.address)
         stays, goes = (caller, called) if caller_is_older else (called, caller)
         with trio.fail_after(within(5)):
-            await goes.mesh.twins.displaced.wait()
-        assert list(stays.mesh.twins.found) == [stays.id]
-        assert not stays.mesh.twins.displaced.is_set()
-        await caller.mesh.look_for_twin(caller.address)  # itself
-        assert caller.mesh.twins.displaced.is_set() != caller_is_older
+            await goes.mesh.duplicates.displaced.wait()
+        assert list(stays.mesh.duplicates.found) == [stays.id]
+        assert not stays.mesh.duplicates.displaced.is_set()
+        await caller.mesh.look_for_duplicate(caller.address)  # itself
+        assert caller.mesh.duplicates.displaced.is_set() != caller_is_older
         nursery.cancel_scope.cancel()
 
 

@@ -79,7 +79,7 @@ def test_who_will_poke_is_not_asked_again_at_once() -> None:
     assert victim(made, 0.0) == LEADER
     made.refused(J, (), 0.0, parked=True)
     assert victim(made, 0.49 * limits.STEAL_PARKED_S) is None
-    made.poked(J, LEADER, 0.01)
+    made.on_wake_up(J, LEADER, 0.01)
     assert victim(made, 0.01) == LEADER
     made.refused(J, (A,), 0.01, parked=True)
     assert victim(made, 0.01) == A, "who was named meanwhile is asked without a pause"
@@ -102,7 +102,7 @@ def test_leader_that_many_ask_is_asked_less_often() -> None:
         assert decision.until_s < math.inf
         now_s, asks = decision.until_s, asks + 1
     assert 10 <= asks <= 10 + 80 / 4
-    made.poked(J, LEADER, now_s - 0.1)
+    made.on_wake_up(J, LEADER, now_s - 0.1)
     assert victim(made, now_s - 0.1) == LEADER
 
 
@@ -146,7 +146,7 @@ def test_peer_that_is_sent_away_asks_neighbours_until_it_has_reason_to_return(re
     made.sent_away(J, 1e9, 2.0)  # Only the leader can send a peer away.
     made.refused(J, (), 2.0)
     if reason == "poke":
-        made.poked(J, LEADER, 3.0)
+        made.on_wake_up(J, LEADER, 3.0)
     if reason == "announcement":
         made.job_known(J, LEADER, 1, work=True, now_s=3.0)
     assert victim(made, 12.0 if reason == "time" else 3.0) == LEADER
@@ -169,7 +169,7 @@ def test_poke_ends_the_backoff() -> None:
     victim(made, 0.0)
     made.refused(J, (), 0.0)
     assert victim(made, 0.001) is None
-    made.poked(J, LEADER, 0.001)
+    made.on_wake_up(J, LEADER, 0.001)
     assert victim(made, 0.001) == LEADER
 
 
@@ -177,7 +177,7 @@ def test_poke_that_overtakes_the_answer_is_not_forgotten() -> None:
     """The leader answers "nothing", but its later notice of new work (a poke) arrives first."""
     made = thief(J)
     victim(made, 0.0)
-    made.poked(J, LEADER, 0.0)
+    made.on_wake_up(J, LEADER, 0.0)
     made.refused(J, (), 0.001)
     assert victim(made, 0.001) == LEADER
     made.refused(J, (), 0.002)
@@ -186,7 +186,7 @@ def test_poke_that_overtakes_the_answer_is_not_forgotten() -> None:
 
 def test_poke_of_another_holder_is_asked_first() -> None:
     made = thief(J)
-    made.poked(J, A, 0.0)
+    made.on_wake_up(J, A, 0.0)
     assert victim(made, 0.0) == A
 
 
@@ -256,7 +256,7 @@ def test_job_that_is_over_is_not_asked_for() -> None:
     made.job_gone(J)
     made.refused(J, (A,), 0.0)
     made.granted(J, 0.0)
-    made.poked(J, A, 0.0)
+    made.on_wake_up(J, A, 0.0)
     assert made.jobs() == []
     assert victim(made, 9.0) is None
 
@@ -367,7 +367,7 @@ class AnyOrder(RuleBasedStateMachine):
 
     @rule(job=jobs, by=peers)
     def poke(self, job: JobId, by: PeerId) -> None:
-        self.real.poked(job, by, self.now_s)
+        self.real.on_wake_up(job, by, self.now_s)
 
     @rule(job=jobs, hints=st.lists(peers, max_size=3), granted=st.booleans())
     def answer(self, job: JobId, hints: list[PeerId], granted: bool) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from dht.network import Address
 from dht.node import Node
-from dht.supervision import Overseer
+from dht.supervision import Supervisor
 from grid.peer.assembly.local import Local
 from grid.peer.members.inventory import Inventory
 from grid.peer.members.members import Members
@@ -32,24 +32,24 @@ class Connections:
         local: Local,
         mesh: Mesh,
         node: Node,
-        overseer: Overseer,
+        supervisor: Supervisor,
         bootstrap: list[Address],
         reports: Reports,
         stop_helping: Callable[[JobId], None],
         stop: Callable[[], None],
     ) -> None:
-        self.mesh, self.node, self.overseer = mesh, node, overseer
+        self.mesh, self.node, self.supervisor = mesh, node, supervisor
         profile, jobs, name = local.profile, local.jobs, local.names.look_up
-        self.outgoing = OutgoingQueue(mesh, overseer, local.wiring.lost, name=name)
+        self.outgoing = OutgoingQueue(mesh, supervisor, local.wiring.lost, name=name)
         self.presence = Presence(local.names, node, mesh, jobs, reports.news)
         self.links = Links(mesh, node, name=name, tell=self.presence.tell)
         self.disconnection = Disconnection(mesh, node, self.links, local.rng)
         self.relays = Relays(local.network, mesh, node)
         load = LoadMeter(lambda: local.machine.counters(local.home), mesh.traffic)
         self.inventory = Inventory(
-            node, mesh, profile, overseer, self.disconnection.why, load.read, name=name
+            node, mesh, profile, supervisor, self.disconnection.why, load.read, name=name
         )
-        self.releases = Releases(node, mesh, profile, self.presence, name, overseer)
+        self.releases = Releases(node, mesh, profile, self.presence, name, supervisor)
         self.access = Access(local.membership, profile.trust, mesh, self.outgoing, jobs)
         self.fetcher = Fetcher(
             local.store,
@@ -70,9 +70,9 @@ class Connections:
             jobs,
             local.directory,
             self.presence,
-            overseer,
+            supervisor,
             local.rng,
-            lambda: overseer.start_soon(reports.next_invite),
+            lambda: supervisor.start_soon(reports.next_invite),
             stop_helping,
             stop,
         )

@@ -54,7 +54,7 @@ class Leadership:
     def __init__(self, local: Local, net: Connections, work: Work) -> None:
         self._local, self._net = local, net
         jobs, store, membership, machine = local.jobs, local.store, local.membership, local.machine
-        mesh, post, overseer = net.mesh, net.outgoing.post, net.overseer
+        mesh, post, supervisor = net.mesh, net.outgoing.post, net.supervisor
         # This comes first, because it settles the store's quota.
         self.retention = local.load_ended_jobs()
         copies = CopyHolder(jobs.me, store, net.fetcher, post, int(KEPT_SHARE * store.quota_bytes))
@@ -69,7 +69,7 @@ class Leadership:
             local.rng,
             lambda job, entry: self.hosted.heard(job, entry),
             lambda job, leader: self.cancellations.heard_running(job, leader),
-            Witnesses(jobs.me, jobs.board, lambda *asked: self.replicas.survey(*asked), overseer),
+            Witnesses(jobs.me, jobs.board, lambda *asked: self.replicas.survey(*asked), supervisor),
         )
         self.quarantine = Quarantine(
             local.home.path / "quarantine", membership, machine.wall_s, post, mesh.connected
@@ -78,10 +78,10 @@ class Leadership:
             membership, mesh, net.node, self.quarantine, jobs.names, local.directory.roster.origin
         )
         self.rest_controller = RestController(
-            local.home, local.profile, machine, mesh, net.outgoing, overseer
+            local.home, local.profile, machine, mesh, net.outgoing, supervisor
         )
         self.readiness = Readiness(
-            work.services, jobs, overseer, lambda: local.profile.leaving, net.mesh.connected
+            work.services, jobs, supervisor, lambda: local.profile.leaving, net.mesh.connected
         )
         self.led = LedJobs(
             membership.identity,
@@ -93,7 +93,7 @@ class Leadership:
             net.outgoing,
             verification,
             copies,
-            overseer,
+            supervisor,
             net.access,
             self.readiness,
             Candidates(jobs, mesh, self._may_keep, lambda: self.submissions.connect_widely()),
@@ -103,7 +103,7 @@ class Leadership:
         self.file_servers = FileServers(work.services, mesh, work.services.name_of)
         self.queries = JobQueries(self._answers(work.services), mesh, membership.grid)
         self.cancellations: Cancellations = Cancellations(
-            local.home.path / "jobs.cancelled", self.queries, overseer
+            local.home.path / "jobs.cancelled", self.queries, supervisor
         )
         self.reuse: ReuseRequests = ReuseRequests(self.queries, store, net.fetcher, membership)
         self.retries = Retries(self.reuse)
@@ -117,7 +117,7 @@ class Leadership:
             self.queries.local.reasons.add,
         )
         self.hosted: HostedJobs = HostedJobs(
-            jobs, self.led, self.queries, work.helper, store, copies, overseer, self._replicas
+            jobs, self.led, self.queries, work.helper, store, copies, supervisor, self._replicas
         )
         self.replicas: ReplicaManager = self.hosted.replicas
         self.dormancy: Dormancy = Dormancy(self.hosted)
@@ -125,7 +125,7 @@ class Leadership:
             work.services, local.profile, self.queries.open_old_spec, self._send
         )
         self.offers = Offers(
-            jobs, mesh, net.inventory, overseer, self._send, lambda: self.job_queue.request_round()
+            jobs, mesh, net.inventory, supervisor, self._send, lambda: self.job_queue.request_round()
         )
         placer = Placer(
             self.offers,
@@ -141,7 +141,7 @@ class Leadership:
         self.repair = Repair(jobs, self.holdings, self.adoption, net.access)
         self.removals = Removals(self.hosted, self.holdings, membership)
         self.owner_requests: OwnerRequests = OwnerRequests(
-            jobs, self.queries, membership, self.removals, overseer
+            jobs, self.queries, membership, self.removals, supervisor
         )
         self.submissions: Submissions = Submissions(
             membership,

@@ -114,7 +114,7 @@ class Parts:
         hubs = Hubs(
             mesh,
             net.outgoing,
-            net.overseer,
+            net.supervisor,
             net.access.check,
             helps=lambda peer: any(job.leader == peer for job in work.helper.jobs.values()),
             has_idle_slots=lambda: local.slots.free > 0,
@@ -161,7 +161,7 @@ class Parts:
             self.grid_commands,
             self._job_commands,
             lead.submissions,
-            Notifications(home.path, lead.queries, net.overseer, net.presence.tell),
+            Notifications(home.path, lead.queries, net.supervisor, net.presence.tell),
             self.settings,
             Polls(
                 jobs,

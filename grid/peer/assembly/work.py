@@ -82,7 +82,7 @@ class Work:
             local.store,
             net.fetcher,
             slots,
-            net.overseer,
+            net.supervisor,
             worker_bytes_of(options),
             net.inventory.count_slots,
             self.files.answer,
@@ -90,7 +90,7 @@ class Work:
             shares=shares,
             limits=limits,
             allows_network=bool(options.allow_network),
-            is_throwaway=options.throwaway,
+            is_local_grid=options.throwaway,
             relinked=self.files.relinked,
             refusal=net.access.refusal,
             needs=jobs.board.needs.of,
@@ -106,14 +106,14 @@ class Work:
             jobs.board,
             net.mesh,
             net.outgoing,
-            net.overseer,
+            net.supervisor,
             local.rng,
             lambda job: job in jobs.led,
         )
         # A peer that was killed may have left the working folders of its jobs behind.
         trees.remove(home.workspaces)
         await nursery.start(slots.pool.run, slots.measured, self.services.usual_sandbox_specs)
-        net.overseer.keep(slots.watch)
+        net.supervisor.keep(slots.watch)
 
     async def _open_files(self, local: Local, net: Connections) -> FileService:
         members = KnownMembers(
@@ -135,7 +135,7 @@ class Work:
             net.access,
             local.machine,
             local.rng,
-            net.overseer,
+            net.supervisor,
             members,
             lambda job: self.helper.grants(job),
         )

@@ -16,7 +16,7 @@ from dht.core.callbacks import Clock
 from dht.core.identity import PeerId, peer_id, short_id
 from dht.core.membership import Membership
 from dht.core.statements import NAME_CHARS_MAX
-from dht.supervision import Overseer
+from dht.supervision import Supervisor
 from grid.filesystem.client import GrantsOf
 from grid.filesystem.node import FileNode
 from grid.filesystem.peers import Members, Peers
@@ -88,7 +88,7 @@ async def open_files(
     access: Access,
     machine: Machine,
     rng: random.Random,
-    overseer: Overseer,
+    supervisor: Supervisor,
     members: Members,
     grants: GrantsOf,
 ) -> FileService:
@@ -117,7 +117,7 @@ async def open_files(
         disk,
         rng,
         machine.entropy,
-        overseer,
+        supervisor,
         grants=grants,
         is_borrowed=options.until_s is not None,
     )

@@ -65,7 +65,7 @@ class JobMessages:
         for kind in get_args(Ordered):
             wiring.message(kind, self.deliver)
         wiring.message(Discard, self._discard)
-        wiring.message(Poke, lambda peer, poke: self.helper.poked(JobId(poke.job), peer))
+        wiring.message(Poke, lambda peer, poke: self.helper.on_wake_up(JobId(poke.job), peer))
         wiring.request(Steal, self.steal)
         wiring.request(FindBlob, self.find_blob)
         wiring.on_up.append(lambda peer, hello: self.helper.up(peer))

@@ -160,7 +160,7 @@ class Admission:
     async def _publish(self, grant: Grant) -> None:
         with trio.move_on_after(LOOKUP_S):
             try:
-                await invites.publish_grant(self.node, grant)
+                await invites.publish_terms(self.node, grant)
             # This peer has published too many records. The invite still works, but only this peer
             # can admit its holder.
             except RecordError as error:
@@ -259,7 +259,7 @@ class Admission:
             ),
             None,
         )
-        grant = grant or invites.held_grant(self.node, hello.invite, hello.claim.terms)
+        grant = grant or invites.held_terms(self.node, hello.invite, hello.claim.terms)
         if grant is None and self._lookups >= LOOKUPS_MAX:
             raise RemoteError("full", "the peer is busy looking up other invites: try again")
         grant = grant or await self._look_up(hello.invite, hello.claim.terms)
@@ -282,7 +282,7 @@ class Admission:
         try:
             await trio.sleep(wait_s)
             with trio.move_on_after(LOOKUP_S):
-                return await invites.find_grant(self.node, invite, terms)
+                return await invites.find_terms(self.node, invite, terms)
         finally:
             self._lookups -= 1
         return None

@@ -24,7 +24,7 @@ from dht.core.identity import PeerId, peer_id
 from dht.core.membership import ANY_TIME, Chain, Membership, MembershipError, verify_chain
 from dht.network import Address, Network
 from dht.node import Unanswered
-from dht.supervision import Overseer
+from dht.supervision import Supervisor
 from grid.ipc.control_client import ControlError
 from grid.peer.asking import for_each
 from grid.peer.home import ConfigError, Home
@@ -73,7 +73,7 @@ class Members:
     jobs: JobRegistry
     directory: Directory
     presence: Presence
-    overseer: Overseer
+    supervisor: Supervisor
     rng: random.Random
     invite_used: Callable[[], None]
     stop_helping: Callable[[JobId], None]
@@ -85,7 +85,7 @@ class Members:
             self.directory.roster,
             home.roster,
             mesh,
-            self.overseer,
+            self.supervisor,
             self.node.clock,
             self._changed,
             self._disagrees,
@@ -131,7 +131,7 @@ class Members:
         self.node.expect(hello.chain)
         owner = hello.chain[-1].owner
         if peer == owner or owner.hex() not in self.jobs.owners.users:
-            self.overseer.start_soon(self._ask_for_user, peer)
+            self.supervisor.start_soon(self._ask_for_user, peer)
 
     def _own_machine_joined(self) -> None:
         # The invite that `grid join` prints may never be used, so the trust begins only now.

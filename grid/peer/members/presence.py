@@ -107,8 +107,8 @@ class Presence:
             await next_tick(LOOK_S)
 
     def _check(self) -> None:
-        while self._mesh.twins.found:
-            peer, address = self._mesh.twins.found.popitem()
+        while self._mesh.duplicates.found:
+            peer, address = self._mesh.duplicates.found.popitem()
             address = address[:NAME_CHARS_MAX]
             if self.copies().get(peer) != address:
                 self.tell(

@@ -39,7 +39,7 @@ from grid.protocol.updates import FEATURES_MAX, HINT, WORD_CHARS_MAX, Release, u
 from grid.transport.limits import PROTOCOL_VERSION
 
 if TYPE_CHECKING:
-    from dht.supervision import Overseer
+    from dht.supervision import Supervisor
     from grid.peer.members.presence import Presence
     from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
@@ -98,7 +98,7 @@ class Releases:
     profile: Profile
     presence: Presence
     name: NameOf
-    overseer: Overseer
+    supervisor: Supervisor
     _members_reported: dict[PeerId, float] = field(default_factory=dict)
     """The time, on trio's clock, at which each incompatible member was last logged."""
     _callers_reported: dict[str, float] = field(default_factory=dict)
@@ -160,7 +160,7 @@ class Releases:
 
     def _dial_failed(self, peer: PeerId, protocol: int) -> None:
         if _is_due(self._members_reported, peer, MEMBERS_REPORTED_MAX):
-            self.overseer.start_soon(self._report_member, peer, protocol)
+            self.supervisor.start_soon(self._report_member, peer, protocol)
 
     async def _report_member(self, peer: PeerId, protocol: int) -> None:
         for contact in [contact for contact in self.node.contacts() if contact.id == peer]:

@@ -7,7 +7,7 @@ member is running:
 
 - It answers in the DHT after the dial has failed.
 - A neighbour is connected to it (see `grid.transport.paths.routes`).
-- Other members keep reporting it in the DHT (see `dht.kademlia.hearsay`). This takes longest, but
+- Other members keep reporting it (see `dht.kademlia.indirect_reports`). This takes longest, but
   works even if no neighbour is connected to it, or if either runs an older release.
 
 A background task tests only the members that give cause for doubt, so asking for a verdict costs no
@@ -175,7 +175,7 @@ class Links:
         mesh, contacts, now_s = self.mesh, self._contacts(), trio.current_time()
         reported = [
             peer
-            for peer, report in self.node.hearsay().items()
+            for peer, report in self.node.indirect_reports().items()
             if now_s < report.at_s + 2 * TEST_AGAIN_S
         ]
         return {
@@ -237,6 +237,6 @@ class Links:
                 failure.has_answered = True
         # A failing dial looks the member up in the DHT, which renews the reports about it. The dial
         # may be older than this test, since callers share one.
-        elif (report := self.node.hearsay().get(peer)) and report.at_s >= began_s - CONNECT_S:
+        elif (report := self.node.indirect_reports().get(peer)) and report.at_s >= began_s - CONNECT_S:
             failure.reported_by = report.by
         self._failures[peer] = failure

@@ -80,7 +80,7 @@ class Whereabouts:
         wiring.task(partial(publish, self.node, self.mesh, self.relays))
         grid, address = self.profile.membership.grid, self.profile.listening
         if self.profile.options.discovery and not is_loopback(address[0]):
-            wiring.task(Discovery(grid, address, self.node, self.mesh.look_for_twin).run)
+            wiring.task(Discovery(grid, address, self.node, self.mesh.look_for_duplicate).run)
 
 
 async def publish(node: Node, mesh: Mesh, relays: Relays) -> None:

@@ -92,7 +92,7 @@ class JobQueue:
 
     def must_queue(self, run: ReplicatedRun) -> bool:
         """Return True if `admit` would wait for a reservation."""
-        is_exempt = run.replica.job_state.next_stage or self._placer.services.is_throwaway
+        is_exempt = run.replica.job_state.next_stage or self._placer.services.is_local_grid
         return queueing.queues(run.spec) and not is_exempt
 
     async def admit(self, run: ReplicatedRun) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.identity import PeerId
-from dht.supervision import Overseer
+from dht.supervision import Supervisor
 from grid.ipc.answers.machines import Rest
 from grid.peer.control import Call
 from grid.peer.rest.departure import Departure, Leave
@@ -49,14 +49,14 @@ class RestController:
         machine: Machine,
         mesh: Mesh,
         outgoing: OutgoingQueue,
-        overseer: Overseer,
+        supervisor: Supervisor,
     ) -> None:
         self.neighbours = Neighbours(profile, mesh, outgoing)
-        self.scripts = Scripts(self.neighbours, overseer)
+        self.scripts = Scripts(self.neighbours, supervisor)
         self._reasons = Reasons(home.paused, profile.options, machine)
         self._slots, self._jobs = profile.slots, profile.jobs
         self._machine = machine
-        self._overseer = overseer
+        self._supervisor = supervisor
         self._reason = Reason()
         self._changed = trio.lowlevel.ParkingLot()
         until_s = profile.options.until_s
@@ -69,7 +69,7 @@ class RestController:
         """
         await self._reasons.look()
         self.apply()
-        self._overseer.keep(self._watch)
+        self._supervisor.keep(self._watch)
 
         def rest(reason: Reason) -> None:
             self._reasons.departure = reason
@@ -84,7 +84,7 @@ class RestController:
                 stop()
 
         if self._departure is not None:
-            self._overseer.start_soon(depart, self._departure)
+            self._supervisor.start_soon(depart, self._departure)
 
     @property
     def is_paused(self) -> bool:

@@ -385,7 +385,7 @@ class ReplicatedRun(JobRun):
     @property
     def _can_move(self) -> bool:
         """False in a local grid, whose peers share one disk and whose user is waiting."""
-        return not self._services.is_throwaway
+        return not self._services.is_local_grid
 
     def disk_failed(self, error: OSError) -> None:
         """Stop the script, so that a machine with a working disk continues the job."""

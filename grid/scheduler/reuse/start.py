@@ -60,7 +60,7 @@ class Reuse(Extension):
         scheduler.recorder.note(NAMESPACE, book.earlier.namespace.encode())
         scheduler.recorder.note(REUSED, bytes.fromhex(book.job))
         scheduler.reuser = Reuser(book, scheduler, run.copies, place.data.counts, self.nursery)
-        place.setup = replace(place.setup, reuse=str(await place.data.lend(path)))
+        place.setup = replace(place.setup, reuse=str(await place.data.expose(path)))
         if not place.setup.replay:
             # Large arguments are known only by their segment's hash, so maps must be cut as before.
             hints = place.spool.path("cuts")

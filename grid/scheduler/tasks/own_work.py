@@ -102,4 +102,4 @@ class OwnWork:
             return False
         # The script's shared memory can't be opened once the script is dead.
         bundle, task = worker.child.position()
-        return all(number <= bundle and task >= 0 for number in worker.lent)
+        return all(number <= bundle and task >= 0 for number in worker.mapped_files)

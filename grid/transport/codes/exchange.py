@@ -85,10 +85,10 @@ class SharedKey:
         self.proof = hmac.digest(key, b"proof", "sha256")
         self._cipher = CipherState(hmac.digest(key, b"invite", "sha256"))
 
-    def seal(self, invite: str) -> bytes:
+    def encrypt(self, invite: str) -> bytes:
         return self._cipher.encrypt(DOMAIN, invite.encode())
 
-    def unseal(self, sealed: bytes) -> str | None:
+    def decrypt(self, sealed: bytes) -> str | None:
         """Return the invite's text, or None if it was not encrypted with this key."""
         try:
             return self._cipher.decrypt(DOMAIN, sealed).decode(errors="replace")

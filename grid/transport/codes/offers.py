@@ -72,7 +72,7 @@ class OpenCode:
         await self._released.wait()
         if not self._invite:
             return Answer(State.CANCELLED)
-        return Answer(State.USED, key.seal(self._invite))
+        return Answer(State.USED, key.encrypt(self._invite))
 
     @property
     def offer(self) -> Offer:

@@ -68,7 +68,7 @@ async def redeem(network: Network, code: ShortCode, via: Sequence[Address]) -> t
         )
     if not answer.sealed:
         raise ended(answer.state, code.number)
-    if (invite := key.unseal(answer.sealed)) is None:
+    if (invite := key.decrypt(answer.sealed)) is None:
         raise impostor
     return invite, address
 

@@ -8,7 +8,7 @@ must not need any third-party packages except msgspec and cloudpickle.
 Starting a process:
 
 - `bootstrap.py` is the fork server's entry point, and sets up imports.
-- `zygote.py` forks and kills processes, following the messages in `orders.py`.
+- `fork_server.py` forks and kills processes, following the messages in `orders.py`.
 - `start.py` sets up each new process, which then runs `driver.py` or `worker.py`.
 - `import_path.py` puts the folders of the user's own code on `sys.path`.
 - `notebook.py` runs a notebook in the driver. Only such a job imports it, and has its packages.

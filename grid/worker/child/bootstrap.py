@@ -188,9 +188,9 @@ def main() -> None:
     control = prepare(sys.argv[1:])
     sys.argv[:] = [""]
 
-    from grid.worker.child import zygote
+    from grid.worker.child import fork_server
 
-    become = zygote.serve(control)
+    become = fork_server.serve(control)
     # The child runs from here, outside the fork server's loop, so it exits like any Python program.
     sys.exit(become())
 

@@ -2,7 +2,7 @@
 
 Those processes are the workers, which run tasks, and the driver, which runs the job's script. The
 fork server imports the common modules once, so that each new process starts quickly.
-The fork server's own code is in `child/zygote.py`. This module is the peer's side. It uses a
+The fork server's own code is in `child/fork_server.py`. This module is the peer's side. It uses a
 control socket to send fork and kill orders, and to receive reports of exits.
 
 When the control socket closes, the fork server and all its children are killed. A sandbox dies with

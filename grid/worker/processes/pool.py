@@ -28,7 +28,7 @@ from typing import Final
 import msgspec
 import trio
 
-from dht.supervision import Overseer, contained
+from dht.supervision import Supervisor, contained
 from grid.ipc import wire
 from grid.platform import capacity, descriptors, executables, nvidia, progress, resources
 from grid.platform.host import BOOT_CLOCK
@@ -91,7 +91,7 @@ class WorkerPool:
         )
         self._jobs: set[JobProcesses] = set()
         self._nursery: trio.Nursery | None = None
-        self._parts: Overseer
+        self._parts: Supervisor
 
     async def run(
         self,
@@ -106,7 +106,7 @@ class WorkerPool:
         """
         async with trio.open_nursery() as self._nursery:
             try:
-                self._parts = Overseer(self._nursery)
+                self._parts = Supervisor(self._nursery)
                 self._parts.keep(self.spares.run, spare_kinds)
                 self._parts.keep(self._watch_memory, on_measured)
                 task_status.started()

@@ -19,7 +19,7 @@ from typing import Final, Protocol
 
 from grid.protocol import limits
 
-RESTING_PER_SLOT_MAX: Final = 4
+LONG_IDLE_PER_SLOT_MAX: Final = 4
 """The number of long-idle workers that a machine keeps for each slot. That many jobs can each keep
 a full set of workers. Each further one would hold processes and descriptors that we don't measure.
 """
@@ -63,7 +63,7 @@ def make_room(jobs: Sequence[Sequence[Worker]], slots: int, bytes_max: int, now_
         for worker in _long_idle(job, now_s):
             if not worker.has_worked or _shares_gpus(worker, job, jobs):
                 worker.end("idle")
-    for worker in _long_idle(workers, now_s)[::-1][RESTING_PER_SLOT_MAX * slots :]:
+    for worker in _long_idle(workers, now_s)[::-1][LONG_IDLE_PER_SLOT_MAX * slots :]:
         worker.end("idle")
     if bytes_max:
         free(workers, sum(worker.held_bytes for worker in workers) - bytes_max)

@@ -322,9 +322,9 @@ class Helper:
         for helped in self.workspaces(job):
             helped.scope.cancel()
 
-    def poked(self, job: JobId, by: PeerId) -> None:
+    def on_wake_up(self, job: JobId, by: PeerId) -> None:
         """Handle a notification from peer `by` that it has tasks of this job again."""
-        self._policy.poked(job, by, trio.current_time())
+        self._policy.on_wake_up(job, by, trio.current_time())
         self._wake.unpark_all()
 
     def up(self, peer: PeerId) -> None:
@@ -400,7 +400,7 @@ class Helper:
     def offer_changed(self) -> None:
         """Ask each job's leader again at once, because this machine may now suit other tasks."""
         for job, entry in self._board.entries():
-            self.poked(job, entry.leader)
+            self.on_wake_up(job, entry.leader)
 
     def _slots_free(self) -> None:
         slots = self._services.slots

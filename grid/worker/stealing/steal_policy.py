@@ -101,7 +101,7 @@ class StealPolicy:
         if source is None or (source.leader, source.epoch) != (leader, epoch):
             self._sources[job] = _Source(leader, epoch, not_before_s=now_s, must_greet=greet)
         elif work:
-            self.poked(job, leader, now_s)
+            self.on_wake_up(job, leader, now_s)
 
     def is_due(self, job: JobId, now_s: float) -> bool:
         """Return True if a request for the job's tasks is in flight, or may be sent now."""
@@ -112,7 +112,7 @@ class StealPolicy:
         """Stop asking for a job's tasks, because the job has ended or can't run here."""
         self._sources.pop(job, None)
 
-    def poked(self, job: JobId, by: PeerId, now_s: float) -> None:
+    def on_wake_up(self, job: JobId, by: PeerId, now_s: float) -> None:
         """Record that the peer `by` has tasks again, so that it is asked without delay."""
         source = self._sources.get(job)
         if source is not None:

@@ -236,8 +236,8 @@ def parsers(folder: Path) -> dict[str, Parser]:
             lambda _: element, lambda data: KeyExchange(CODE, inviting=True).finish(data), ()
         ),
         "short code sealed invite": Parser(
-            lambda _: SharedKey(KEY.public).seal(invite.decode()),
-            lambda data: SharedKey(KEY.public).unseal(data),
+            lambda _: SharedKey(KEY.public).encrypt(invite.decode()),
+            lambda data: SharedKey(KEY.public).decrypt(data),
             (),
         ),
         "address": Parser(

@@ -154,10 +154,10 @@ async def test_a_member_can_not_stop_a_peer_by_saying_that_it_is_a_copy(
         link = await liar.mesh._reach(victim.id, b"")
         for displaced in (True, False):
             for signature in (link.channel.hello.signature, bytes(64)):
-                victim.mesh.twins.check_refusal(
+                victim.mesh.duplicates.check_refusal(
                     await link.request(codec.encode((displaced, "", signature)), TWIN)
                 )
-        assert not victim.mesh.twins.displaced.is_set()
+        assert not victim.mesh.duplicates.displaced.is_set()
 
 
 def test_bombs_unpack_no_further_than_their_bounds() -> None:

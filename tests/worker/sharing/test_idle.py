@@ -117,7 +117,7 @@ async def test_many_jobs_keep_a_bounded_number_of_workers(machine, autojump_cloc
     jobs = [await loaded(machine) for _ in range(10)]
     assert not any(ended(*jobs)), "they may be taking turns"
     await trio.sleep(60)
-    kept = idle.RESTING_PER_SLOT_MAX
+    kept = idle.LONG_IDLE_PER_SLOT_MAX
     assert ended(*jobs) == [True] * (10 - kept) + [False] * kept
 
 

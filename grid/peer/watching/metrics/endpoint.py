@@ -22,7 +22,7 @@ from trio.abc import Stream
 
 from dht.address import format_address
 from dht.network import Listener, Network
-from dht.supervision import Overseer
+from dht.supervision import Supervisor
 from grid.ipc.answers.status import Metrics
 from grid.peer.home import ConfigError
 from grid.peer.metrics_option import open_listener
@@ -68,7 +68,7 @@ class Endpoint:
                     log.warning("can't accept requests for metrics for now: %s", error)
                     await trio.sleep(ACCEPT_PAUSE_S)
                 else:
-                    Overseer(nursery).start_soon(self._serve, stream)
+                    Supervisor(nursery).start_soon(self._serve, stream)
 
     async def _listen(self, address: str, network: Network) -> Listener | None:
         try:

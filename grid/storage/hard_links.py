@@ -27,7 +27,7 @@ from dht.core.identity import short_hash
 from grid.ipc import file_requests, wire
 
 NAMES_MAX: Final = 100_000
-"""The maximum number of links that `Loans.name` keeps for one job at a time. Each such
+"""The maximum number of links that `HardLinks.name` keeps for one job at a time. Each such
 link lets the job see a blob under a file name of its choice. Beyond the limit, the job's
 processes create symbolic links themselves.
 """
@@ -44,7 +44,7 @@ class _Link:
     names: list[str] = field(default_factory=list)
 
 
-class Loans:
+class HardLinks:
     """The blobs that one job can read, as hard links in `folder`.
 
     Adding or removing a link changes a file's ctime. The grid's shared file system, `grid://`,
@@ -61,7 +61,7 @@ class Loans:
         self._names = 0
         self._lock = trio.Lock()
 
-    async def lend(self, source: Path) -> Path:
+    async def expose(self, source: Path) -> Path:
         """Return a path at which the job can read the file `source`. Raises OSError.
 
         A file in the blob store is linked. A file that is already in the job's own folder is
@@ -95,7 +95,7 @@ class Loans:
         if isinstance(file_requests.decoder.decode(request), file_requests.Read) and (
             path := json.loads(answer).get("result")
         ):
-            return json.dumps({"result": str(await self.lend(Path(path)))})
+            return json.dumps({"result": str(await self.expose(Path(path)))})
         return answer
 
     def name(self, blob: bytes, name: str) -> Path:
@@ -124,7 +124,7 @@ class Loans:
 
     def release(self, needed: Container[bytes]) -> list[bytes]:
         """Remove the links to blobs that the store has deleted, except those with extra links from
-        `Loans.name`.
+        `HardLinks.name`.
 
         `needed` holds the blobs that the job still needs. Return the blobs that have extra links
         but are not in `needed`, so that the caller can delete those blobs.
@@ -143,7 +143,7 @@ class Loans:
         for _ in range(min(count, len(self._links))):
             blob, link = next(iter(self._links.items()))
             self._links.move_to_end(blob)
-            # A blob with extra links from `Loans.name` is kept, because the script may
+            # A blob with extra links from `HardLinks.name` is kept, because the script may
             # still use those paths.
             if not link.names and not link.source.exists():
                 self.end(blob)

@@ -29,7 +29,7 @@ class Report(NamedTuple):
     at_s: float
 
 
-class Hearsay:
+class IndirectReports:
     """The reports about members that don't answer this peer."""
 
     def __init__(self) -> None:

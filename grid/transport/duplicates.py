@@ -27,14 +27,14 @@ from grid.protocol import codec
 from grid.transport.errors import PeerUnreachable, RemoteError
 from grid.transport.frames import TWIN
 from grid.transport.hello import Code, Credentials, Hello, Verdict
-from grid.transport.limits import TWIN_S
+from grid.transport.limits import DUPLICATE_CHECK_S
 from grid.transport.link import Link
 from grid.transport.remote import Remote
 
-TWIN_DOMAIN = "grid/twin/1"
+DUPLICATE_DOMAIN = "grid/twin/1"
 
 
-class Twins:
+class DuplicatePeers:
     """The duplicate peers that this peer has detected."""
 
     def __init__(self, credentials: Credentials) -> None:
@@ -77,13 +77,13 @@ class Twins:
             remote.wanted = True
             return b""
         self.found[self._credentials.identity.id] = address
-        return self._credentials.identity.sign(TWIN_DOMAIN, signature)
+        return self._credentials.identity.sign(DUPLICATE_DOMAIN, signature)
 
     def check_refusal(self, proof: bytes) -> None:
         """Set `displaced` if `proof` shows that another process holds this peer's key."""
         with suppress(BadSignature):
             verify(
-                self._credentials.identity.public, TWIN_DOMAIN, self._credentials.signature, proof
+                self._credentials.identity.public, DUPLICATE_DOMAIN, self._credentials.signature, proof
             )
             self.displaced.set()
 
@@ -98,7 +98,7 @@ class Twins:
             return None
         older, younger = sorted((old, new), key=lambda hello: (hello.started_s, hello.signature))
         try:
-            with trio.fail_after(TWIN_S):
+            with trio.fail_after(DUPLICATE_CHECK_S):
                 proof = await link.request(
                     codec.encode((younger is old, younger.address, new.signature)), TWIN
                 )

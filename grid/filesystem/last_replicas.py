@@ -36,7 +36,7 @@ from grid.replication import aside
 from grid.storage.blobs.disk import Disk, replace_file
 
 
-class Keepers:
+class LastReplicas:
     """This peer's record of the catalogue's last known replicas, which is saved on disk."""
 
     def __init__(self, home: Path, path: Path, disk: Disk) -> None:
