@@ -37,7 +37,7 @@ CLOCKS = {
         "grid.replication.raft.limits:ELECTION_S": SILENCE_S,
         "grid.protocol.limits:LEASE_HEARTBEATS": int(2 * SILENCE_S),
         "grid.transport.limits:DEAD_S": SILENCE_S,
-        "grid.worker.in_place.ticket:LEASE_S": SILENCE_S,
+        "grid.worker.in_place.lease:LEASE_S": SILENCE_S,
     },
     "order": {"grid.scheduler.replay.replayer:QUIET_SWEEPS_MAX": int(2 * SILENCE_S)},
     "speculation": {

@@ -16,7 +16,7 @@ from grid.peer.kept.repair import Repair
 from grid.peer.members.membership import forget_grid
 from grid.peer.members.profile import Profile
 from grid.peer.rest.departure import Leave
-from grid.peer.usage.accounts import LedgerExchange
+from grid.peer.usage.exchange import LedgerExchange
 from grid.protocol.job import FINAL
 
 HAND_OVER_S: Final = 10.0

@@ -28,7 +28,7 @@ Meeting the job's requirements:
   result. The group returns to its normal size over time, because surplus members are not replaced
   when they are lost.
 - The *minimum version* is the oldest release that may work on a job (see
-  `grid.peer.takeover.floor`). A job of an earlier release may have members below the minimum
+  `grid.peer.takeover.minimum_version`). A job of an earlier release may have members below the minimum
   version. Once this leader is about to run the job, it removes them. Lost members are removed too,
   because their features are unknown. Only then is the minimum version written to the log.
 

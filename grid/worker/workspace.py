@@ -29,7 +29,7 @@ from grid.storage import payload as payloads
 from grid.storage.exchange import Exchange
 from grid.storage.job_blobs import JobData
 from grid.worker.in_place.marker import Marker
-from grid.worker.in_place.ticket import Ticket
+from grid.worker.in_place.lease import FolderLease
 from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.watch import Limits
 from grid.worker.runner import TaskRunner
@@ -137,9 +137,9 @@ class Services:
         """Return the job's open workspaces, oldest first."""
         return self.open[job].family if job in self.open else []
 
-    def tickets_of(self, job: JobId) -> list[str]:
+    def folder_leases_of(self, job: JobId) -> list[str]:
         """Return the ids of the folder leases under which the job's processes run here."""
-        return [place.ticket.id for place in self.workspaces_of(job) if place.ticket]
+        return [place.lease.id for place in self.workspaces_of(job) if place.lease]
 
     def new_folder(self) -> Path:
         """Return an unused path for a workspace's folder, without creating the folder."""
@@ -214,7 +214,7 @@ class Workspace:
     setup: wire.Setup
     stubs: Table | None = None
     """The job's stubs, if this machine can fetch files when they are opened."""
-    ticket: Ticket | None = None
+    lease: FolderLease | None = None
     """This machine's folder lease, if the job works in place."""
     family: list[Workspace] = field(default_factory=list, repr=False)
     """The job's open workspaces here, including this one and those that are retired."""

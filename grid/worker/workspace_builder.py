@@ -45,7 +45,7 @@ from grid.storage.filling import Filler
 from grid.storage.job_blobs import JobData, Quota
 from grid.storage.hard_links import HardLinks
 from grid.worker import gpu_devices, model_cache
-from grid.worker.in_place.ticket import Ticket
+from grid.worker.in_place.lease import FolderLease
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.runner import TaskRunner
@@ -138,9 +138,9 @@ async def open_workspace(
         setup = await builder.setup_message(epoch, caller, variables, decrypted)
         processes = await builder.start_processes(setup, environment)
         if marker and not is_trial:
-            builder.ticket = Ticket(marker, services.me, leads)
-            await builder.ticket.take(services.tickets_of(job))
-            nursery.start_soon(builder.ticket.keep, processes.expire_after)
+            builder.lease = FolderLease(marker, services.me, leads)
+            await builder.lease.take(services.folder_leases_of(job))
+            nursery.start_soon(builder.lease.keep, processes.expire_after)
         family = [] if is_trial else services.workspaces_of(job)
         runner = builder.start_runner(processes, scheduler, nursery)
         workspace = Workspace(
@@ -152,7 +152,7 @@ async def open_workspace(
             runner,
             setup,
             builder.stubs,
-            builder.ticket,
+            builder.lease,
             family,
         )
         family.append(workspace)
@@ -188,7 +188,7 @@ class _Builder:
         self._processes: JobProcesses | None = None
         self._runner: TaskRunner | None = None
         self._links: HardLinks | None = None
-        self.ticket: Ticket | None = None
+        self.lease: FolderLease | None = None
         folder = self.folder = (
             services.new_folder() if sandbox_spec is None else sandbox_spec.folder
         )
@@ -418,8 +418,8 @@ class _Builder:
                 await self._processes.aclose()
             elif self._spare is not None:
                 self._spare.close()
-            if self.ticket is not None:
-                await self.ticket.give_back()
+            if self.lease is not None:
+                await self.lease.give_back()
             if runner is not None:
                 slots.gpus.release(runner.supervisor.leases)
             if self._links is not None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from grid.peer.home import Home
-from grid.peer.usage import books
-from grid.peer.usage.books import Books
+from grid.peer.usage import ledger_store
+from grid.peer.usage.ledger_store import LedgerStore
 from grid.protocol.reports import usage
 from grid.protocol.reports.usage import DAY_S, HOUR_S, Entry, Ledger
 from grid.protocol.resources import Resources
@@ -45,19 +45,19 @@ def test_a_period_has_exactly_its_hours_however_old_entries_were_merged(days):
 
 def test_former_identity_counts_once_and_another_grid_starts_at_zero(tmp_path):
     home = Home(tmp_path)
-    first = Books(home, b"grid", blank(1))
+    first = LedgerStore(home, b"grid", blank(1))
     first.enter({BOB: (5, 1)}, NOW_S, lambda party: "bob@laptop")
     first.save(copies=True)
-    assert Books(home, b"grid", blank(1)).own == first.own
-    renamed = Books(home, b"grid", blank(2))
+    assert LedgerStore(home, b"grid", blank(1)).own == first.own
+    renamed = LedgerStore(home, b"grid", blank(2))
     assert (renamed.own, list(renamed.copies.values())) == (blank(2), [first.own])
-    elsewhere = Books(home, b"other", blank(1))
+    elsewhere = LedgerStore(home, b"other", blank(1))
     assert (elsewhere.own, elsewhere.copies) == (blank(1), {})
 
 
 def test_least_recent_copies_are_dropped(tmp_path, monkeypatch):
-    monkeypatch.setattr(books, "COPIES_BYTES_MAX", 200)
-    kept = Books(Home(tmp_path), b"grid", blank())
+    monkeypatch.setattr(ledger_store, "COPIES_BYTES_MAX", 200)
+    kept = LedgerStore(Home(tmp_path), b"grid", blank())
     for number in (5, 1, 9, 2, 7):
         kept.keep(blank(number, float(number)))
     assert sorted(each.at_s for each in kept.copies.values()) == [5, 7, 9]

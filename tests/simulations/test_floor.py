@@ -13,7 +13,7 @@ from grid.ipc.control_client import ControlError
 from grid.peer.jobs.submission import Submissions
 from grid.peer.members.profile import Profile
 from grid.peer.queue.placement import Placer
-from grid.peer.takeover import floor
+from grid.peer.takeover import minimum_version
 from grid.protocol import features, messages
 from grid.protocol.job import JobId
 from grid.replication.replica import Replica
@@ -53,7 +53,7 @@ class Story(test_takeover.Story):
         self.go, self.used, self.raising = trio.Event(), trio.Event(), trio.Event()
         self.ran = {}
         hello, task, apply = Profile.hello, children._Worker._task, Replica._apply
-        make, place, raise_floor = Submissions._make, Placer.place, floor.raise_floor
+        make, place, enforce = Submissions._make, Placer.place, minimum_version.enforce
 
         async def values(script, name, mean_s, count):
             return [value async for value in script.map(Function(name, mean_s), range(count))]
@@ -92,11 +92,11 @@ class Story(test_takeover.Story):
         async def place_unless_old(placer, spec, script_on):
             return spec if self.is_old() else await place(placer, spec, script_on)
 
-        async def raise_floor_unless_old(*arguments):
+        async def enforce_unless_old(*arguments):
             if self.is_old():
                 return []
             self.raising.set()
-            await raise_floor(*arguments)
+            await enforce(*arguments)
             # The simulation compares stderr with that of a serial run.
             return []
 
@@ -105,7 +105,7 @@ class Story(test_takeover.Story):
         monkeypatch.setattr(Replica, "_apply", checked_apply)
         monkeypatch.setattr(Submissions, "_make", make_spec)
         monkeypatch.setattr(Placer, "place", place_unless_old)
-        monkeypatch.setattr(floor, "raise_floor", raise_floor_unless_old)
+        monkeypatch.setattr(minimum_version, "enforce", enforce_unless_old)
         monkeypatch.setattr(
             Profile,
             "hello",

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from grid.peer.members.profile import Profile, user
-from grid.peer.usage.accounts import SAVE_S
+from grid.peer.usage.exchange import SAVE_S
 from grid.protocol import features
 from grid.replication import aside
 from simulations.doubles.sources import here

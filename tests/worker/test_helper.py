@@ -106,7 +106,7 @@ class World:
         place = Place(
             nursery, self.folder / f"place{len(self.places)}", scheduler, slots=self.slots
         )
-        place.folder, place.ticket = self.folder, None
+        place.folder, place.lease = self.folder, None
         self.places.append(place)
         try:
             yield place

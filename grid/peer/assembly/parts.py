@@ -24,7 +24,7 @@ from grid.peer.network.locations import Whereabouts
 from grid.peer.policy.refusals import refusals
 from grid.peer.router import MessageRouter
 from grid.peer.upkeep import Upkeep
-from grid.peer.usage.accounts import LedgerExchange
+from grid.peer.usage.exchange import LedgerExchange
 from grid.peer.watching.polls import Polls
 from grid.peer.watching.stacks import Stacks
 from grid.peer.watching.traces import Traces

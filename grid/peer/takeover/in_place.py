@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from grid.protocol.job import JobSpec
     from grid.replication.replica import Replica
     from grid.scheduler.scheduler import Scheduler
-    from grid.worker.in_place.ticket import Ticket
+    from grid.worker.in_place.lease import FolderLease
 
 NAME_BYTES: Final = 16
 """The length of the random name of a run."""
@@ -76,7 +76,7 @@ async def await_other_leaders(marker: Marker, me: bytes = b"") -> None:
 
 
 async def take_folder(
-    replica: Replica, scheduler: Scheduler, lease: Ticket, nursery: trio.Nursery
+    replica: Replica, scheduler: Scheduler, lease: FolderLease, nursery: trio.Nursery
 ) -> None:
     """Return once the script may start, and guard its tasks from then on. Raises FolderError.
 

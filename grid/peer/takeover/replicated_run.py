@@ -39,7 +39,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Description, Reason
-from grid.peer.takeover import floor, in_place, kept_scripts, late_claims
+from grid.peer.takeover import minimum_version, in_place, kept_scripts, late_claims
 from grid.peer.takeover.detach_wait import DURABLE_S
 from grid.peer.takeover.kept_scripts import KeptScripts
 from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX, Readiness
@@ -278,7 +278,7 @@ class ReplicatedRun(JobRun):
 
     async def _before_start(self) -> None:
         """Remove replicas that are too old, and record in which term a queued script starts."""
-        lines = await floor.raise_floor(self.replica, self.copies, self.candidates)
+        lines = await minimum_version.enforce(self.replica, self.copies, self.candidates)
         events = self.notice("floor", lines)
         if is_placed_script(self.spec) and self.script is None:
             events.append(Noted(kept_scripts.NOTE, codec.encode(self.term)))
@@ -349,8 +349,8 @@ class ReplicatedRun(JobRun):
             with trio.move_on_after(DELAY_S):
                 await self._may_start.wait()
         await self._await_previous_leader(scheduler)
-        if place.ticket is not None:
-            await in_place.take_folder(self.replica, scheduler, place.ticket, nursery)
+        if place.lease is not None:
+            await in_place.take_folder(self.replica, scheduler, place.lease, nursery)
         elif self.helpers is not None:
             stages, voters = self.replica.job_state.stages, partial(self._other_voters, scheduler)
             await late_claims.await_claims(stages.values(), self.helpers, voters)

@@ -9,7 +9,7 @@ against the lock, so it doesn't have to trust the member.
 - `exchange.py` connects these parts to the peer. Start there.
 - `borrower.py` decides when to ask, asks, and checks what arrives.
 - `supplier.py` answers, and decides what may be downloaded.
-- `shelf.py` remembers which blobs are wheels.
+- `cache.py` remembers which blobs are wheels.
 - `index.py` finds and downloads a wheel on this machine's index, with the settings and credentials
   that `settings.py` reads.
 - `own_package.py` handles msgspec, which a job needs although its lock doesn't list it.

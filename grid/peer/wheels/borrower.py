@@ -32,7 +32,7 @@ from dht.core.identity import PeerId
 from grid.peer.asking import request
 from grid.peer.wheels import own_package
 from grid.peer.wheels.index import IMPATIENT
-from grid.peer.wheels.shelf import (
+from grid.peer.wheels.cache import (
     WHEEL_BYTES_MAX,
     Ranks,
     StoredWheel,
@@ -225,7 +225,7 @@ class Borrower:
         tags = tuple(target.tags)
         search = _Search({each.key: each for each in packages}, tags, ranks_of(tags), use)
         for wanted in packages:
-            if wheel := self.supplier.shelf.find(wanted, search.ranks):
+            if wheel := self.supplier.cache.find(wanted, search.ranks):
                 await self._take(search, wanted, wheel, self.services.me)
         for member in members:
             if not search.missing:
@@ -325,7 +325,7 @@ class Borrower:
         if not is_mine:
             # The submitter's word also holds for its later jobs, and another's only for this one.
             voucher = member if member == first_leader(self.spec) else self.job
-            self.supplier.shelf.add(StoredWheel(wheel, sha256, voucher if wanted.vouchers else b""))
+            self.supplier.cache.add(StoredWheel(wheel, sha256, voucher if wanted.vouchers else b""))
             self.supplier.last_good = member
 
     @contextmanager

@@ -22,7 +22,7 @@ from typing import Final
 
 from packaging.requirements import Requirement
 
-from grid.peer.wheels.shelf import Wanted
+from grid.peer.wheels.cache import Wanted
 from grid.worker.processes.members import OWN_PACKAGE
 from grid.worker.processes.sandbox_spec import libraries
 

@@ -30,7 +30,7 @@ from dht.core.identity import PeerId
 from grid.ipc import sql_parser
 from grid.peer.wheels import own_package
 from grid.peer.wheels.index import AGAIN_S, Index, Lacking
-from grid.peer.wheels.shelf import Ranks, StoredWheel, Wanted, WheelCache, ranks_of, sha256_of
+from grid.peer.wheels.cache import Ranks, StoredWheel, Wanted, WheelCache, ranks_of, sha256_of
 from grid.protocol.errors import RefusedError, in_one_line
 from grid.protocol.job import BlobRef, JobId, JobSpec, WheelRef, first_leader
 from grid.protocol.messages import Wheels, WheelsWanted
@@ -82,7 +82,7 @@ class Supplier:
         self._jobs = jobs
         self._access = access
         folder = services.environments / "wheels"
-        self.shelf = WheelCache(folder / "shelf", services.store)
+        self.cache = WheelCache(folder / "shelf", services.store)
         self.index = Index()
         self.last_good: PeerId | None = None
         """The member that has most recently supplied a wheel to this peer."""
@@ -133,7 +133,7 @@ class Supplier:
         lacking: dict[str, str] = {}
         for wanted in packages:
             await trio.lowlevel.checkpoint()
-            if self.shelf.find(wanted, ranks):
+            if self.cache.find(wanted, ranks):
                 continue
             key = wanted, kind
             if key not in self._orders:
@@ -147,7 +147,7 @@ class Supplier:
             for order in orders.values():
                 await order.done.wait()
         lacking |= {wanted.key: order.code for wanted, order in orders.items() if order.code}
-        found = {wanted.key: self.shelf.find(wanted, ranks) for wanted in packages}
+        found = {wanted.key: self.cache.find(wanted, ranks) for wanted in packages}
         return Wheels(
             tuple((key, wheel) for key, wheel in found.items() if wheel),
             tuple((key, code) for key, code in lacking.items() if not found[key]),
@@ -181,7 +181,7 @@ class Supplier:
         try:
             async with turn, self._limiter:
                 with trio.fail_after(BUILD_S_MAX):
-                    if not self.shelf.find(wanted, ranks):
+                    if not self.cache.find(wanted, ranks):
                         await self._download(wanted, python, ranks)
         except Lacking as error:
             order.code = error.code
@@ -210,7 +210,7 @@ class Supplier:
             if wanted.rules_out(sha256):
                 raise Lacking("absent")
             blob = await self._services.store.adopt(path, durable=True)
-            self.shelf.add(
+            self.cache.add(
                 StoredWheel(WheelRef(name, BlobRef(blob, size)), sha256, self._services.me)
             )
         finally:

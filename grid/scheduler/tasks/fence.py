@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from grid.protocol import limits
-from grid.worker.in_place import ticket as tickets
+from grid.worker.in_place import lease as leases
 from grid.worker.in_place.marker import REVOKED, Holder
 
 if TYPE_CHECKING:
@@ -33,11 +33,11 @@ tasks.
 
 
 class Fence:
-    """Holds the roll calls of the leader that has `ticket`. The methods raise FolderError."""
+    """Holds the roll calls of the leader that has `lease`. The methods raise FolderError."""
 
-    def __init__(self, scheduler: Dispatcher, ticket: tickets.Ticket) -> None:
+    def __init__(self, scheduler: Dispatcher, lease: leases.FolderLease) -> None:
         self._scheduler = scheduler
-        self._ticket = ticket
+        self._lease = lease
 
     async def run(self) -> None:
         """Queue the tasks of lost machines again, until cancelled."""
@@ -50,12 +50,12 @@ class Fence:
 
     async def roll_call(self, stops_all: bool = False) -> None:
         """Hold one roll call. With `stops_all`, revoke every folder lease but this leader's own."""
-        marker, claims = self._ticket.marker, self._scheduler.claims
+        marker, claims = self._lease.marker, self._scheduler.claims
         began_s = trio.current_time()
         missed_s: dict[str, float] = {}
         revoked_s: dict[str, float] = {}
         while True:
-            others = [each for each in await marker.holders() if each.name != self._ticket.name]
+            others = [each for each in await marker.holders() if each.name != self._lease.name]
             missing = [each for each in others if stops_all or not self._is_heard(each, began_s)]
             claims.fenced = [each.peer for each in missing if each.is_revoked]
             if not missing:
@@ -67,7 +67,7 @@ class Fence:
                 is_rival = leads and peer not in claims.holders()
                 is_overdue = now_s > missed_s[name] + max(SILENT_S, claims.lease_s)
                 if name in revoked_s:
-                    if now_s > revoked_s[name] + tickets.LEASE_S + tickets.KILL_S:
+                    if now_s > revoked_s[name] + leases.LEASE_S + leases.KILL_S:
                         await marker.discard(name)
                 elif is_revoked:
                     revoked_s[name] = now_s

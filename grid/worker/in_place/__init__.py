@@ -10,7 +10,7 @@ The approach. The folder itself is the one thing that all those machines can rea
 through it. The submitter's peer creates a *marker* in it, which is a subfolder named after the job.
 Before a machine starts any of the job's processes, it puts a *folder lease* into the marker, which
 is an empty file. It renews the lease every second, and removes it when its processes are dead. A
-machine that has not renewed it for `ticket.LEASE_S` kills its processes. The leader can *revoke* a
+machine that has not renewed it for `lease.LEASE_S` kills its processes. The leader can *revoke* a
 lease by putting a second file beside it, after which no renewal succeeds.
 
 The invariant. A machine runs the job's processes only while its lease exists and has not expired.
@@ -22,5 +22,5 @@ still reaches the file server, it sees that within a second, kills the task and 
 Otherwise its lease expires, and A removes it a little later. Only then does A queue task 7 again.
 
 - `marker.py` finds out whether this machine has the very same folder, and works on the marker.
-- `ticket.py` holds this machine's lease.
+- `lease.py` holds this machine's lease.
 """

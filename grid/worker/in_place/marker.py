@@ -44,7 +44,7 @@ THREADS_MAX: Final = 8
 """The limit on the threads that wait for the file server of one folder."""
 FOLDERS_MAX: Final = 256
 """The number of folders for which those threads are counted."""
-TICKET: Final = re.compile(r"(leader|helper)\.([0-9a-f]{40})\.[0-9a-f]+")
+LEASE_NAME: Final = re.compile(r"(leader|helper)\.([0-9a-f]{40})\.[0-9a-f]+")
 """Matches a lease's name, which has the machine's role, its id and a random number."""
 REVOKED: Final = ".revoked"
 """The suffix of the file that revokes the lease of the same name."""
@@ -125,7 +125,7 @@ class Marker:
         return [
             Holder(name, peer_from_hex(m[2]), m[1] == "leader", name + REVOKED in names)
             for name in sorted(names)
-            if (m := TICKET.fullmatch(name))
+            if (m := LEASE_NAME.fullmatch(name))
         ]
 
     async def write(self, name: str, data: bytes = b"") -> None:

@@ -376,8 +376,8 @@ class Helper:
         remote = helped.remote = self._new_remote(helped, place.data)
         remote.attach(place.runner)
         place.runner.retire()
-        if place.ticket is not None:
-            place.ticket.step_down()
+        if place.lease is not None:
+            place.lease.step_down()
 
         async def serve() -> None:
             async with tenancy.enter():
@@ -757,7 +757,7 @@ class Helper:
                 sending.cancel_scope.cancel()
         except BaseException:
             # The tasks of a lost lease may be running elsewhere, so nothing more is sent.
-            if place.ticket is not None:
+            if place.lease is not None:
                 helped.remote = None
             raise
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from dht.core.identity import PeerId
 from grid.peer.wheels import own_package
 from grid.peer.wheels.exchange import WheelExchange
-from grid.peer.wheels.shelf import StoredWheel, sha256_of
+from grid.peer.wheels.cache import StoredWheel, sha256_of
 from grid.protocol import features
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import BlobRef, JobId, JobSpec, WheelRef
@@ -266,7 +266,7 @@ async def test_own_package_comes_only_from_those_who_could_run_code_in_the_job(
 
     # Another job's lock vouches for this file, which counts for nothing here.
     planted = packages.wheel(tmp_path, "msgspec", version="99", files={"msgspec/x.py": ""})
-    node.exchange._supplier.shelf.add(StoredWheel(await node.stored(planted), sha256_of(planted)))
+    node.exchange._supplier.cache.add(StoredWheel(await node.stored(planted), sha256_of(planted)))
     with pytest.raises(EnvironmentFailed, match="Only the job's leader and its owner's machines"):
         await unpack()
     group.leader, node.services.sandbox = stranger.id, None

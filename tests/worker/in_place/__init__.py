@@ -1,1 +1,1 @@
-"""Tests of the marker and the tickets of a job that works in place."""
+"""Tests of the marker and the leases of a job that works in place."""

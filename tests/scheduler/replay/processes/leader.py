@@ -137,7 +137,7 @@ class Run:
         self._held: list[tuple[Stage, int, int, bytes]] = []
         """Tasks that wait for the driver to say whether their arguments differ from the record."""
         self._bell = trio.Event()
-        self._tickets = 0
+        self._leases = 0
         self._blobs: dict[str, bytes] = {}
         self._pool: dict[tuple[bytes, bytes], deque[tuple[Stage, int]]] = {}
         self._pending: dict[tuple[int, int], tuple[Stage, Settled]] = {}
@@ -372,10 +372,10 @@ class Run:
             if stage.function not in sent:
                 sent[stage.function] = len(sent)
                 child.post(wire.Function(sent[stage.function]), stage.function)
-            self._tickets += 1
+            self._leases += 1
             first = next(first for first, count, _ in stage.segments if first <= lo < first + count)
             run = wire.Run(
-                self._tickets, self._all.index(stage), sent[stage.function], first, lo, hi
+                self._leases, self._all.index(stage), sent[stage.function], first, lo, hi
             )
             child.post(run, data)
             await self._until_final(child, stage, run, data, nursery)

@@ -33,7 +33,7 @@ files can usually be copied later too, because a removed replica deletes them on
 """
 
 
-async def raise_floor(replica: Replica, copies: CopyManager, candidates: Candidates) -> list[str]:
+async def enforce(replica: Replica, copies: CopyManager, candidates: Candidates) -> list[str]:
     """Return once no older machine can take part in the job, with the lines to tell its user."""
     if replica.has_minimum_version:
         return []

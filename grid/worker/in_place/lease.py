@@ -29,11 +29,11 @@ RETURN_S: Final = 3.0
 """The time limit for removing this machine's own lease. After that, it is left to the leader."""
 
 
-class TicketLost(Interruption):
+class LeaseLost(Interruption):
     """This machine's lease was revoked or has expired."""
 
 
-class Ticket:
+class FolderLease:
     """This machine's lease for one workspace."""
 
     def __init__(self, marker: Marker, me: PeerId, leads: bool) -> None:
@@ -54,7 +54,7 @@ class Ticket:
         await self.marker.write(self.name)
 
     async def keep(self, allow: Callable[[float], None]) -> None:
-        """Renew the lease until `give_back` is called. Raises TicketLost.
+        """Renew the lease until `give_back` is called. Raises LeaseLost.
 
         `allow` gets the seconds for which the job's processes may run. They must then end even if
         this peer is frozen.
@@ -70,7 +70,7 @@ class Ticket:
                         why = why_not
                         break
                     expiry.deadline = began_s + LEASE_S
-            raise TicketLost(f"the job's processes were stopped: {why}")
+            raise LeaseLost(f"the job's processes were stopped: {why}")
 
     def step_down(self) -> None:
         """Have the next renewal exchange a leader's lease for a helper's."""

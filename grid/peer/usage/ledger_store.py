@@ -28,7 +28,7 @@ COPIES_BYTES_MAX: Final = 4 << 20
 log = logging.getLogger(__name__)
 
 
-class Books:
+class LedgerStore:
     """The ledgers that this machine has."""
 
     def __init__(self, home: Home, grid: bytes, blank: Ledger) -> None:

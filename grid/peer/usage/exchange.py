@@ -26,7 +26,7 @@ from grid.ipc.answers.usage import Hours, OwnerUsage, Uncounted, Usage
 from grid.peer.asking import for_each, try_request
 from grid.peer.home import Home
 from grid.peer.members.profile import Profile, user
-from grid.peer.usage.books import Books
+from grid.peer.usage.ledger_store import LedgerStore
 from grid.protocol import features, messages
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
@@ -74,7 +74,7 @@ class LedgerExchange:
         membership, name = self.profile.membership, self.profile.name[:NAME_CHARS_MAX]
         owner = bytes(membership.owner)
         blank = Ledger(bytes(self.mesh.id), name, owner, 0.0, (), ((owner, user()),))
-        self._books = Books(self.home, membership.grid, blank)
+        self._store = LedgerStore(self.home, membership.grid, blank)
 
     def declare(self, wiring: Wiring) -> None:
         """Keep the ledgers, exchange them with other peers, and handle `grid usage`."""
@@ -83,7 +83,7 @@ class LedgerExchange:
         wiring.methods(self.usage)
         wiring.task(self.run)
 
-    # ---- keeping the books ----
+    # ---- keeping the store ----
 
     async def run(self) -> None:
         """Save and send this machine's ledger regularly, and save it once more when cancelled."""
@@ -91,15 +91,15 @@ class LedgerExchange:
             for turn in itertools.count():
                 await trio.sleep(SAVE_S)
                 self._update()
-                await trio.to_thread.run_sync(self._books.save, turn % COPIES_SAVE_TURNS == 0)
+                await trio.to_thread.run_sync(self._store.save, turn % COPIES_SAVE_TURNS == 0)
                 await self.send()
         finally:
             self._update()
-            self._books.save(copies=True)
+            self._store.save(copies=True)
 
     def _update(self) -> None:
         if used := self.profile.slots.meter.take(trio.current_time()):
-            self._books.enter(used, self.wall_s(), self._owner_name)
+            self._store.enter(used, self.wall_s(), self._owner_name)
 
     def _owner_name(self, party: Party) -> str:
         spec = self.profile.jobs.board.spec(JobId(party.job))
@@ -108,7 +108,7 @@ class LedgerExchange:
     async def send(self) -> None:
         """Give this machine's ledger to those of its holders that lack it. Failures are ignored."""
         self._update()
-        ledger, now_s = self._books.own, self.wall_s()
+        ledger, now_s = self._store.own, self.wall_s()
         ranks = {
             peer: placement.rank(hello.info, now_s)
             for peer in self.mesh.connected()
@@ -134,13 +134,13 @@ class LedgerExchange:
         if ledger.machine != peer:
             raise RefusedError(f"{short_id(peer)} sent the ledger of {short_id(ledger.machine)}")
         # A date in the future would protect the copy from ever being dropped.
-        self._books.keep(replace(ledger, at_s=min(ledger.at_s, self.wall_s())))
+        self._store.keep(replace(ledger, at_s=min(ledger.at_s, self.wall_s())))
         return messages.Usage()
 
     def _answer(self, since_s: float) -> messages.Usage:
         self._update()
-        copies = (each.since(since_s) for each in self._books.copies.values())
-        own = self._books.own.since(since_s)
+        copies = (each.since(since_s) for each in self._store.copies.values())
+        own = self._store.own.since(since_s)
         return messages.Usage((own, *usage.newest(copies, ANSWER_BYTES_MAX)))
 
     # ---- the command ----

@@ -1,6 +1,6 @@
 """A roll call ends only when every other machine has answered or is sure to have stopped.
 
-The machines are real tickets on a folder in memory, and the clock is simulated.
+The machines are real leases on a folder in memory, and the clock is simulated.
 """
 
 import math
@@ -14,8 +14,8 @@ from grid.peer.takeover.in_place import QUIET_S, await_other_leaders
 from grid.scheduler.tasks.claims import ClaimTable
 from grid.scheduler.tasks.fence import Fence
 from grid.scheduler.tasks.granted import Granted
-from grid.worker.in_place.marker import REVOKED, TICKET, Holder
-from grid.worker.in_place.ticket import Ticket, TicketLost
+from grid.worker.in_place.marker import REVOKED, LEASE_NAME, Holder
+from grid.worker.in_place.lease import FolderLease, LeaseLost
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +34,7 @@ class Mount:
         return [
             Holder(name, bytes.fromhex(m[2]), m[1] == "leader", name + REVOKED in self.files)
             for name in self.files
-            if (m := TICKET.fullmatch(name))
+            if (m := LEASE_NAME.fullmatch(name))
         ]
 
     async def write(self, name):
@@ -62,23 +62,23 @@ class Machine:
 
     def __init__(self, files, number, leads=False):
         self.id, self.mount, self.until_s = bytes([number]) * 20, Mount(files), 0.0
-        self.ticket, self.is_heard = Ticket(self.mount, self.id, leads), not leads
+        self.lease, self.is_heard = FolderLease(self.mount, self.id, leads), not leads
         self.life = trio.CancelScope()
 
     async def run(self, claims, task_status):
         def allow(seconds):
             self.until_s = trio.current_time() + seconds
 
-        await self.ticket.take()
+        await self.lease.take()
         task_status.started()
         with self.life:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._send_heartbeats, claims)
-                with pytest.raises(TicketLost):
-                    await self.ticket.keep(allow)
+                with pytest.raises(LeaseLost):
+                    await self.lease.keep(allow)
                 nursery.cancel_scope.cancel()
             self.until_s = trio.current_time()
-            await self.ticket.give_back()
+            await self.lease.give_back()
 
     async def _send_heartbeats(self, claims):
         while self.is_heard:
@@ -107,13 +107,13 @@ async def test_roll_call_outlasts_the_processes_of_every_lost_machine(
     scheduler = SimpleNamespace(claims=claims, granted=Granted(b"", leader.id, 0))
     # The leader may be replaced in the middle of a roll call.
     with trio.move_on_after(rng.random() * 30):
-        await Fence(scheduler, leader.ticket).roll_call()
-    await Fence(scheduler, leader.ticket).roll_call()
+        await Fence(scheduler, leader.lease).roll_call()
+    await Fence(scheduler, leader.lease).roll_call()
     assert all(machine.until_s <= trio.current_time() for machine in lost)
     assert healthy.until_s > trio.current_time()
-    assert sorted(files) == sorted([leader.ticket.name, healthy.ticket.name])
+    assert sorted(files) == sorted([leader.lease.name, healthy.lease.name])
 
-    await Fence(scheduler, leader.ticket).roll_call(stops_all=True)
+    await Fence(scheduler, leader.lease).roll_call(stops_all=True)
     assert healthy.until_s <= trio.current_time()
 
 
