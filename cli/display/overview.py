@@ -180,7 +180,7 @@ def _updates(updates: Sequence[Update], width: int, room: int) -> Lines:
 def upgrade_line(updates: Sequence[Update]) -> str:
     """Return the advice on upgrading the machines below the minimum version, or ""."""
     names = [each.name for each in updates if each.below_floor]
-    return one_line(release.floor_advice(names)) if names else ""
+    return one_line(release.minimum_version_advice(names)) if names else ""
 
 
 def news_line(at_s: float, text: str) -> Line:

@@ -112,7 +112,7 @@ def _machines(local: int | None, tags: list[str]) -> list[Machine]:
             # A machine's `tags` don't include the automatic ones, such as "machine:desk".
             wanted = {tag for tag in tags if not tag.startswith(("peer:", "machine:"))}
             serving = [each for each in peers if each.state == "alive" and each.slots.total]
-            able = [each for each in serving if not release.is_below_floor(each.version)]
+            able = [each for each in serving if not release.is_below_minimum(each.version)]
             return [each for each in able if wanted <= {*(each.tags or ())}]
     from grid.packing.commands.slurm.resources import local_peer
 

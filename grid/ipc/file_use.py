@@ -63,7 +63,7 @@ KEY_BYTES: Final = 64
 """The size of the digests for `--reuse` at the start of a stage's key. A `KeyTail` may follow."""
 _TAIL: Final = struct.Struct(f"<{LOOSE_BYTES}sQHH8s")
 _MAGIC: Final = b"\0g1seal\0"
-SEAL_BYTES_MAX: Final = _TAIL.size + 4 * (MARKS_MAX + SAMPLES_MAX) + ALIGNMENT
+FINGERPRINT_BYTES_MAX: Final = _TAIL.size + 4 * (MARKS_MAX + SAMPLES_MAX) + ALIGNMENT
 
 Marks: TypeAlias = Collection[int]
 
@@ -127,7 +127,7 @@ def pickles_of(segment: Buffer) -> bytes | None:
     return bytes(segment[start : start + size]) if start + size <= SEARCHED_BYTES_MAX else None
 
 
-class Seal(NamedTuple):
+class FileFingerprint(NamedTuple):
     """The files on which the results in one segment may depend."""
 
     loose: bytes
@@ -139,7 +139,7 @@ class Seal(NamedTuple):
     """The low 32 bits of the first `SAMPLES_MAX` of those versions."""
 
     @classmethod
-    def of(cls, loose: bytes, marks: Marks, files: Iterable[OwnFile]) -> Seal:
+    def of(cls, loose: bytes, marks: Marks, files: Iterable[OwnFile]) -> FileFingerprint:
         """Return the fingerprint of those of the script's `files` that `marks` cover."""
         versions = [version for _, version in used(files, marks)]
         samples = [version & 0xFFFFFFFF for version in versions[:SAMPLES_MAX]]
@@ -154,7 +154,7 @@ class Seal(NamedTuple):
         return bytes(-len(data) % ALIGNMENT) + data
 
     @classmethod
-    def read(cls, head: bytes, end: bytes) -> Seal | None:
+    def read(cls, head: bytes, end: bytes) -> FileFingerprint | None:
         """Return the fingerprint of the segment with these first and last bytes, or None."""
         try:
             if not end.endswith(_MAGIC):

@@ -30,10 +30,10 @@ FIRST: Final = "0.1.0 (19180a6)"
 """The name that this module uses for the first release. It sorts before every other version."""
 RESTART_HINT: Final = "restart the peer: grid set --restart"
 
-FLOOR: Final = "0.10.0"
+MINIMUM_VERSION: Final = "0.10.0"
 """The oldest release to which this one gives work. See `grid.protocol.features`."""
 
-SINCE: Final = {"submit": FLOOR, "attach": FLOOR, "trust": UNNUMBERED, "revoke": UNNUMBERED}
+SINCE: Final = {"submit": MINIMUM_VERSION, "attach": MINIMUM_VERSION, "trust": UNNUMBERED, "revoke": UNNUMBERED}
 """Maps a request to the oldest release that understands it as current clients send it.
 
 A key is a method, or "method.parameter". Add an entry for each new parameter that an older peer
@@ -55,15 +55,15 @@ def is_older(version: str) -> bool:
     return order(version) < order(grid.__version__)
 
 
-def is_below_floor(version: str) -> bool:
+def is_below_minimum(version: str) -> bool:
     """Return True for a release that gets no work. An unknown version gives False."""
-    return bool(version) and order(version) < order(FLOOR)
+    return bool(version) and order(version) < order(MINIMUM_VERSION)
 
 
-def floor_advice(names: Sequence[str]) -> str:
+def minimum_version_advice(names: Sequence[str]) -> str:
     """Return advice to upgrade the named machines, which are below the minimum version."""
     return (
-        f"new jobs don't run on machines with a release before {FLOOR}. "
+        f"new jobs don't run on machines with a release before {MINIMUM_VERSION}. "
         f"To upgrade them, type: {upgrade_command(names)}"
     )
 

@@ -71,14 +71,14 @@ def updates(own: Release, others: Sequence[Release]) -> list[Update]:
             if machine.version
             else "it runs an older peergrid"
         )
-        below_floor = MINIMUM_VERSION in missing or release.is_below_floor(machine.version)
+        below_floor = MINIMUM_VERSION in missing or release.is_below_minimum(machine.version)
         hint = release.upgrade_command([machine.name]) if below_floor else HINT
         if unreachable:
             reason = f"{runs}, which is too old to talk to {series(unreachable, NAMED_MAX)}"
         elif machine.protocol > own.protocol:
             continue
         elif below_floor:
-            reason = f"{runs}, and new jobs run only on {release.FLOOR} or later"
+            reason = f"{runs}, and new jobs run only on {release.MINIMUM_VERSION} or later"
         elif missing:
             reason = f"{runs}, which lacks {series(map(ascii, missing), NAMED_MAX)}"
         elif machine.version and machine.order < newest.order:

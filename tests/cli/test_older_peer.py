@@ -128,7 +128,7 @@ async def test_a_peer_below_the_floor_gets_no_job(start, tmp_path):
 
 
 async def test_a_peer_at_the_floor_gets_jobs(start, tmp_path):
-    served = await start(SECOND, release.FLOOR)
+    served = await start(SECOND, release.MINIMUM_VERSION)
     await trio.to_thread.run_sync(call, tmp_path / "home", "submit")
     assert served == ["submit"]
 

@@ -108,13 +108,13 @@ def test_values_travel_in_pickles_as_references() -> None:
         Path("/a/collections"),
         pickle.Pickler,
     ] * 2
-    paths.set_sealed(["open sesame", "1", "open sesame \udce9", "collections", "PosixPath"])
+    paths.set_secrets(["open sesame", "1", "open sesame \udce9", "collections", "PosixPath"])
     try:
         data = paths.relocatable(pickle.dumps(value, 5))
         assert b"sesame" not in data
         assert pickle.loads(data) == value
     finally:
-        paths.set_sealed([])
+        paths.set_secrets([])
 
 
 @pytest.mark.parametrize("text", ["open sesame", "/peer/code"])
@@ -123,7 +123,7 @@ def test_nor_do_large_arguments_hold_values_or_the_peers_paths(
 ) -> None:
     monkeypatch.setattr(paths, "_code", "/peer/code")
     monkeypatch.setattr(paths, "_code_bytes", b"/peer/code")
-    paths.set_sealed(["open sesame"])
+    paths.set_secrets(["open sesame"])
     try:
         for value in ("x" * OUT_OF_BAND_BYTES + text, (bytearray(OUT_OF_BAND_BYTES), text)):
             item = pickle_value(value, ClassTable(), large=True)
@@ -131,7 +131,7 @@ def test_nor_do_large_arguments_hold_values_or_the_peers_paths(
             assert data.count(text.encode()) == 0
             assert pickle.loads(data) == value
     finally:
-        paths.set_sealed([])
+        paths.set_secrets([])
 
 
 def test_a_function_that_names_environ_does_not_carry_the_callers_variables(

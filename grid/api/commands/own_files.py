@@ -107,7 +107,7 @@ class OwnFiles:
             self._warned.add(name)
             shown = os.path.relpath(missed)
             tell(
-                f"a command looked for {shown}, which only the commands that name it get: "
+                f"a command looked for {shown}, which is another command's input file: "
                 f"if all commands need that, add --file {shlex.quote(shown)}"
             )
 

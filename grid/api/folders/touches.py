@@ -165,7 +165,7 @@ class Touches:
             name in inputs or file_use.is_marked(name, self.marks) for name in names
         )
 
-    def seal(self) -> bytes | None:
+    def file_fingerprint(self) -> bytes | None:
         """Return the encoded file fingerprint for the results so far.
 
         Return b"" if the flag `file_use.UNTOUCHED` is enough, and None if the results should get
@@ -186,7 +186,7 @@ class Touches:
         if self._cached_fingerprint[0] != len(marks):
             self._cached_fingerprint = (
                 len(marks),
-                file_use.Seal.of(self._loose, marks, self._files).encode(),
+                file_use.FileFingerprint.of(self._loose, marks, self._files).encode(),
             )
         return self._cached_fingerprint[1]
 

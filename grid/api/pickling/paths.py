@@ -149,7 +149,7 @@ _searched: list[bytes] = []
 """The encoded values of `_models`, `_packages`, `_secrets` and `_proxies` that are not empty."""
 
 
-def set_sealed(values: list[str]) -> None:
+def set_secrets(values: list[str]) -> None:
     """Record the secret strings that must not appear in any pickle.
 
     A pickle refers to a secret by its index, so every process of the job must pass the same list.

@@ -184,7 +184,7 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
             ]
             # Rejoin the parts if none is a portable path. The text may contain the value of one of
             # the job's secret environment variables. The pickler keeps such a value out of pickles,
-            # but only if the value is not split between parts (see `paths.set_sealed`).
+            # but only if the value is not split between parts (see `paths.set_secrets`).
             for at, each in enumerate(parts):
                 if all(type(part) is str for part in each):
                     parts[at] = ["".join(each)]

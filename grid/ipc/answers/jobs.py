@@ -317,7 +317,7 @@ class Cancelled(Struct):
     """The job's state afterwards. A job that had already ended keeps its state."""
 
 
-class Keeper(Named):
+class Holder(Named):
     """A machine that has not deleted its copy of a job."""
 
     reason: str
@@ -331,7 +331,7 @@ class Forgotten(Struct):
     """The job's id."""
     removed_from: list[Named]
     """The machines that deleted their copy."""
-    kept_on: list[Keeper]
+    kept_on: list[Holder]
     """The machines that still have a copy."""
     waiting: list[Named] = []
     """The jobs that were waiting for this one's files, and now fail."""

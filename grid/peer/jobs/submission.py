@@ -233,7 +233,7 @@ class Submissions:
             notes.append(problem)
         hellos = filter(None, map(self.mesh.hello, self.mesh.connected()))
         if older := sorted(each.name for each in hellos if features.MINIMUM_VERSION not in each.features):
-            notes.append(release.floor_advice(older))
+            notes.append(release.minimum_version_advice(older))
         if not self.access.trust.policy.sandbox and not self.access.refusal(spec):
             notes.append(
                 "this machine has no sandbox: here the job has all your user's rights. See: grid "

@@ -25,7 +25,7 @@ from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId, peer_from_hex, short_id
 from dht.core.membership import Membership, Role
 from grid.ipc.answers.following import File
-from grid.ipc.answers.jobs import Forgotten, Keeper
+from grid.ipc.answers.jobs import Forgotten, Holder
 from grid.ipc.answers.values import Named
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
@@ -115,7 +115,7 @@ class OwnerRequests:
         return Forgotten(
             job.hex(),
             [Named(peer.hex(), names([peer])) for peer in peers if peer in removed],
-            [Keeper(peer.hex(), names([peer]), kept[peer]) for peer in peers if peer in kept],
+            [Holder(peer.hex(), names([peer]), kept[peer]) for peer in peers if peer in kept],
             [Named(each.hex(), spec.name) for each, spec in waiting.items()],
         )
 

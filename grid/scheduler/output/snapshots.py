@@ -6,7 +6,7 @@ script runs there, and the files that each running task has written so far.
 The job must not notice. Files are therefore copied and never moved, one that can't be read is left
 out, and the blobs are not pinned, so they give way when the job needs the disk. A worker watches
 its folder to learn what its task has read. That is why we open only the files there that the task
-has already written, and announce the walk (see `grid.api.folders.watcher`).
+has already written, and announce the walk (see `grid.api.folders.listings`).
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from grid.ipc import file_use
-from grid.ipc.file_use import Seal
+from grid.ipc.file_use import FileFingerprint
 from grid.ipc.segment_format import HEAD
 from grid.ipc.wire import OwnFile
 from grid.protocol import features
@@ -105,7 +105,7 @@ class ChangedFiles:
             return _described(checked.files)
         named = next((names for lo, hi, names in reversed(checked.named) if lo <= task < hi), ())
         marks = {*fingerprint.marks, *map(file_use.mark, named)}
-        if Seal.of(b"", marks, checked.files).digest == fingerprint.digest:
+        if FileFingerprint.of(b"", marks, checked.files).digest == fingerprint.digest:
             return ""
         # The result is invalid. The samples, which are shortened hashes, tell which file to blame.
         used = file_use.used(checked.files, marks)[: file_use.SAMPLES_MAX]
@@ -120,11 +120,11 @@ class ChangedFiles:
         return is_alike and not self.objection(stage, task, body)
 
 
-def _fingerprint_of(body: Payload) -> Seal | None:
+def _fingerprint_of(body: Payload) -> FileFingerprint | None:
     size = payloads.size_of(body)
-    end = min(size, file_use.SEAL_BYTES_MAX)
+    end = min(size, file_use.FINGERPRINT_BYTES_MAX)
     head = payloads.read_part(body, 0, min(size, HEAD.size))
-    return Seal.read(head, payloads.read_part(body, size - end, end))
+    return FileFingerprint.read(head, payloads.read_part(body, size - end, end))
 
 
 def _described(files: Iterable[tuple[str, int] | OwnFile]) -> str:

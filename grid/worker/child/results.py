@@ -435,7 +435,7 @@ class Reporter:
         It is b"" if they have used none, and None if that is unknown. With `--verify` it is always
         None, because it may differ between the machines whose results are compared.
         """
-        return None if self._session.setup.verify else touches.current.seal()
+        return None if self._session.setup.verify else touches.current.file_fingerprint()
 
     def flush_stale(self) -> None:
         """Send overdue results. The clock thread calls this method.

@@ -44,14 +44,14 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     if setup.base_snapshot and (mask := umask.of_job(setup.env)) is not None:
         os.umask(mask)
         del os.environ[umask.VARIABLE]
-    paths.set_sealed([setup.env[name] for name in setup.sealed])
+    paths.set_secrets([setup.env[name] for name in setup.sealed])
     if setup.base_snapshot:
         paths.set_proxies(proxies.proxies(setup.env))
     time.tzset()
     if setup.code:
         # The tracker needs to know this process's role before it can pass a warning on.
         outside_writes.current.begin(setup, None, None)
-        locales.warn = lambda text: outside_writes.current.warn(f"on {setup.name}, {text}")
+        locales.warn = lambda text: outside_writes.current.warn_about_machine(setup.name, text)
         os.environb.update(locales.usable_variables(os.environb))
     # Under `python job.py`, the locale may be missing, as it is for the script.
     with contextlib.suppress(_locale.Error):  # type: ignore[attr-defined]
@@ -90,7 +90,7 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     )
     outside_writes.current.begin(setup, private, journal)
     for warning in setup.sandbox.warnings if setup.sandbox else ():
-        outside_writes.current.warn(f"on {setup.name}, {warning}")
+        outside_writes.current.warn_about_machine(setup.name, warning)
     if setup.foreign_ports is not None:
         network_use.watch(setup, setup.foreign_ports)
     channel.send(wire.Ready(os.getpid(), platform.python_version()))
