@@ -49,12 +49,12 @@ FIRST_WEEK = {
     "add": "Install grid on other machines over SSH, and add them.",
     "invite": "Print the line with which another machine joins.",
     "submit": "Run a Python script, a Slurm script or a command as a job.",
-    "status": "Show the machines and jobs, or with JOB, how one job is doing.",
+    "status": "Show all machines and jobs, or one job or machine by its name.",
     "logs": "Print the output of a job, or of one of its tasks.",
     "result": "Print a job's output, and download its files.",
     "cancel": "Cancel jobs.",
     "top": "Watch and manage the machines and jobs. For a browser: grid ui",
-    "doctor": "Check this machine, and say how to mend what is wrong.",
+    "doctor": "Check this machine, and say how to fix what is wrong.",
 }
 """The commands that `grid --help` lists first, each with a summary that fits on one line. They must
 fit on a screen of 24 lines by 80 columns.

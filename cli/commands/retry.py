@@ -52,7 +52,7 @@ def retry(
         help="Keep the finished items even if their variables or files have changed."
     ),
 ) -> None:
-    """Run what a failed or cancelled job has missed, and then the jobs that failed for lack of it.
+    """Run the unfinished work of a failed or cancelled job, and then the jobs that depend on it.
 
     The jobs run with the files that were sent with them.
     """
@@ -239,7 +239,7 @@ class _Pipeline:
                 found[job.id] = job
         if not found:
             raise UsageError(
-                f"{_label(root)} is {root.state}, and no job has failed for lack of it"
+                f"{_label(root)} is {root.state}, and no job has failed because of it"
             )
         return [*found.values()]
 

@@ -36,7 +36,7 @@ def status(
     watch: bool = option("--watch", "-w", help="Keep updating the display until q or Ctrl-C."),
     json: bool = JSON,
 ) -> None:
-    """Show the grid's jobs and machines, or how one job is doing.
+    """Show the grid's jobs and machines, or the details of one job or one machine.
 
     With JOB, show the job's progress, why it waits, and its failed or hanging tasks. If no job
     has that name, show the machine that has it.

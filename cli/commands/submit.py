@@ -240,7 +240,7 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
         except NoPeer:
             if home.joined or job.detach or job.after or job.reuse is not None:
                 raise
-            job.notes.append("this machine isn't on a grid: the job runs on a throwaway grid here")
+            job.notes.append("this machine isn't on a grid: the job runs on a local grid instead")
             local = 1
         else:
             with (

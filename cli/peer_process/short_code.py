@@ -38,7 +38,7 @@ def with_invite(
         if home.joined and not new_identity:
             raise ControlError(
                 "joined",
-                "this machine is in a grid already, so the code was not spent",
+                "this machine is in a grid already, so the code was not used",
                 "to return to that grid: grid join -d. To change grids, type grid leave --forget "
                 "after that, and then the code again",
             )

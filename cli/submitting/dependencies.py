@@ -102,7 +102,7 @@ def resolve(home: Home, client: Client, wanted: Sequence[Wanted], in_place: bool
 def _check_supported(wanted: Wanted) -> None:
     if wanted.kind not in MUST_SUCCEED or wanted.is_alternative:
         what = "a dependency with ?" if wanted.is_alternative else f"the dependency {wanted.kind}"
-        raise UsageError(f"the grid can't follow {what}", "write afterok:JOB or afterany:JOB")
+        raise UsageError(f"the grid does not support {what}", "write afterok:JOB or afterany:JOB")
     if not wanted.job or SLURM_ID.fullmatch(wanted.job):
         raise UsageError(
             f"{wanted.job!r} names no job to wait for",

@@ -117,7 +117,7 @@ def offer(home: Home, client: Client, job: str) -> None:
     if saved.hidden:
         console.say(f"Export {', '.join(saved.hidden)} first. Long values of --env are not shown.")
     # The line is not wrapped, because it could then not be pasted.
-    console.raw_stderr(os.fsencode(f"To run only what is missing: {line_of(home, job)}\n"))
+    console.raw_stderr(os.fsencode(f"To resume with your current files: {line_of(home, job)}\n"))
 
 
 def line_of(home: Home, job: str) -> str:

@@ -128,7 +128,7 @@ class SubmitFlags(Flags, frozen=True):
     )
     no_header: bool = _rare(help="The first row of --each-row is data, and not headings.")
     local: int | None = _rare(
-        metavar="N", min=1, max=64, help="Use a local grid of N peers on this machine."
+        metavar="N", min=1, max=64, help="Use a temporary local grid of N peers."
     )
     priority: int | None = _rare(
         metavar="N",

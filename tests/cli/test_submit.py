@@ -290,7 +290,7 @@ def test_machine_that_never_joined_does_it_by_itself(grid: Grid) -> None:
     )
     assert done.returncode == 0
     assert done.stdout == "out\n"
-    assert "throwaway grid" in done.stderr.splitlines()[1]
+    assert "local grid" in done.stderr.splitlines()[1]
     assert (grid.folder / "output/x").read_text() == "file"
     assert nothing_is_left(grid)
     assert not grid.home.exists()

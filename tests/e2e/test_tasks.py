@@ -346,7 +346,7 @@ def test_throwaway_grid_where_there_is_none(grid: Grid) -> None:
     alone = grid.home()
     done = alone.job("import grid\nprint(sum(grid.map(abs, range(10))))")
     runs(done, "45\n")
-    assert "throwaway" in done.err
+    assert "local grid" in done.err
     runs(alone("submit", "--local", "2", "job.py"), "45\n")
     detached = alone("submit", "-d", "job.py")
     assert detached.status == 125

@@ -123,9 +123,9 @@ def _ship_python_packages(choice: Choice, staging: Path, peers_index: PeersIndex
     shipment.wheels = sorted({*shipment.wheels})
     if names:
         shown = series(names, NAMES_SHOWN_MAX)
-        travel, them = ("travel", "them") if len(names) > 1 else ("travels", "it")
+        are, them = ("are", "them") if len(names) > 1 else ("is", "it")
         shipment.notes.append(
-            f"{shown} {travel} with the job, so all members of the grid can read {them}"
+            f"{shown} {are} sent with the job, so all members of the grid can read {them}"
         )
     return shipment
 

@@ -272,7 +272,7 @@ def test_column_stays_text_for_a_query_that_treats_it_as_text(
 ) -> None:
     write("a.csv", SPELLED)
     assert rows(query, a="a.csv") == [expected]
-    assert ("stays as it is spelled" in capsys.readouterr().err) == is_warned
+    assert ("is kept as text" in capsys.readouterr().err) == is_warned
 
 
 def test_column_of_a_view_stays_text_for_the_query_that_uses_the_view(

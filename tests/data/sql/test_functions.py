@@ -131,7 +131,7 @@ def test_a_sample_with_a_limit_is_taken_from_the_whole_file() -> None:
     ("text", "message"),
     [
         ("SELECT if(k > 1, 2) FROM t", "if takes 3 arguments, not 2"),
-        ("SELECT lcase(s) OVER () FROM t", "lcase is no aggregate"),
+        ("SELECT lcase(s) OVER () FROM t", "lcase is not an aggregate"),
         ("SELECT quantile_disc(k, 50) FROM t", "needs a fraction between 0 and 1"),
         ("SELECT s->>'a' FROM t WHERE id = 0", "^the text 'a-b-c' is not JSON. Write try_cast"),
         ("SELECT j->>'$.b.c[*]' FROM t", "without wildcards"),

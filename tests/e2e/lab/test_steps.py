@@ -118,7 +118,7 @@ def test_dependencies_that_can_not_be_followed(peer: Peer, tmp_path: Path) -> No
 
     held = "--env", f"GATE={tmp_path / 'gate'}", "--", "sh", "-c", HELD
     sent, in_place = queue(peer, *held), queue(peer, "--in-place", *held)
-    assert "can't follow the dependency afternotok" in sbatch(f"afternotok:{sent}").error
+    assert "does not support the dependency afternotok" in sbatch(f"afternotok:{sent}").error
     assert "works in place" in peer("submit", "--after", in_place, "--", "true").error
     refused = peer("submit", "--in-place", "--after", sent, "--", "true")
     assert "its files won't be in this folder" in refused.error

@@ -64,7 +64,7 @@ def test_a_typo_costs_nothing_and_the_right_words_join(grid: Grid, desk: Peer) -
 
     command, code = offer(desk)
     oldpc.stop()
-    assert "in a grid already, so the code was not spent" in join(oldpc, desk, code).error
+    assert "in a grid already, so the code was not used" in join(oldpc, desk, code).error
     assert command.poll() is None
 
 

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 
 
 ACME = 'dependencies = ["acme"]\n'
-READABLE = "acme travels with the job, so all members of the grid can read it"
+READABLE = "acme is sent with the job, so all members of the grid can read it"
 
 
 def index_table(url, more=""):

@@ -275,7 +275,7 @@ def _kept(column: str, known: Evidence, function: str) -> str:
     kind = next(iter(found.values())).type
     choices = literal({column: "DOUBLE" if kind == pa.int64() else sql_type(kind)})
     return (
-        f"the column {column} stays as it is spelled, such as {_quoted(cell)}, because the query "
+        f"the column {column} is kept as text, such as {_quoted(cell)}, because the query "
         f"treats it as text. To choose, write {function}(…, types = {choices}) or "
         f"{literal({column: 'VARCHAR'})}"
     )

@@ -78,7 +78,8 @@ class Call:
         """Return the arguments as `counted` does, and refuse the clauses of an aggregate call."""
         if self.whole is not self.node or self.is_distinct or self.order:
             raise self.error(
-                f"{self.name} is no aggregate, so it can't have DISTINCT, ORDER BY, FILTER or OVER"
+                f"{self.name} is not an aggregate, so it can't have "
+                "DISTINCT, ORDER BY, FILTER or OVER"
             )
         return self.counted(*counts)
 
