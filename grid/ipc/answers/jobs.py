@@ -134,7 +134,7 @@ class Description(Struct):
     """True if the job continued on a branch, after most of its replicas were lost."""
     needs: list[Name] = []
     """The features that a machine must have to work on the job, apart from most of those that
-    [every job needs](releases.md#the-floor).
+    [every job needs](releases.md#the-minimum-version).
     """
     stages: list[Stage] = []
     """The job's stages. In a long job, the first entry sums up the old finished stages. Its name
