@@ -29,7 +29,7 @@ from grid.replication.state import actors, history
 from grid.replication.state.events import ActorsArchived, Sealed
 from grid.scheduler.actors import record, volumes
 from grid.scheduler.helpers.completions import Completions
-from grid.scheduler.history import fragments, compactor
+from grid.scheduler.history import compactor, fragments
 from grid.scheduler.replay import compacted_record
 from grid.scheduler.scheduler import Scheduler
 from grid.storage.job_output import JobOutput

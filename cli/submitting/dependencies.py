@@ -14,7 +14,7 @@ from cli.submitting import folders
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, ControlError, NoPeer
 from grid.peer.home import Home
-from grid.protocol.job import FINAL, DEPENDENCIES_MAX, Step
+from grid.protocol.job import DEPENDENCIES_MAX, FINAL, Step
 
 MUST_SUCCEED: Final = {"afterok": True, "aftercorr": True, "afterany": False, "after": False}
 """The types of sbatch that the grid follows. It waits for the end of the whole job also where Slurm

@@ -33,7 +33,12 @@ RESTART_HINT: Final = "restart the peer: grid set --restart"
 MINIMUM_VERSION: Final = "0.10.0"
 """The oldest release to which this one gives work. See `grid.protocol.features`."""
 
-SINCE: Final = {"submit": MINIMUM_VERSION, "attach": MINIMUM_VERSION, "trust": UNNUMBERED, "revoke": UNNUMBERED}
+SINCE: Final = {
+    "submit": MINIMUM_VERSION,
+    "attach": MINIMUM_VERSION,
+    "trust": UNNUMBERED,
+    "revoke": UNNUMBERED,
+}
 """Maps a request to the oldest release that understands it as current clients send it.
 
 A key is a method, or "method.parameter". Add an entry for each new parameter that an older peer

@@ -28,9 +28,10 @@ Meeting the job's requirements:
   result. The group returns to its normal size over time, because surplus members are not replaced
   when they are lost.
 - The *minimum version* is the oldest release that may work on a job (see
-  `grid.peer.takeover.minimum_version`). A job of an earlier release may have members below the minimum
-  version. Once this leader is about to run the job, it removes them. Lost members are removed too,
-  because their features are unknown. Only then is the minimum version written to the log.
+  `grid.peer.takeover.minimum_version`). A job of an earlier release may have members below the
+  minimum version. Once this leader is about to run the job, it removes them. Lost members are
+  removed too, because their features are unknown. Only then is the minimum version written to the
+  log.
 
 Confirming and ending:
 
@@ -132,7 +133,9 @@ class GroupRepair:
             if self._replica.job_state.outcome is not None:
                 self._dissolve()
             elif self._replica.leads() and membership.is_settled(self._replica.raft):
-                await self._change_members(now_s, needs_minimum_version=features.MINIMUM_VERSION in needs)
+                await self._change_members(
+                    now_s, needs_minimum_version=features.MINIMUM_VERSION in needs
+                )
             elif not self._replica.leads():
                 self._being_removed = None
 
@@ -198,7 +201,9 @@ class GroupRepair:
         self._being_removed = None
         others = [node for node in config.members if node != replica.node]
         features_of = {node: self._client.features_of(PeerId(node.peer)) for node in others}
-        too_old = [node for node in others if features.MINIMUM_VERSION not in (features_of[node] or ())]
+        too_old = [
+            node for node in others if features.MINIMUM_VERSION not in (features_of[node] or ())
+        ]
         if not too_old:
             with suppress(NotLeadingError):
                 await replica.committed(replica.propose([Needed((features.MINIMUM_VERSION,))]))

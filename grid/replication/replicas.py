@@ -35,7 +35,7 @@ from msgspec.structs import replace
 from dht.core.callbacks import Clock, Entropy, NameOf, PeerPredicate
 from dht.core.identity import Identity, PeerId, short_id
 from dht.supervision import Supervisor
-from grid.protocol import codec, queueing, env_encryption
+from grid.protocol import codec, env_encryption, queueing
 from grid.protocol.branches import Branch, Standing, endorse
 from grid.protocol.codec import CodecError, SizedBlob
 from grid.protocol.errors import PeerError, RefusedError
@@ -362,9 +362,13 @@ class ReplicaManager:
         unreadable = replica.stop_reason == StopReason.BROKEN and self._store.holds_data(place)
         if replica.stop_reason not in KEPT_STOP_REASONS and not unreadable:
             log.debug(
-                "job %s: this peer's replica was removed: %s", short_id(replica.job), replica.stop_reason
+                "job %s: this peer's replica was removed: %s",
+                short_id(replica.job),
+                replica.stop_reason,
             )
-            has_successor = any(not (each.empty or each.stop_reason) for each in self._of(replica.job))
+            has_successor = any(
+                not (each.empty or each.stop_reason) for each in self._of(replica.job)
+            )
             is_done = replica.empty or replica.job_state.outcome is not None
             if replica.stop_reason in YIELDING_STOP_REASONS and not (is_done or has_successor):
                 self._former.add(replica)

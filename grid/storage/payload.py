@@ -78,7 +78,7 @@ class SharedFile(SpoolFile):
     `Spool.share` creates instances, and `Spool.close` closes any that remain when the job ends.
     """
 
-    __slots__ = ("_fd", "_released", "clean", "readers", "name", "size")
+    __slots__ = ("_fd", "_released", "clean", "name", "readers", "size")
 
     def __init__(self, path: str, released: Callable[[bool], None], pid: int | None = None) -> None:
         self._fd = memory.open_shared(path, SHARED_BYTES_MAX, pid)

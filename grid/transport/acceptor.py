@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from grid.protocol import codec
 from grid.transport.channel import SecureChannel
 from grid.transport.connections import Connections
+from grid.transport.duplicates import DuplicatePeers
 from grid.transport.hello import (
     BLOBS,
     TICKET,
@@ -23,7 +24,6 @@ from grid.transport.limits import (
 )
 from grid.transport.paths.tickets import Tickets
 from grid.transport.remote import Remotes
-from grid.transport.duplicates import DuplicatePeers
 
 
 @dataclass(eq=False)

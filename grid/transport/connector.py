@@ -20,6 +20,7 @@ from dht.supervision import Supervisor
 from dht.ticks import next_tick
 from grid.transport.connections import Connections
 from grid.transport.dialling import Dialler
+from grid.transport.duplicates import DuplicatePeers
 from grid.transport.errors import PeerUnreachable, Refused
 from grid.transport.hello import (
     PEER,
@@ -31,7 +32,6 @@ from grid.transport.limits import (
 )
 from grid.transport.paths.paths import Paths
 from grid.transport.remote import Dial, Remote, Remotes
-from grid.transport.duplicates import DuplicatePeers
 
 
 @dataclass(eq=False)

@@ -83,7 +83,10 @@ class DuplicatePeers:
         """Set `displaced` if `proof` shows that another process holds this peer's key."""
         with suppress(BadSignature):
             verify(
-                self._credentials.identity.public, DUPLICATE_DOMAIN, self._credentials.signature, proof
+                self._credentials.identity.public,
+                DUPLICATE_DOMAIN,
+                self._credentials.signature,
+                proof,
             )
             self.displaced.set()
 

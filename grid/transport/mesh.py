@@ -46,6 +46,7 @@ from grid.transport.blob_reader import BlobReader
 from grid.transport.connections import Connections
 from grid.transport.connector import Connector
 from grid.transport.dialling import Dialler, Locate, brief
+from grid.transport.duplicates import DuplicatePeers
 from grid.transport.errors import HandshakeError, PeerUnreachable
 from grid.transport.frames import DIAL_ME, MESSAGE, TWIN, Frame
 from grid.transport.handler import MeshHandler as MeshHandler
@@ -65,7 +66,6 @@ from grid.transport.paths.routes import Member
 from grid.transport.reception import Reception
 from grid.transport.remote import Remote, Remotes
 from grid.transport.service import Service, check_size
-from grid.transport.duplicates import DuplicatePeers
 
 JOINER_ADDRESSES_MAX: Final = 16
 """A joining machine is given at most this many addresses. It finds the other members in the DHT."""

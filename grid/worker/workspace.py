@@ -28,8 +28,8 @@ from grid.protocol.reports.lane_recorder import LaneRecorder
 from grid.storage import payload as payloads
 from grid.storage.exchange import Exchange
 from grid.storage.job_blobs import JobData
-from grid.worker.in_place.marker import Marker
 from grid.worker.in_place.lease import FolderLease
+from grid.worker.in_place.marker import Marker
 from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.watch import Limits
 from grid.worker.runner import TaskRunner

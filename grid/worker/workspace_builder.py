@@ -33,17 +33,17 @@ from grid.ipc.reuse import book
 from grid.platform import executables, notifications, open_filter, resources
 from grid.platform.stubs import Table, can_exist_in
 from grid.protocol import features
+from grid.protocol.env_encryption import decrypt_env
 from grid.protocol.errors import PeerError, RefusedError, in_one_line
 from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, kind_of
 from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.reports import trace
-from grid.protocol.env_encryption import decrypt_env
 from grid.storage import payload as payloads
 from grid.storage import trees
 from grid.storage.blobs.blob import StoreFull
 from grid.storage.filling import Filler
-from grid.storage.job_blobs import JobData, Quota
 from grid.storage.hard_links import HardLinks
+from grid.storage.job_blobs import JobData, Quota
 from grid.worker import gpu_devices, model_cache
 from grid.worker.in_place.lease import FolderLease
 from grid.worker.processes.fork_server import WorkerStartError

@@ -13,8 +13,8 @@ import trio
 from msgspec.structs import replace
 
 from dht.core.membership import ROLES, Membership
+from grid.filesystem import leader_claims, views
 from grid.filesystem import messages as asked
-from grid.filesystem import views, leader_claims
 from grid.filesystem.catalogue import Catalogue, decode
 from grid.filesystem.events import Event, Outcome, Remove, Rename
 from grid.filesystem.group import ALONE_S, CATALOGUE

@@ -95,7 +95,12 @@ class Host:
             )
             parts = peers, Fetcher(store, self.read_blob), self.quota_bytes, self.world.works_for
             self.node = FileNode(
-                self.home / "files", *parts, store.disk, rng, rng.randbytes, Supervisor(self._nursery)
+                self.home / "files",
+                *parts,
+                store.disk,
+                rng,
+                rng.randbytes,
+                Supervisor(self._nursery),
             )
             self.service = FileService(self.node, MEMBERSHIP, bytes.hex)
             await self.node.start()

@@ -14,8 +14,8 @@ import pytest
 
 from dht.core.identity import PeerId
 from grid.ipc.verification import TRUST_RESULTS, TRUSTED_SHARE, Mode
-from grid.scheduler.verify.escrow import LAG_S
 from grid.scheduler.verify.decision import Basis, Vote
+from grid.scheduler.verify.escrow import LAG_S
 from grid.scheduler.verify.trust import Trust
 from grid.scheduler.verify.validator import Conditions, Validator
 from simulations.experiments.sabotage import KINDS, Saboteur
@@ -72,7 +72,9 @@ def job(
         decisions = validator.take(0, votes, now) + (
             validator.sweep(0, now) if step % (20 * len(peers)) == 0 else []
         )
-        relied.update(frozenset(vote.peer for vote in each.decision.witnesses) for each in decisions)
+        relied.update(
+            frozenset(vote.peer for vote in each.decision.witnesses) for each in decisions
+        )
         if caught and any(map({*caught}.issuperset, relied)):
             return False
         total["results"] += len(decisions)

@@ -39,9 +39,9 @@ from grid.protocol.signed import Signed, sign
 from grid.replication.state.job_state import JobState
 from grid.replication.state.snapshot import decode_state, encode_state
 from grid.scheduler.verify import differences
+from grid.scheduler.verify.decision import Basis, Vote
 from grid.scheduler.verify.findings import Findings
 from grid.scheduler.verify.owners import Owners
-from grid.scheduler.verify.decision import Basis, Vote
 from grid.scheduler.verify.trust import Trust
 from grid.scheduler.verify.validator import Conditions, DecidedTask, Validator
 from grid.worker import result_hashes

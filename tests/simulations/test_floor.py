@@ -83,7 +83,9 @@ class Story(test_takeover.Story):
 
         async def checked_apply(replica, entries):
             await apply(replica, entries)
-            assert not (replica.has_minimum_version and self.is_old()), "an old machine has read the floor"
+            assert not (replica.has_minimum_version and self.is_old()), (
+                "an old machine has read the floor"
+            )
 
         async def make_spec(*arguments):
             spec, blobs = await make(*arguments)

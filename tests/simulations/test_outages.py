@@ -189,7 +189,9 @@ def test_failure_stands_when_the_closed_laptop_is_opened_again(is_detached, offl
 
 def test_earlier_release_is_not_told_of_a_lone_failure(monkeypatch):
     hello = Profile.hello
-    earlier = tuple(set(features.SUPPORTED) - {features.MINORITY_FAILURES, features.MINIMUM_VERSION})
+    earlier = tuple(
+        set(features.SUPPORTED) - {features.MINORITY_FAILURES, features.MINIMUM_VERSION}
+    )
 
     def with_earlier_member(profile):
         told = hello(profile)

@@ -97,7 +97,9 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
         # Reading the volumes would take long, so all the job's copies on this machine are kept.
         blobs |= {blob: store.size(blob) or 0 for blob in store.pinned_by(owner_of(replica.job))}
         blobs |= {
-            stored.blob: stored.blob_size for stored in state.compacted_history.blobs() if stored.size
+            stored.blob: stored.blob_size
+            for stored in state.compacted_history.blobs()
+            if stored.size
         }
     try:
         # The files are not synced. If a power cut damages them, the tasks merely run again.
@@ -117,10 +119,14 @@ async def whole(kept: Kept, job: bytes, store: BlobStore) -> bytes:
     if kept.sealed is None:
         return kept.earlier
     state, epochs = decode_state(kept.sealed[0]), kept.sealed[1]
-    paths = [(each, await store.path(BlobId(each.blob))) for each in state.compacted_history.volumes]
+    paths = [
+        (each, await store.path(BlobId(each.blob))) for each in state.compacted_history.volumes
+    ]
 
     def extract() -> bytes:
-        earlier.restore_history(state, ((volume, path.read_bytes()) for volume, path in paths if path))
+        earlier.restore_history(
+            state, ((volume, path.read_bytes()) for volume, path in paths if path)
+        )
         variables = codec.decode(kept.earlier, book.Earlier).variables
         return codec.encode(replace(earlier.extract(job, state, epochs), variables=variables))
 

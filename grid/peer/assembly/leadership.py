@@ -125,7 +125,12 @@ class Leadership:
             work.services, local.profile, self.queries.open_old_spec, self._send
         )
         self.offers = Offers(
-            jobs, mesh, net.inventory, supervisor, self._send, lambda: self.job_queue.request_round()
+            jobs,
+            mesh,
+            net.inventory,
+            supervisor,
+            self._send,
+            lambda: self.job_queue.request_round(),
         )
         placer = Placer(
             self.offers,

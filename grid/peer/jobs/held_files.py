@@ -64,7 +64,9 @@ class HeldFiles:
     def ended(self, job: JobId, outcome: Outcome, needs: tuple[str, ...]) -> None:
         """Take the outcome of a job of which this peer has a replica."""
         # An outcome that has only pages leaves it to them to name the blobs with the contents.
-        has_only_pages = all(file.name == listing.PLACEHOLDER and file.start for file in outcome.files)
+        has_only_pages = all(
+            file.name == listing.PLACEHOLDER and file.start for file in outcome.files
+        )
         if outcome.files and (features.OUTPUTS in needs or has_only_pages):
             self._begin(job, outcome)
 

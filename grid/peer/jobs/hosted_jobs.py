@@ -529,7 +529,9 @@ class HostedJobs:
         self.copy_holder.release(replica.job, files, final=outcome is not None)
         if outcome is not None and replica.job not in self.jobs.archived:
             self.jobs.archive(replica.job, replica.spec, outcome, held.describe())
-        self.jobs.release(replica.job, keep=replica.stop_reason in (StopReason.FAILED, StopReason.BROKEN))
+        self.jobs.release(
+            replica.job, keep=replica.stop_reason in (StopReason.FAILED, StopReason.BROKEN)
+        )
 
     # ---- messages from other peers ----
 

@@ -37,7 +37,7 @@ from grid.ipc.units import checked_gpus, too_little_memory
 from grid.peer.asking import for_each
 from grid.peer.members.profile import user
 from grid.peer.params import bad_request
-from grid.protocol import features, limits, env_encryption
+from grid.protocol import env_encryption, features, limits
 from grid.protocol.gossip.needs import in_words
 from grid.protocol.job import (
     WHEEL_NAME,
@@ -232,7 +232,9 @@ class Submissions:
         if problem := too_little_memory(spec.options.memory_bytes):
             notes.append(problem)
         hellos = filter(None, map(self.mesh.hello, self.mesh.connected()))
-        if older := sorted(each.name for each in hellos if features.MINIMUM_VERSION not in each.features):
+        if older := sorted(
+            each.name for each in hellos if features.MINIMUM_VERSION not in each.features
+        ):
             notes.append(release.minimum_version_advice(older))
         if not self.access.trust.policy.sandbox and not self.access.refusal(spec):
             notes.append(
@@ -322,7 +324,10 @@ class Submissions:
         store.leave_free(limits.FREE_BYTES_MIN)
         options = submission.get("options") or {}
         gpus, priority = _checked_demands(options)
-        needs = {features.MINIMUM_VERSION, *msgspec.convert(submission.get("needs") or (), features.Names)}
+        needs = {
+            features.MINIMUM_VERSION,
+            *msgspec.convert(submission.get("needs") or (), features.Names),
+        }
         # Earlier releases would use Python 3.15 if it is installed, and give wrong results on it.
         if submission["python"] == "3.15" and features.COMMANDS not in needs:
             needs.add(features.PYTHON_315)

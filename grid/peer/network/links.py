@@ -237,6 +237,8 @@ class Links:
                 failure.has_answered = True
         # A failing dial looks the member up in the DHT, which renews the reports about it. The dial
         # may be older than this test, since callers share one.
-        elif (report := self.node.indirect_reports().get(peer)) and report.at_s >= began_s - CONNECT_S:
+        elif (
+            report := self.node.indirect_reports().get(peer)
+        ) and report.at_s >= began_s - CONNECT_S:
             failure.reported_by = report.by
         self._failures[peer] = failure

@@ -33,7 +33,7 @@ from grid.ipc.phrases import first_few
 from grid.peer.control import Call, job_in
 from grid.peer.members.profile import user
 from grid.peer.takeover import in_place, input_copies
-from grid.protocol import features, env_encryption
+from grid.protocol import env_encryption, features
 from grid.protocol.job import BlobRef, JobId, JobSpec, Steps
 from grid.storage.blobs.blob import BLOB_ERRORS, BlobId
 from grid.storage.blobs.manifest import Manifest

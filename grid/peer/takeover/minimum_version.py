@@ -38,7 +38,11 @@ async def enforce(replica: Replica, copies: CopyManager, candidates: Candidates)
     if replica.has_minimum_version:
         return []
     me, mesh, state = candidates.jobs.me, candidates.mesh, replica.job_state
-    staying = [peer for peer in replica.voters if peer == me or mesh.supports(peer, features.MINIMUM_VERSION)]
+    staying = [
+        peer
+        for peer in replica.voters
+        if peer == me or mesh.supports(peer, features.MINIMUM_VERSION)
+    ]
     older = [peer for peer in replica.voters if peer not in staying and mesh.hello(peer)]
     if older:
         # Results are not copied, because they can be computed again.

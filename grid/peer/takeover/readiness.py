@@ -38,10 +38,10 @@ from dht.supervision import Nursery
 from grid.peer.job_registry import JobRegistry
 from grid.peer.wiring import Wiring
 from grid.protocol import limits
+from grid.protocol.env_encryption import decrypt_env
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, kind_of
 from grid.protocol.messages import Prepare, Prepared
-from grid.protocol.env_encryption import decrypt_env
 from grid.scheduler.job_run import reason_for
 from grid.storage.disk_health import has_room, require_room
 from grid.storage.job_blobs import JobData

@@ -39,7 +39,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Description, Reason
-from grid.peer.takeover import minimum_version, in_place, kept_scripts, late_claims
+from grid.peer.takeover import in_place, kept_scripts, late_claims, minimum_version
 from grid.peer.takeover.detach_wait import DURABLE_S
 from grid.peer.takeover.kept_scripts import KeptScripts
 from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX, Readiness

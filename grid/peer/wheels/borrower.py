@@ -31,7 +31,6 @@ from dht.core.callbacks import PeerPredicate
 from dht.core.identity import PeerId
 from grid.peer.asking import request
 from grid.peer.wheels import own_package
-from grid.peer.wheels.index import IMPATIENT
 from grid.peer.wheels.cache import (
     WHEEL_BYTES_MAX,
     Ranks,
@@ -41,6 +40,7 @@ from grid.peer.wheels.cache import (
     ranks_of,
     sha256_of,
 )
+from grid.peer.wheels.index import IMPATIENT
 from grid.protocol import features, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.job import WHEELS_MAX, JobId, JobSpec, WheelRef, first_leader

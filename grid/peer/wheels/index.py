@@ -25,8 +25,8 @@ from urllib.parse import unquote, urlsplit
 
 import trio
 
-from grid.peer.wheels.settings import Settings
 from grid.peer.wheels.cache import WHEEL_BYTES_MAX, Ranks, Wanted
+from grid.peer.wheels.settings import Settings
 from grid.worker.processes import tools, uv_settings
 from grid.worker.processes.indexes import without_credentials
 from grid.worker.processes.members import IndexFailed

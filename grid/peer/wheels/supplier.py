@@ -29,8 +29,8 @@ import trio
 from dht.core.identity import PeerId
 from grid.ipc import sql_parser
 from grid.peer.wheels import own_package
-from grid.peer.wheels.index import AGAIN_S, Index, Lacking
 from grid.peer.wheels.cache import Ranks, StoredWheel, Wanted, WheelCache, ranks_of, sha256_of
+from grid.peer.wheels.index import AGAIN_S, Index, Lacking
 from grid.protocol.errors import RefusedError, in_one_line
 from grid.protocol.job import BlobRef, JobId, JobSpec, WheelRef, first_leader
 from grid.protocol.messages import Wheels, WheelsWanted

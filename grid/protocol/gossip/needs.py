@@ -46,7 +46,9 @@ class NeedTable:
     def of_helpers(self, spec: JobSpec) -> tuple[str, ...]:
         """Return the features that a peer needs to run the job's tasks, without keeping its log."""
         return tuple(
-            name for name in self.of(spec) if name not in (features.HISTORY, features.FILE_FINGERPRINTS)
+            name
+            for name in self.of(spec)
+            if name not in (features.HISTORY, features.FILE_FINGERPRINTS)
         )
 
     def add(self, spec: JobSpec, names: Iterable[str]) -> None:

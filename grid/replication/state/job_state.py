@@ -352,7 +352,9 @@ class JobState:
     def _discarded(self, event: events.Discarded) -> None:
         for index, task, blob in event.blobs:
             stage = self.stages.get(index)
-            blobs = stage.blobs if stage else self.compacted_history.task_blobs.get(index, (0, {}))[1]
+            blobs = (
+                stage.blobs if stage else self.compacted_history.task_blobs.get(index, (0, {}))[1]
+            )
             if task in blobs:
                 blobs[task] = tuple(
                     Stored(blob, each.blob_size, 0, 0) if each.blob == blob else each

@@ -221,9 +221,7 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
         codec.decode(snapshot.history, SealedWork) if snapshot.history else SealedWork()
     )
     if not 0 <= history.unmerged <= len(history.volumes):
-        raise ValueError(
-            f"{history.unmerged} of {len(history.volumes)} volumes can't be unmerged"
-        )
+        raise ValueError(f"{history.unmerged} of {len(history.volumes)} volumes can't be unmerged")
     before = -1
     for packed in snapshot.stages:
         if not before < packed.opened.stage < snapshot.next_stage:

@@ -194,7 +194,9 @@ class Hosts(StageOwner):
         elif host.compacted_calls is not None and host.sent in host.compacted_calls:
             # The next calls are in the volume that was read last.
             calls = [
-                host.compacted_calls[at] for at in range(host.sent, end) if at in host.compacted_calls
+                host.compacted_calls[at]
+                for at in range(host.sent, end)
+                if at in host.compacted_calls
             ]
         else:
             # The next volume must be read. Its calls may be large, so that waits until the worker

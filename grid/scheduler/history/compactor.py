@@ -141,7 +141,9 @@ class Compactor(Extension):
     async def _mergeable(self) -> dict[bytes, bytes]:
         """Return the volumes that the next one should replace, oldest first, by their hashes."""
         compacted = self._replica.job_state.compacted_history
-        latest = compacted.volumes[-compacted.unmerged :] if compacted.unmerged >= MERGED_VOLUMES else []
+        latest = (
+            compacted.volumes[-compacted.unmerged :] if compacted.unmerged >= MERGED_VOLUMES else []
+        )
         if sum(volume.size for volume in latest) > MERGED_BYTES_MAX:
             return {}
         found = {}

@@ -109,14 +109,18 @@ class ChangedFiles:
             return ""
         # The result is invalid. The samples, which are shortened hashes, tell which file to blame.
         used = file_use.used(checked.files, marks)[: file_use.SAMPLES_MAX]
-        return _described([each for each in used if each[1] & 0xFFFFFFFF not in fingerprint.samples])
+        return _described(
+            [each for each in used if each[1] & 0xFFFFFFFF not in fingerprint.samples]
+        )
 
     def excuses(self, stage: int, task: int, function: bytes, body: Payload) -> bool:
         """Return True if a helper's result counts, although an earlier leader sent its function."""
         checked = self._stages.get(stage)
         if checked is None or (fingerprint := _fingerprint_of(body)) is None:
             return False
-        is_alike = checked.loose == function or checked.loose[: file_use.LOOSE_BYTES] == fingerprint.loose
+        is_alike = (
+            checked.loose == function or checked.loose[: file_use.LOOSE_BYTES] == fingerprint.loose
+        )
         return is_alike and not self.objection(stage, task, body)
 
 

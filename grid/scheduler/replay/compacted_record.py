@@ -242,7 +242,9 @@ class CompactedRecord(JobRecord):
 
     def cuts(self) -> Iterator[StageCuts]:
         rows = self._scan("SELECT data FROM fragments ORDER BY stage, lo, hi")
-        compacted = ((each.opened, each.segments) for each in (decoder.decode(row[0]) for row in rows))
+        compacted = (
+            (each.opened, each.segments) for each in (decoder.decode(row[0]) for row in rows)
+        )
         live = ((stage.opened, list(stage.segments.all())) for stage in self.live.values())
         merged: Iterable[Any] = heapq.merge(compacted, live, key=lambda pair: pair[0].stage)
         for _, group in itertools.groupby(merged, lambda pair: pair[0].stage):

@@ -138,7 +138,9 @@ class RecordMatcher:
         """The blobs that each task has stored, by stage and task. They include the blobs stored by
         the tasks that it started.
         """
-        stored = {index: blobs for index, (_, blobs) in job_state.compacted_history.task_blobs.items()}
+        stored = {
+            index: blobs for index, (_, blobs) in job_state.compacted_history.task_blobs.items()
+        }
         stored |= {index: stage.blobs for index, stage in record.live.items()}
         for index in sorted(stored, reverse=True):
             for task, blobs in stored[index].items():

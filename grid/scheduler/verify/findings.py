@@ -107,7 +107,9 @@ class Findings:
                 self.counts["outvoted"] += decision.basis is Basis.AGREED and any(
                     not vote.failed for vote, _ in decision.dissent
                 )
-                for vote in {vote.peer: vote for vote, _ in decision.dissent if vote.failed}.values():
+                for vote in {
+                    vote.peer: vote for vote, _ in decision.dissent if vote.failed
+                }.values():
                     self._fails_alone(function, task, vote, witnesses)
             for vote, cause in decision.dissent:
                 if vote.peer in liars:

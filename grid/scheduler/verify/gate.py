@@ -23,8 +23,8 @@ from grid.protocol.job import FAILED, Stored
 from grid.scheduler.extension import Extension, Run
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.tasks.result_gate import GateContext, Granting, ResultGate
-from grid.scheduler.verify.findings import Findings
 from grid.scheduler.verify.assignment import Assignment
+from grid.scheduler.verify.findings import Findings
 from grid.scheduler.verify.owners import Owners
 from grid.scheduler.verify.verifier import Members, Verifier
 

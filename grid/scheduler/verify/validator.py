@@ -29,8 +29,16 @@ from typing import Final, NamedTuple
 from dht.core.identity import PeerId
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.ipc.verification import BATCH_TASKS_MAX, Mode
+from grid.scheduler.verify.decision import (
+    DOUBTS,
+    FAILS,
+    Basis,
+    Decision,
+    Vote,
+    count_owners,
+    decide,
+)
 from grid.scheduler.verify.escrow import LAG_RESULTS, Ballot, Escrow
-from grid.scheduler.verify.decision import DOUBTS, FAILS, Basis, Decision, Vote, count_owners, decide
 from grid.scheduler.verify.trust import Trust
 from grid.worker.task_queue import TaskQueue
 

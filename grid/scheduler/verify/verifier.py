@@ -37,9 +37,9 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.evidence import RECEIPT_DOMAIN, Receipt
 from grid.protocol.signed import Signed, segment_name, sign
 from grid.scheduler.verify import runs
+from grid.scheduler.verify.decision import Basis, Decision, Vote
 from grid.scheduler.verify.findings import Findings
 from grid.scheduler.verify.owners import Owners
-from grid.scheduler.verify.decision import Basis, Decision, Vote
 from grid.scheduler.verify.validator import Conditions, DecidedTask, Validator
 from grid.storage import payload as payloads
 from grid.storage.payload import Payload
@@ -265,12 +265,11 @@ class Verifier:
             self.findings.tell(f"own {stage.name}", f"tasks of {stage.name} {why}: {where}")
             self._close(stage.index, [task for task in votes if task in ballots])
             decisions = [
-                DecidedTask(task, Decision(Basis.OWN, [vote]), [vote]) for task, vote in votes.items()
+                DecidedTask(task, Decision(Basis.OWN, [vote]), [vote])
+                for task, vote in votes.items()
             ]
         # Free the result bytes of every vote that ended up neither in a decision nor in a ballot.
-        kept = {
-            decided.task for decided in decisions if votes.get(decided.task) in decided.votes
-        }
+        kept = {decided.task for decided in decisions if votes.get(decided.task) in decided.votes}
         kept.update(
             task for task, vote in votes.items() if task in ballots and vote in ballots[task].votes
         )

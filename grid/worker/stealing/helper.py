@@ -57,6 +57,7 @@ from dht.supervision import Nursery
 from dht.ticks import next_tick
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
+from grid.protocol.env_encryption import decrypt_env
 from grid.protocol.errors import BlobLostError, PeerError, RefusedError, cause_of, in_one_line
 from grid.protocol.features import QUEUE
 from grid.protocol.gossip.job_board import Entry, JobBoard
@@ -77,7 +78,6 @@ from grid.protocol.messages import (
     decode,
     encode,
 )
-from grid.protocol.env_encryption import decrypt_env
 from grid.protocol.signed import Signed, check_grant
 from grid.storage.blobs.blob import StoreFull
 from grid.storage.disk_health import blame_disk, require_room

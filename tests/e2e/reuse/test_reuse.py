@@ -52,7 +52,9 @@ def test_after_a_typo_the_offered_command_runs_no_task_again(peer: Peer) -> None
     offers = {peer(*words, job).err.splitlines()[-1] for words in commands}
     failed = peer("result", job, "-o", ".")
     typed = f"grid submit --reuse {job[:8]} -d --script-on here --env MODE=fast job.py"
-    assert offers == {failed.err.splitlines()[-1]} == {f"To resume with your current files: {typed}"}
+    assert (
+        offers == {failed.err.splitlines()[-1]} == {f"To resume with your current files: {typed}"}
+    )
     peer.script("import csv\nNEW = 1\ndef new(): pass\n" + TYPO.replace("prnt", "print"))
     done = peer("logs", "-f", peer(*shlex.split(typed)[1:]).out.strip())
     runs(done, failed.out + "done\n")

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from grid.peer.wheels import own_package
-from grid.peer.wheels.exchange import WheelExchange
 from grid.peer.wheels.cache import StoredWheel, sha256_of
+from grid.peer.wheels.exchange import WheelExchange
 from grid.protocol import features
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import BlobRef, JobId, JobSpec, WheelRef

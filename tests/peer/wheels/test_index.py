@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from grid.peer.wheels.index import Index, Lacking
 from grid.peer.wheels.cache import Wanted
+from grid.peer.wheels.index import Index, Lacking
 from grid.worker.processes.environment import python_minor
 from grid.worker.processes.tools import uv_program
 from grid.worker.processes.wheels import requirements

@@ -11,14 +11,17 @@ from grid.ipc.ranges import RangeSet
 from grid.replication.state.events import Sealed
 from grid.replication.state.history import MERGED_VOLUMES
 from grid.scheduler.history import fragments
-from grid.scheduler.replay.record import JobRecord
 from grid.scheduler.replay.compacted_record import CompactedRecord
+from grid.scheduler.replay.record import JobRecord
 
 
 def compact(job_state, volumes, settled=None, opened=None):
     """Compact everything, except for the tasks that `settled` leaves out of the stages it names."""
     opened = RangeSet([(0, job_state.next_stage)]) if opened is None else opened
-    draft, compacted = fragments.Draft(job_state, opened, settled or {}), job_state.compacted_history
+    draft, compacted = (
+        fragments.Draft(job_state, opened, settled or {}),
+        job_state.compacted_history,
+    )
     older = compacted.volumes[-MERGED_VOLUMES:] if compacted.unmerged == MERGED_VOLUMES else []
     data = fragments.encode(draft.fragments, [volumes[each.blob] for each in older])
     blob = blake3(data).digest()

@@ -22,7 +22,7 @@ from grid.scheduler.replay.matching import RecordMatcher
 from grid.scheduler.replay.restorer import Restorer
 from grid.scheduler.reuse import earlier
 from grid.scheduler.summary import logged_progress
-from tests.scheduler.replay.compaction import read, compact
+from tests.scheduler.replay.compaction import compact, read
 from tests.scheduler.replay.test_replay import (
     P,
     cut,
@@ -201,7 +201,9 @@ def test_later_job_can_reuse_compacted_work():
     events = [e for n in range(4) for e in one_map(n, n, b"%d" % n)]
     state, volumes = fold(*events), {}
     compact(state, volumes, {2: RangeSet()})
-    earlier.restore_history(state, [(each, volumes[each.blob]) for each in state.compacted_history.volumes])
+    earlier.restore_history(
+        state, [(each, volumes[each.blob]) for each in state.compacted_history.volumes]
+    )
     assert earlier.extract(b"j", state, [1]) == earlier.extract(b"j", fold(*events), [1])
 
 

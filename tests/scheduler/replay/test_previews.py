@@ -15,10 +15,10 @@ from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.matching import RecordMatcher
 from grid.scheduler.replay.reading import Recorded
 from grid.scheduler.replay.replayer import Replayer
-from tests.scheduler.replay.compaction import read, compact
+from tests.scheduler.replay.compaction import compact, read
+from tests.scheduler.replay.test_compacted import one_map
 from tests.scheduler.replay.test_replay import F, P, cut, done, failed, fold, opened, segment
 from tests.scheduler.replay.test_replayer import Log
-from tests.scheduler.replay.test_compacted import one_map
 from tests.scheduler.test_scheduler import ME, World
 
 BLOB = Stored(b"b" * 32, 9, 0, 9, (P,))

@@ -33,7 +33,7 @@ from grid.scheduler.replay.items import digest
 from grid.scheduler.replay.matching import RecordMatcher
 from grid.scheduler.replay.record import JobRecord
 from grid.scheduler.replay.restorer import Restorer
-from tests.scheduler.replay.compaction import read, compact
+from tests.scheduler.replay.compaction import compact, read
 
 T = TypeVar("T")
 P = b"p" * 20

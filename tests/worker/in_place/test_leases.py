@@ -14,8 +14,8 @@ from grid.peer.takeover.in_place import QUIET_S, await_other_leaders
 from grid.scheduler.tasks.claims import ClaimTable
 from grid.scheduler.tasks.fence import Fence
 from grid.scheduler.tasks.granted import Granted
-from grid.worker.in_place.marker import REVOKED, LEASE_NAME, Holder
 from grid.worker.in_place.lease import FolderLease, LeaseLost
+from grid.worker.in_place.marker import LEASE_NAME, REVOKED, Holder
 
 pytestmark = pytest.mark.slow
 
