@@ -280,8 +280,8 @@ def of_rival(engine: str, rows: Sequence[str], runs: int) -> Iterator[tuple[str,
     with (
         tempfile.TemporaryDirectory() as name,
         Network(LINKS["lan"], PEERS, folder := Path(name)) as network,
-        # The keeper ends the processes together with all their descendants.
-        grids.Grid(folder) as keeper,
+        # The reaper ends the processes together with all their descendants.
+        grids.Grid(folder) as reaper,
     ):
         head, work = network.address(0), folder / "work"
         work.mkdir()
@@ -297,7 +297,7 @@ def of_rival(engine: str, rows: Sequence[str], runs: int) -> Iterator[tuple[str,
             variables["RAY_TMPDIR"] = str(folder / "disk0")
             for words in network_rivals.daemons(engine, head, network.address(i), own):
                 command = ["ip", "netns", "exec", network.name(i), *mount, *words]
-                keeper.processes.append(
+                reaper.processes.append(
                     grids.Command(command, variables, folder, "", folder / f"{i}.log")
                 )
 

@@ -2,7 +2,7 @@
 
     # 100,000 tasks through submit, 1,000,000 through map over a generator:
     python -m benchmarks.tasks
-    # The same on a throwaway grid of three peers:
+    # The same on a local grid of three peers:
     python -m benchmarks.tasks --peers 3
 
 For each job, it prints the time in seconds, the tasks per second, and the peak resident memory
@@ -74,7 +74,7 @@ def peak_mb(pid: int) -> tuple[str, float] | None:
     text = b" ".join(words).decode(errors="replace")
     if "peer.embedded" in text or " join " in text:
         what = "peer"
-    elif "zygote" in text or "-c" in text:
+    elif "-c" in text:
         what = "child"
     else:
         what = "script"
@@ -117,7 +117,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "--peers", type=int, default=0, help="peers of a throwaway grid; 0: the embedded one"
+        "--peers", type=int, default=0, help="peers of a local grid; 0: the embedded one"
     )
     parser.add_argument("--scale", type=float, default=1.0, help="multiply the numbers of tasks")
     options = parser.parse_args()

@@ -130,7 +130,7 @@ def samples(
             if current.get(role) == workload:
                 found[f"{workloads[workload]}: {role}"].append(Counter(counts))
             current[role] = workload
-            # A job of commands has no last gate in its script.
+            # A batch job has no last gate in its script.
             if len(found.get("command: worker", ())) == SAMPLES:
                 break
     return found

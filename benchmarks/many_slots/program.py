@@ -4,7 +4,7 @@ The tasks sleep, so that a small machine can stand in for large ones. The worklo
 
     sleep      a map of tasks of 100 ms, once all workers have started, beside Ray
     raise      the same with tasks that raise at once
-    commands   a whole job of commands of one second, with its start, beside HyperQueue
+    commands   a whole batch job of one second, with its start, beside HyperQueue
 
 The table has the share of the slots' time that went into tasks, and then microseconds for each
 task: on the clock, and of processor time. "leader" and "helpers" count the peers' own processes.
@@ -78,7 +78,7 @@ def run_map(leader: Peer, plan: Plan, meter: Meter, gate: Gate) -> Times:
 
 
 def run_commands(leader: Peer, plan: Plan, meter: Meter) -> Times:
-    """Measure a job of commands, after a short one that fills the caches."""
+    """Measure a batch job, after a short one that fills the caches."""
 
     def work(count: int = plan.tasks) -> None:
         # `sleep` adds up its arguments, so each command's number counts as nanoseconds.

@@ -3,6 +3,6 @@
 - `rows.py` defines the measurements and the targets that peergrid should meet.
 - `work.py` has the workloads, and `engines/` has one adapter for each engine.
 - `host.py` is the process in which an engine runs, and `session.py` sends requests to that process.
-- `keeper.py` kills all processes that an engine leaves behind.
+- `reaper.py` kills all processes that an engine leaves behind.
 - `program.py` runs the rounds of measurements, and `report.py` presents the results.
 """

@@ -1,6 +1,6 @@
 """Starts the process of one benchmarked engine, sends it requests, and stops it.
 
-The process runs under a keeper (`keeper.py`), a parent process that finally kills all of its
+The process runs under a reaper (`reaper.py`), a parent process that finally kills all of its
 descendants. Even after a failure or a timeout, no process is therefore left to disturb the next
 engine. Every wait for a reply has a deadline.
 """
@@ -20,16 +20,16 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Any
 
-from benchmarks.rivals import keeper
+from benchmarks.rivals import reaper
 from benchmarks.rivals.engines.base import environment
 
 END_S = 20.0
-"""The time that an engine gets to exit by itself before its keeper kills it."""
+"""The time that an engine gets to exit by itself before its reaper kills it."""
 KEPT_S = 30.0
 
 
 class Kept:
-    """A command that runs under a keeper until the end of a `with` block."""
+    """A command that runs under a reaper until the end of a `with` block."""
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class Kept:
         theirs, self._lifeline = os.pipe()
         os.set_inheritable(theirs, True)
         self.process = subprocess.Popen(
-            [sys.executable, "-S", "-E", keeper.__file__, str(theirs), *command],
+            [sys.executable, "-S", "-E", reaper.__file__, str(theirs), *command],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, pass_fds=[theirs], cwd=cwd, env=env or environment(),
         )  # fmt: skip
         os.close(theirs)

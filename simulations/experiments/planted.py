@@ -158,7 +158,7 @@ def matches_whole_segments() -> AbstractContextManager[None]:
     return _replaced(RecordMatcher, "_is_call", lambda self, stage, count, data: False)
 
 
-def spreads_lone_failures() -> AbstractContextManager[None]:
+def spreads_minority_failures() -> AbstractContextManager[None]:
     """A failure that was reached without the majority counts like any other."""
 
     async def weigh(self: ReplicatedRun, recorder: Any) -> None:
@@ -209,7 +209,7 @@ BUGS: dict[str, Callable[[], AbstractContextManager[None]]] = {
     "frees the GPU of an idle worker": frees_idle_gpus,
     "keeps results that rest on an actor's lost answers": keeps_answers,
     "forgets dependent calls that are batched differently": matches_whole_segments,
-    "lets a lone failure end the job everywhere": spreads_lone_failures,
+    "lets a minority failure end the job everywhere": spreads_minority_failures,
     "never repairs an ended job's files": never_repairs,
     "survives only a few outages": limits_outages,
     "keeps a removal from machines that were away": keeps_removals_secret,
@@ -225,7 +225,7 @@ WHERE: dict[str, str] = {
     "frees the GPU of an idle worker": "gpus",
     "keeps results that rest on an actor's lost answers": "actors",
     "forgets dependent calls that are batched differently": "pipeline",
-    "lets a lone failure end the job everywhere": "everything",
+    "lets a minority failure end the job everywhere": "everything",
     "never repairs an ended job's files": "everything",
     "survives only a few outages": "everything",
     "keeps a removal from machines that were away": "everything",

@@ -120,14 +120,14 @@ async def test_a_request_that_the_peer_would_misread_is_not_sent(start, tmp_path
     assert served == []
 
 
-async def test_a_peer_below_the_floor_gets_no_job(start, tmp_path):
+async def test_a_peer_below_the_minimum_version_gets_no_job(start, tmp_path):
     served = await start(SECOND, "0.9.0")
     with pytest.raises(ControlError, match="too old for new jobs"):
         await trio.to_thread.run_sync(call, tmp_path / "home", "submit")
     assert served == []
 
 
-async def test_a_peer_at_the_floor_gets_jobs(start, tmp_path):
+async def test_a_peer_at_the_minimum_version_gets_jobs(start, tmp_path):
     served = await start(SECOND, release.MINIMUM_VERSION)
     await trio.to_thread.run_sync(call, tmp_path / "home", "submit")
     assert served == ["submit"]

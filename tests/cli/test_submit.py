@@ -275,7 +275,7 @@ def test_connection_is_taken_up_again(peer: Grid) -> None:
     assert (method, params["from_stdout"], params["job"]) == ("follow", 4, JOB)
 
 
-# ---- throwaway grids ----
+# ---- local grids ----
 
 
 def nothing_is_left(grid: Grid) -> bool:
@@ -380,7 +380,7 @@ def test_local_grid_ends_with_its_command(grid: Grid, number: signal.Signals) ->
     assert not list(grid.folder.glob("grid-*/*/identity"))
 
 
-def test_interrupted_while_the_throwaway_grid_starts(grid: Grid) -> None:
+def test_interrupted_while_the_local_grid_starts(grid: Grid) -> None:
     with grid.start(
         "submit", "--local", "2", "--stdin", "-", grid.script(["hang"]), stdin=subprocess.PIPE
     ) as process:

@@ -234,7 +234,7 @@ def test_progress_moves_and_goes(peer: Grid, terminal: Callable[..., Terminal]) 
     assert "░" not in erased
 
 
-def test_ctrl_c_on_a_terminal_stops_a_throwaway_grid_once(grid: Grid) -> None:
+def test_ctrl_c_on_a_terminal_stops_a_local_grid_once(grid: Grid) -> None:
     terminal = Terminal(grid, "submit", "--local", "2", grid.script(["hang"]))
     try:
         terminal.read_until("running \\(00ee")

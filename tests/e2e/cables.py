@@ -88,6 +88,6 @@ class Cables:
         neighbour = (self.address(target), "dev", "eth0", "lladdr", NOBODY, "nud", "permanent")
         ip("-n", self._names[source], "neigh", "replace", *neighbour)
 
-    def mend(self, source: int, target: int) -> None:
+    def reconnect(self, source: int, target: int) -> None:
         """Undo `cut`, so that packets from `source` reach `target` again."""
         ip("-n", self._names[source], "neigh", "del", self.address(target), "dev", "eth0")

@@ -193,7 +193,7 @@ def test_peer_checks_the_submitted_values(one: Peer, options: dict[str, object])
         pytest.param(["--gpus", "1"], "MIG-1", "MIG-1 MIG-1", marks=pytest.mark.full),
     ],
 )
-def test_throwaway_grid_shares_the_local_gpus_or_does_without(
+def test_local_grid_shares_the_local_gpus_or_does_without(
     grid: Grid, options: list[str], visible: str, seen: str
 ) -> None:
     peer = grid.home()

@@ -37,7 +37,7 @@ def test_job_ends_while_the_submitter_is_off(grid: Grid, tmp_path: Path) -> None
     assert files_with(b">> told", desk.home) == files_with(b"named-hook", desk.home) == []
 
 
-def test_throwaway_grid_saves_the_files_and_awaits_the_command(grid: Grid) -> None:
+def test_local_grid_saves_the_files_and_awaits_the_command(grid: Grid) -> None:
     machine = grid.home()
     command = "cat made - > told; echo no route >&2; exit 7"
     done = machine.job("open('made', 'w').write('1\\n'); raise SystemExit(3)", "--notify", command)

@@ -342,7 +342,7 @@ with grid.connect() as connection:
 
 
 @pytest.mark.slow
-def test_throwaway_grid_where_there_is_none(grid: Grid) -> None:
+def test_local_grid_where_there_is_none(grid: Grid) -> None:
     alone = grid.home()
     done = alone.job("import grid\nprint(sum(grid.map(abs, range(10))))")
     runs(done, "45\n")

@@ -188,7 +188,7 @@ def test_hidden_files_that_are_named_are_told(home: Path) -> None:
     assert packed(home, text, env={"KEY": "1"}).env == {"KEY": "1"}
 
 
-def test_too_much_stays_at_home_and_is_named(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_much_is_not_uploaded_and_is_named(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("grid.packing.tarball.BYTES_MAX", 3000)
     write(home, "data/large.bin", "x" * 4000)
     write(home, "photos/large.jpg", "x" * 4000)
@@ -219,7 +219,7 @@ def test_folder_that_is_listed_comes_or_the_job_is_refused(
     assert members(packed(home, "import glob\nglob.glob('photos/?.jpg')")) == ["job.py", *PHOTOS]
 
 
-def test_links_that_lead_out_stay_at_home(home: Path) -> None:
+def test_links_that_lead_out_are_not_uploaded(home: Path) -> None:
     (home / "link.csv").symlink_to(home.parent / "outside.csv")
     (home / "hidden.json").symlink_to(home / ".secret.json")
     (home / "inside.json").symlink_to("config.json")
@@ -232,7 +232,7 @@ def test_links_that_lead_out_stay_at_home(home: Path) -> None:
 @pytest.mark.parametrize(
     "text", ["open('data/far/a.csv')", "import glob; glob.glob('data/*/*.csv')"]
 )
-def test_link_that_stays_at_home_is_told_of(home: Path, text: str) -> None:
+def test_link_that_is_not_uploaded_is_told_of(home: Path, text: str) -> None:
     (home / "data/far").symlink_to(write(home.parent, "lab/a.csv").parent)
     assert "add --file data/far" in str(packed(home, text).notes)
     assert "data/far" not in str(packed(home, text, files=["data/far"]).notes)

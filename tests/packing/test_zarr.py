@@ -1,4 +1,6 @@
-"""Tests that Zarr's metadata is sent like any other file, while all other dotfiles stay at home."""
+"""Tests that Zarr's metadata is sent like any other file, while all other dotfiles are not
+uploaded.
+"""
 
 from __future__ import annotations
 

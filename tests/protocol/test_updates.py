@@ -29,7 +29,9 @@ def test_nobody_is_named_in_a_grid_of_one_release():
 
 
 @pytest.mark.parametrize(("version", "has"), [("0.9.0", None), ("0.1.0", ()), ("", ())])
-def test_a_machine_below_the_floor_is_named_with_the_command_that_upgrades_it(version, has):
+def test_a_machine_below_the_minimum_version_is_named_with_the_command_that_upgrades_it(
+    version, has
+):
     (entry,) = updates(machine("desk"), [machine("my lap", version, has)])
     assert (entry.below_floor, entry.hint) == (True, "grid add 'my lap'")
     assert entry.reason.endswith("and new jobs run only on 0.10.0 or later")

@@ -77,7 +77,7 @@ def play(plot, peers, seed=1, **more):
 
 
 @pytest.mark.parametrize("peers", [2, 3])
-def test_lone_failure_is_shown_and_then_yields_to_the_running_history(peers):
+def test_minority_failure_is_shown_and_then_yields_to_the_running_history(peers):
     async def plot(story, laptop, desk, *others):
         await story.submit(24)
         story.cut_off(laptop)
@@ -92,7 +92,7 @@ def test_lone_failure_is_shown_and_then_yields_to_the_running_history(peers):
     play(plot, peers)
 
 
-def test_lone_failure_does_not_replace_a_success():
+def test_minority_failure_does_not_replace_a_success():
     async def plot(story, laptop, desk):
         await story.submit(4)
         story.cut_off(laptop)
@@ -187,7 +187,7 @@ def test_failure_stands_when_the_closed_laptop_is_opened_again(is_detached, offl
     play(plot, 2)
 
 
-def test_earlier_release_is_not_told_of_a_lone_failure(monkeypatch):
+def test_earlier_release_is_not_told_of_a_minority_failure(monkeypatch):
     hello = Profile.hello
     earlier = tuple(
         set(features.SUPPORTED) - {features.MINORITY_FAILURES, features.MINIMUM_VERSION}

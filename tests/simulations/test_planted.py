@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 SEEDS = 200
 FIRST = {
-    "lets a lone failure end the job everywhere": (154,),
+    "lets a minority failure end the job everywhere": (154,),
     "survives only a few outages": (841,),
     "keeps a removal from machines that were away": (25,),
 }

@@ -1,6 +1,6 @@
 """The common interface of the engines, which are the parallel frameworks that are compared.
 
-Each engine runs in a process of its own (host.py), under a supervising process (keeper.py). An
+Each engine runs in a process of its own (host.py), under a supervising process (reaper.py). An
 engine implements the methods of `work.Calls`, can be started and stopped, and measures a row, which
 is one workload in the report's table.
 

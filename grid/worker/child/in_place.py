@@ -79,7 +79,7 @@ class InPlaceChannel(Channel):
     def _follows_writes(self, message: Any) -> bool:
         """Return True if a message may stand for files that the last walk has not covered."""
         if not isinstance(message, wire.Run):
-            # The script of a job of commands touches none of the user's files.
+            # The script of a batch job touches none of the user's files.
             return not (self._runs_commands or isinstance(message, NOTICES))
         # All tasks of a segment were called at the same time, and so were all commands, unless they
         # run one after the other (see `records.run`).

@@ -76,7 +76,9 @@ def add(capsys, *hosts):
     return status, [row["problem"]["code"] if row["problem"] else row["outcome"] for row in rows]
 
 
-def test_nobody_waits_for_the_copies_that_machines_below_the_floor_have_given_up(world, capsys):
+def test_nobody_waits_for_the_copies_that_machines_below_the_minimum_version_have_given_up(
+    world, capsys
+):
     world.below_floor = [B, C]
     world.recovery = [lambda: world.shown.update(replicas=[A, ME])]
     assert add(capsys, "a", "b") == (0, ["upgraded", "upgraded"])

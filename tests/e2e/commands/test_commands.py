@@ -135,7 +135,7 @@ def test_lost_change_to_a_shared_file_fails_only_its_item(peer: Peer) -> None:
 
 
 @pytest.mark.slow
-def test_removed_input_stays_at_home_and_keeps_its_mode(peer: Peer) -> None:
+def test_removed_input_is_not_uploaded_and_keeps_its_mode(peer: Peer) -> None:
     data = peer.folder.parent / "data"
     (data / "sample").mkdir(parents=True)
     (data / "sample/private").write_text("text")

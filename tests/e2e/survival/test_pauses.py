@@ -103,7 +103,7 @@ def test_cut_in_one_direction(cables: Cables, tmp_path: Path, role: str, directi
         assert not job.over
         assert (successor is peers[0]) == (role == "follower")
         for source, target in pairs:
-            cables.mend(source, target)
+            cables.reconnect(source, target)
         job.mute.clear()
         agree(job, peers[victim])
 
@@ -145,7 +145,7 @@ def test_both_sides_of_a_cut_finish(cables: Cables, tmp_path: Path) -> None:
         apart = [peer("result", job).out for peer in peers]
         assert apart[0] != apart[1] == apart[2]
         for source, target in pairs:
-            cables.mend(source, target)
+            cables.reconnect(source, target)
         for peer in peers:
             until(
                 lambda peer=peer: peer("result", job).out == apart[1],

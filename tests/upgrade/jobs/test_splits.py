@@ -86,7 +86,7 @@ def test_job_that_ran_on_both_sides_ends_exactly(split, cables, are_old):  # noq
     gate.open(1)
     has_printed(machines, job, "begun\n285\n")
     for link in LINKS:
-        cables.mend(*link)
+        cables.reconnect(*link)
     see_each_other(machines)
     ends_exactly(machines, job, gate)
 
@@ -100,6 +100,6 @@ def test_failure_of_an_upgraded_laptop_spares_the_old_machines(split, cables, tm
     has_printed(others, job, "begun\n285\n")
     offline.unlink()
     for link in LINKS:
-        cables.mend(*link)
+        cables.reconnect(*link)
     is_in_state(laptop, job, "running")
     ends_exactly([*others, laptop], job, gate)

@@ -27,7 +27,7 @@ MESSAGE = re.compile(r"^(?:grid|warning|error|note|Traceback)\b.*(?:\n(?:[ \t]|h
 REMOVED = re.compile(r"removed.*only from the job's cop")
 SCRATCH = re.compile(r"several tasks (wrote|found \S+ missing and appended)")
 STAYS = re.compile(r"^.*not sent: .*", re.M)
-"""Matches the line with which `grid submit` names the files that stay at home."""
+"""Matches the line with which `grid submit` names the files that are not uploaded."""
 REPEATED = re.compile(r"a signal interrupted a call that the grid had paused")
 MAY_HAVE_READ = re.compile(r"ran a program that may have read")
 """Matches the warning of a machine without inotify, which can't tell what a program has read."""

@@ -13,7 +13,7 @@ from tests.e2e.files.oracle.programs import FIRST_MAP, SECOND_MAP, Hazard, Input
 from tests.e2e.files.oracle.setups import Setup
 from tests.e2e.files.oracle.thresholds import LARGE_SIZES
 
-HOME_FILE = "a file stays at home"
+HOME_FILE = "a file is not uploaded"
 SHARED_FILE = "a task changes a shared file in place"
 
 

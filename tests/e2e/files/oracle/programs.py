@@ -99,7 +99,7 @@ class Program:
         lines = [f"a {self.style.weight} job ({self.style.kind}){signals}"]
         lines += [f"hazard: {self.hazard.name}"] if self.hazard else []
         for path, file in self.inputs.items():
-            where = "input" if file.is_sent else "stays at home"
+            where = "input" if file.is_sent else "is not uploaded"
             lines.append(f"{where}: {path}, {file.size} bytes, mode {file.mode:o}")
         for stage, tasks in enumerate(self.stages):
             for number, task in enumerate(tasks):

@@ -100,7 +100,7 @@ def _sent(program: Program) -> list[str]:
 
 
 def _prepare(programs: Sequence[Program], folder: Path) -> list[str]:
-    """Create the user's folder. Return the items of a job of commands, or [] for a script."""
+    """Create the user's folder. Return the items of a batch job, or [] for a script."""
     style = programs[0].style
     for program in programs:
         for path, file in program.inputs.items():

@@ -1,4 +1,6 @@
-"""Tests that a job stays off the machines below the floor, and those that lack what it needs."""
+"""Tests that a job stays off the machines below the minimum version, and those that lack what it
+needs.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,7 @@ RELEASES = {
     "f": (),
 }
 """The features of each simulated release. "N" is the next release, which has a new feature, and "t"
-is this one. "o" is the last release below the floor, and "f" is one without any features.
+is this one. "o" is the last release below the minimum version, and "f" is one without any features.
 """
 JOB = Job("uses", 24, 1.0)
 
@@ -84,7 +86,7 @@ class Story(test_takeover.Story):
         async def checked_apply(replica, entries):
             await apply(replica, entries)
             assert not (replica.has_minimum_version and self.is_old()), (
-                "an old machine has read the floor"
+                "an old machine has read the minimum version"
             )
 
         async def make_spec(*arguments):
@@ -115,7 +117,7 @@ class Story(test_takeover.Story):
         )
 
     def is_old(self):
-        """Return True if the running code belongs to a machine below the floor."""
+        """Return True if the running code belongs to a machine below the minimum version."""
         return self.releases[here.get().name] in "of"
 
     def having(self, letters):
@@ -210,7 +212,7 @@ def play(monkeypatch):
     return play
 
 
-def test_a_new_job_stays_off_the_machines_below_the_floor(play):
+def test_a_new_job_stays_off_the_machines_below_the_minimum_version(play):
     async def plot(story, laptop, old, first, new):
         told = await story.submit()
         assert told["copies"] == [new.name]
@@ -230,7 +232,7 @@ def test_a_new_job_stays_off_the_machines_below_the_floor(play):
     play(plot, "toft")
 
 
-def test_a_laptop_may_not_be_closed_beside_machines_below_the_floor(play):
+def test_a_laptop_may_not_be_closed_beside_machines_below_the_minimum_version(play):
     async def plot(story, laptop, *old):
         told = await story.submit()
         assert (told["can_close"], told["copies"]) == (False, [])
@@ -308,13 +310,13 @@ def test_a_helper_passes_no_tasks_of_a_job_with_a_raised_floor_to_an_old_machine
 
 
 MOMENTS = [0.0, 0.1, 0.3, 0.6, 0.9, 1.2, 1.5, 1.8, 3.0]
-"""The delays in seconds between the start of raising the floor and the leader's death. The job's
-Raft group changes one member every quarter of a second.
+"""The delays in seconds between the start of raising the minimum version and the leader's death.
+The job's Raft group changes one member every quarter of a second.
 """
 
 
 @pytest.mark.parametrize("after_s", MOMENTS)
-def test_the_leader_dies_while_it_raises_the_floor(play, after_s):
+def test_the_leader_dies_while_it_raises_the_minimum_version(play, after_s):
     async def plot(story, *hosts):
         await story.begin_old_job()
         await story.lead_on_new_machine()

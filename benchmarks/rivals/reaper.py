@@ -1,14 +1,14 @@
 """Runs one command, and afterwards ends all of its descendants, including daemons.
 
-    python keeper.py FD COMMAND…
+    python reaper.py FD COMMAND…
 
 This process is a subreaper, so it adopts every descendant whose parent exits. A process therefore
 can't escape by forking twice or by starting its own session. Only descendants are killed, each by
 its pid. Finding them requires Linux.
 
 The descendants are ended when the command exits, on SIGTERM, SIGINT or SIGHUP, and when FD reaches
-end-of-file. FD is a pipe that the keeper's parent holds open, so the keeper notices even if the
-parent is killed. The keeper exits with the command's exit status. It imports only the standard
+end-of-file. FD is a pipe that the reaper's parent holds open, so the reaper notices even if the
+parent is killed. The reaper exits with the command's exit status. It imports only the standard
 library, so that it starts quickly.
 """
 

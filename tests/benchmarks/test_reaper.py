@@ -1,6 +1,6 @@
-"""Tests the keeper, the process that ends everything that a benchmarked engine leaves running.
+"""Tests the reaper, the process that ends everything that a benchmarked engine leaves running.
 
-The keeper must also end daemons, and must act even if the benchmark runner dies without warning.
+The reaper must also end daemons, and must act even if the benchmark runner dies without warning.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.rivals import keeper
+from benchmarks.rivals import reaper
 from tests import PATIENCE_S
 
 pytestmark = [
@@ -39,14 +39,14 @@ sys.exit(7)
 
 
 def kept(stay_s: float) -> tuple[subprocess.Popen[str], int, int]:
-    """Start a command that spawns a daemon, under a keeper.
+    """Start a command that spawns a daemon, under a reaper.
 
-    Return the keeper, our end of the pipe whose closing alerts the keeper, and the daemon's pid.
+    Return the reaper, our end of the pipe whose closing alerts the reaper, and the daemon's pid.
     """
     theirs, ours = os.pipe()
     command = [
         sys.executable,
-        keeper.__file__,
+        reaper.__file__,
         str(theirs),
         sys.executable,
         "-c",
@@ -61,7 +61,7 @@ def kept(stay_s: float) -> tuple[subprocess.Popen[str], int, int]:
 
 
 def gone(pid: int) -> bool:
-    """Return whether the process has ended and has been reaped by its keeper."""
+    """Return whether the process has ended and has been reaped by its reaper."""
     deadline = time.monotonic() + PATIENCE_S
     while Path(f"/proc/{pid}").exists():
         if time.monotonic() > deadline:
