@@ -32,11 +32,11 @@ EQUIVALENTS = {"ps": "jobs", "queue": "jobs", "peers": "status", "kill": "cancel
 
 
 class _Group(TyperGroup):
-    """The program, whose help has the commands of the first week on its first screen.
+    """The top-level command, whose help begins with the most common commands (`FIRST_WEEK`).
 
-    On a terminal, the others would scroll those out of sight, so they are left out. A pager, `grep`
-    or a script gets them all. They are removed only while the help is printed, because typer would
-    also leave hidden commands out of completions.
+    On a terminal, the other commands would scroll those out of sight, so they are left out. A
+    pager, `grep` or a script gets them all. They are removed only while the help is printed,
+    because typer would also leave hidden commands out of completions.
     """
 
     is_brief = False

@@ -1,11 +1,17 @@
 """Keeps both versions of a file when a job's output must not simply replace the user's.
 
-One version goes into the folder `grid-JOBID` in the download's destination:
+A job has only the files that were sent with it. Suppose that the user has `results.csv`, doesn't
+send it, and the job appends a row to that name. The job's file then holds only the new row, and
+downloading it over the user's file would destroy all earlier rows.
 
-- The job's version of a project file (see `cli.project_files`).
-- The job's version of a file that was not sent, and to which the job appended.
-- The user's version of a file that was not sent, and on which the job may have meant to build. It
-  goes into the subfolder `previous`.
+In three cases, one version is therefore put *aside*, into the folder `grid-JOBID` in the download's
+destination:
+
+- The job appended to a file that was not sent (`APPENDED_UNSEEN`). The job's version goes aside.
+- The job created a file with a call that would have kept existing content, as sqlite3 does, or in
+  an unknown way (`MAYBE_UNSEEN`). The user's version goes aside, into the subfolder `previous`.
+- The job wrote a project file such as `pyproject.toml`, which would choose the packages of the next
+  submission (see `cli.project_files`). The job's version goes aside.
 
 Nothing in that folder is ever replaced by other content. A repeated download uses the folder again
 if it can, and otherwise takes the next of `grid-JOBID-2`, `grid-JOBID-3` and so on.
@@ -99,7 +105,7 @@ class Aside:
         They stay in their places too, so an interrupted download leaves no file missing.
         """
         same = {path for path, file in files.items() if self._is_same(file, path)}
-        # A database's latest rows may be in its log alone.
+        # A SQLite database's latest rows may be only in its write-ahead log, the "-wal" file.
         differing = [
             path
             for path in files

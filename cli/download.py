@@ -271,8 +271,11 @@ class _Download:
     def __init__(self, client: Client, job: str, staging: Staging, early: EarlyFiles) -> None:
         self.written: list[str] = []
         self.refused: list[str] = []
+        """The files that would leave their bounds or replace a folder, and unsafe links."""
         self.startup: list[str] = []
+        """The files that were not written because other programs would load them, like .bashrc."""
         self.lost: list[str] = []
+        """The files whose blobs no reachable machine has."""
         self.size = 0
         self._client = client
         self._job = job
@@ -293,7 +296,11 @@ class _Download:
         bounds: Bounds,
         starts: Sequence[str],
     ) -> None:
-        """Write all files that are allowed and available. The arguments are those of `_fetch`."""
+        """Write all files that are allowed and available. The arguments are those of `_fetch`.
+
+        The large blobs are fetched into the staging folder first. Each file is then written, put
+        aside (see `cli.aside`), or listed as `refused`, `startup` or `lost`.
+        """
         destination, fresh = Destination(into, bounds), not os.path.exists(into)
         projects = ProjectFiles(into, () if fresh else names, starts)
         unavailable = self._stage(zip(names, files, strict=True), into, files.size)

@@ -1,4 +1,10 @@
-"""Downloads the files of a running job, for `grid result --now`."""
+"""Downloads the files of a running job, for `grid result --now`.
+
+The peer sends lists of the files that the job has written so far on each machine. The command can
+be repeated, for example to follow a training log. It then fetches only the files whose size or time
+has changed. `cli.early_files` records which local files came from such a download. Any other local
+file is the user's, and is not replaced while the job runs.
+"""
 
 from __future__ import annotations
 

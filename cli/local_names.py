@@ -1,5 +1,8 @@
 """Chooses names for downloaded files that the destination's file system accepts and keeps apart.
 
+For example, a job on Linux may write both `TP53.txt` and `Tp53.txt`. On a disk that ignores case,
+the second would overwrite the first, so it gets a name such as `Tp53~1f0c9a2b77.txt`.
+
 A disk may ignore case, Unicode normalization or trailing dots, and may refuse characters or long
 names. The rules vary even between folders, so we ask the disk: a folder's names are first created
 as empty files in a temporary folder. A file or folder gets a substitute name if that fails, or if

@@ -102,7 +102,7 @@ class Selection:
                 if not states or self.client.ask(Description, "show", job=job).state in states:
                     self.jobs.append(job)
             except ControlError as error:
-                # A workflow tool cancels all of its jobs at once, and one must not spare the rest.
+                # A workflow tool cancels all of its jobs at once, so go on after an unknown one.
                 if self._command != "cancel":
                     raise
                 self._count_error(error)
@@ -126,7 +126,7 @@ class Selection:
                 self._own[row.name].append(row.id)
 
     def _names_for(self, word: str, every: bool) -> list[str]:
-        """Return the names of which `word` selects all jobs."""
+        """Return the job names that `word` matches, or [] if it is to be looked up as one job."""
         if word in self._own:
             return [word] if every else []
         if not _has_wildcard(word):
@@ -152,7 +152,7 @@ class Selection:
         return job
 
     def _search(self, names: set[str], states: Collection[str]) -> None:
-        """Add the user's jobs with these names and states, and count the others for the user."""
+        """Add the user's jobs with these names and states, and print how many were left out."""
         found = {job: self.rows[job].state for name in names for job in self._own[name]}
         if self._command in OUTCOME_COMMANDS:
             found |= {job: "retried" for name in names for job in self._retried(name)}
@@ -179,7 +179,12 @@ class Selection:
     def mention_namesakes(
         self, rows: Collection[JobRow], states: Collection[str], what: str
     ) -> None:
-        """Count the same owner's other jobs in `states` for each plain name. They are `what`."""
+        """Tell the user about the jobs that a plain name has passed over.
+
+        `grid cancel fit.py` selects only the newest job of that name. This method counts the same
+        owner's other jobs that have the name and are in `states`, and suggests `--all`. `what`
+        begins the message, as in "still queued or running".
+        """
         import shlex
 
         chosen = set(self.jobs)

@@ -216,7 +216,11 @@ def _link(release: str) -> None:
 def _enrol() -> str:
     """Join, start or update the host's peer, and return a key of `command.OUTCOMES`.
 
-    Raises ControlError and OSError.
+    The host is skipped if it is the machine that runs `grid add`, or was already handled under
+    another name. `ask` sends a request over the SSH session, and `rollout.py` answers it.
+
+    Raises OSError, and ControlError if the host is in another grid, runs a newer release, or can't
+    start its peer.
     """
     orders = ask("orders")
     os.environ.update(_login_variables())

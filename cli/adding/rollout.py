@@ -115,7 +115,14 @@ class Rollout:
         return result
 
     def _answer(self, result: Added, step: str, facts: Any) -> bytes:
-        """Return the answer to a message of a host. Raises ControlError to end its session."""
+        """Return the answer to a message of a host. Raises ControlError to end its session.
+
+        `step` is the message's type, and `facts` holds its fields. `bootstrap.py` asks for the hash
+        of the "release" and, if the host lacks it, for the "size" and the bytes of its "archive".
+        `agent.py` then asks for its "orders" (the grid and the settings), reports its peer's id
+        with "member", and may ask for an "invite" or for permission to "restart". A "note" is a
+        warning for the user.
+        """
         answer: object = None
         match step:
             case "release":

@@ -6,7 +6,8 @@ fields of a `Flags` struct instead.
 
 - Machines: `join.py`, `members.py` (invite, revoke, leave), `admit.py`, `keys.py`, `trust.py`,
   `status.py` and `doctor.py`. `grid add` has the package `cli.adding`.
-- Sharing machines: `sharing/` (set, usage).
+- Sharing machines: `sharing/` (set, usage) and `pause.py` (pause, resume).
+- Watching jobs: `watching/` (tasks, stack, report, ui). `grid top` has the package `cli.top`.
 - Jobs: `submit.py`, `run.py`, `jobs.py` (jobs, show, cancel, explain), `results.py` (logs, wait,
   result), `retry.py` and `forget.py`.
 - SQL: `sql.py`, `sql_views.py`, `secrets.py`, and their helper `sql_tables.py`.

@@ -2,6 +2,9 @@
 
 grid:// is the file system that the grid's machines share and replicate. `put` and `get` interpret
 their arguments as `cp -r` does.
+
+A stored file is normally one blob. When `put` stores many files, it combines the small ones into
+*packs*, which are blobs that hold several files. `get` opens each pack once for all of its files.
 """
 
 from __future__ import annotations

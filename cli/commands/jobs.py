@@ -1,4 +1,4 @@
-"""Implements `grid jobs`, `grid show`, `grid cancel` and `grid explain`.
+"""Implements `grid jobs`, `grid show`, `grid cancel`, `grid start` and `grid explain`.
 
 Each command sends a request to this machine's peer, and formats the reply.
 """
@@ -179,7 +179,10 @@ def _machines(job: Description) -> str:
 
 
 def _replica_names(job: Description) -> str:
-    """Name the machines that keep a job. If files are missing, also name those that may have."""
+    """Name the machines that have a copy of a job, and on a second line its former replicas.
+
+    If output files are unreachable, that line also names the machines that ran the job's tasks.
+    """
     if job.kept_on is UNSET:
         return ", ".join(name_in(job, peer) for peer in job.replicas)
     names = ", ".join(sorted(name_in(job, peer) for peer in job.kept_on))
@@ -307,9 +310,9 @@ def explain(job: str = LAST_JOB, json: bool = JSON) -> None:
 
 
 def findings_of(client: Client, job: str) -> tuple[Findings, Lines, NotableTasks]:
-    """Return the findings from a job's trace, their lines, and its notable tasks.
+    """Return the advice on a job as a JSON record and as lines, and its running and failed tasks.
 
-    All are empty without a trace.
+    All come from the job's trace, the timeline of what each machine did, and are empty without one.
     """
     from cli.trace.advice import advice, notable_tasks
     from cli.trace.reading import TraceReader

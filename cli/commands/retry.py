@@ -60,6 +60,7 @@ def retry(
     retries: dict[str, list[str]] = defaultdict(list)
 
     def repair(job: str) -> int:
+        """Resubmit one selected job and the dependents that have failed because of it."""
         if job not in pipeline.due:
             return 0
         pipeline.due.remove(job)
@@ -162,6 +163,7 @@ class _Pipeline:
         return found
 
     def _origin(self, job: str) -> str:
+        """Return the id of the first attempt, by following `reuses` while the name is the same."""
         with suppress(ControlError):
             while earlier := self._show(job).reuses:
                 name, later, job = self._show(job).name, job, earlier
@@ -194,7 +196,7 @@ class _Pipeline:
         )
 
     def _obstacle(self, job: Description, repaired: Container[str]) -> str:
-        """Return why a later job can't follow the `repaired` ones, or ""."""
+        """Return why a dependent can't be retried along with the `repaired` jobs, or ""."""
         if job.state == CANCELLED:
             return f"it was cancelled. To run it, type: grid retry {short(job.id)}"
         try:
@@ -209,7 +211,12 @@ class _Pipeline:
         )
 
     def repairs(self, named: str) -> list[Description]:
-        """Return the jobs to retry, dependencies first. Raises UsageError if there are none."""
+        """Return the jobs to retry, dependencies first. Raises UsageError if there are none.
+
+        The list has the newest attempt at `named`, if that was unsuccessful, and each job
+        downstream that needed an unsuccessful job to succeed. A dependent that was cancelled, or
+        that also needs some other failed job, is left out.
+        """
         root, found = self._latest(named), dict[str, Description]()
         if root.state in UNSUCCESSFUL:
             if dependency := self._failed_dependency(root, ()):
@@ -247,7 +254,10 @@ def _label(job: Description) -> str:
 
 
 def _check(home: Home, client: Client, job: Description) -> list[str]:
-    """Return the names of a job's variables, and warn if its files have been edited here."""
+    """Return the names of a job's `--env` variables, and warn if its files were edited here.
+
+    For a job with `--in-place`, an edited file raises UsageError instead.
+    """
     folder = os.fsencode(job.in_place or folders.of_job(home, job.id))
     found = client.ask(Retryable, "retryable", job=job.id, folder=folder)
     if found.edited and job.in_place:

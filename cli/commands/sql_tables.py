@@ -93,6 +93,7 @@ class Tables:
         return {name: list(map(str, each)) for name, each in self.places.items()}
 
     def _place(self, given: str) -> Place:
+        """Resolve one path or URL of a table. A local file is also added to `files`."""
         given = os.path.expanduser(given)
         if _is_piped(given):
             return Place("files", self._copy_of_pipe(STDIN[0] if given in STDIN else given))
@@ -147,9 +148,12 @@ class Tables:
         return self._with_secret(replace(place, options=options), libpq.password(place))
 
     def _with_secret(self, place: Place, in_shell: str | None) -> Place:
-        """Return `place` with the name of a secret that this machine has, or else without one.
+        """Return `place` with the name of the stored secret that holds its password, if it has one.
 
-        `in_shell` is the credential that the user's environment has for a place that names none.
+        If `place` names a secret that isn't stored, the environment variable of that name is used.
+        If it names none, `in_shell` is used, which is the credential from the user's environment.
+        Either value is stored as a temporary secret, except for a view. Raises UsageError if a
+        named secret is not found.
         """
         options = dict(place.options)
         name = options.get("secret")
@@ -209,7 +213,10 @@ def _is_piped(path: str) -> bool:
 
 
 def _marked(absolute: str, given: str) -> str:
-    """Return `absolute` in a form that shows where the relative path `given` begins."""
+    """Return `absolute` with the marker `TYPED` before the relative path that the user typed.
+
+    For example, `sales/a.csv` in the folder /home/ada becomes `/home/ada/./sales/a.csv`.
+    """
     if os.path.isabs(given):
         return absolute
     here = os.getcwd() if os.path.exists(absolute) else glob.escape(os.getcwd())

@@ -231,6 +231,7 @@ def _dry_run(job: Job) -> int:
 
 
 def _submit(job: Job, local: int | None, notify: str | None) -> int:
+    """Run the job on this machine's grid or on a local grid, and return the exit status."""
     home = Home.open()
     if job.after and local is not None:
         raise UsageError("a job that waits for another can't have --local", "leave out --local")
@@ -282,12 +283,16 @@ def _run(job: Job, home: Home, client: Client, staging: Path, on_accepted: OnAcc
 
 
 def _peers_index(client: Client) -> str:
-    """Return the fingerprint of the peer's default index."""
+    """Return the fingerprint of the peer's default package index."""
     return client.ask(PackageIndex, "index").fingerprint
 
 
 def _stock(client: Client, hashes: Path, size: int) -> bytes:
-    """Return the hashes of the packs that the peer has."""
+    """Ask which packs (blobs of input files) the peer already has, and return their hashes.
+
+    The file `hashes` lists the packs to ask about, and `size` is the size of all the job's packs.
+    Raises ControlError if the peer has no room for the missing ones.
+    """
     return b"".join(body for *_, body in client.stream("stock", hashes=str(hashes), size=size))
 
 
@@ -348,6 +353,7 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
 
 
 def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
+    """Print a detached job's id and state, and whether this machine can be switched off."""
     id_, copies = accepted.job, accepted.copies
     if console.json:
         console.record(Submitted(id_, accepted.can_close))
@@ -550,7 +556,11 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
 
 
 def _send_replaceable(job: Job, options: OptionValues) -> None:
-    """Send a dependent job's lists and stdin as files, which its dependencies may replace."""
+    """Add a dependent job's item lists and stdin file to the files in `options`.
+
+    An earlier job's output can then replace them. With `--after scan --each-line todo.txt`, for
+    example, `scan` may be the job that writes `todo.txt`.
+    """
     from grid.packing.commands.sources import replaceable
 
     paths = [source.file for source, _ in job.command.sources] if job.command else []

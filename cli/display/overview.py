@@ -85,6 +85,7 @@ URGENCIES = {
     "waiting": 4,
     "failed": 5,
 }
+"""The sort rank of each `state_word` in `by_urgency`. Lower ranks are listed first."""
 _ARGUMENT = re.compile(r"-[^ =]+ [^ -]\S*|\S+")
 """Matches an option with its value, or else one word."""
 OWNER_CHARS_MAX = 24
@@ -144,6 +145,7 @@ def overview(
 
 
 def headline(peers: Sequence[Machine], jobs: Sequence[JobRow], rate: float | None = None) -> Line:
+    """Return the summary line, such as "3 machines   8 of 24 cores busy   1 job running"."""
     alive = [peer for peer in peers if peer.state != "gone"]
     unreachable = sum(peer.link == "unreachable" for peer in alive)
     alive = [peer for peer in alive if peer.link != "unreachable"]
@@ -331,9 +333,10 @@ def _fitted_label(job: JobRow, width: int) -> str:
 
 
 def telling_arguments(jobs: Sequence[JobRow]) -> list[JobRow]:
-    """Return the jobs without the arguments that all of their namesakes have too.
+    """Return the jobs without the arguments that all jobs of the same name have in common.
 
-    A narrow column then shows what tells a sweep's jobs apart. An option stays with its value.
+    A narrow column then shows what differs within a parameter sweep. For example, `--data x --lr 1`
+    and `--data x --lr 2` become `…--lr 1` and `…--lr 2`. An option stays with its value.
     """
     sweeps: dict[str, set[str]] = {}
     for job in jobs:
@@ -390,6 +393,7 @@ def state_word(job: JobRow) -> str:
 
 
 def where(job: JobRow, call: str) -> str:
+    """Return the column "where": `_place`, and remarks on verification, priority and GPUs."""
     if job.phase in ("awaiting-machine", "interrupted") and not job.wait_reason:
         return f"no machine can run it: grid status {call}"
     checked = job.verify.checked if job.verify else UNSET
@@ -547,6 +551,7 @@ def remark(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
 
 
 def whole_note(peer: Machine, jobs: Sequence[JobRow]) -> str:
+    """Return the long form of `remark`, with the relay and the reasons for any problem."""
     update = f"update it: {peer.update}" if peer.update else ""
     relayed = links.relayed(peer, CELL_CHARS_MAX) if peer.link == "relayed" else ""
     condition = peer.unreachable_because or _condition(peer, jobs)[0]

@@ -1,7 +1,10 @@
-"""Reads the items that the options of `grid submit` list.
+"""Reads the items of a batch job, which runs one command for each item.
 
-Each such option is a source of rows. Several sources give every combination of their rows, with the
-columns in the order of the options. The last source varies fastest, as in nested loops.
+An item is a row of values, which replace placeholders such as {1} and {2} in the command. Each
+option that lists items, such as `--each`, `--each-line` or `--array`, is a *source*. Several
+sources give every combination of their rows, with the columns in the order of the options. The last
+source varies fastest, as in nested loops. For example, `--each-value a,b --array 1-2` gives the
+items (a, 1), (a, 2), (b, 1) and (b, 2).
 """
 
 from __future__ import annotations

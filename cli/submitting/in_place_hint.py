@@ -1,4 +1,10 @@
-"""Points to `--in-place` when a job has failed on a path that the option would have provided."""
+"""Points to `--in-place` when a job has failed on a path that the option would have provided.
+
+A job normally works on a copy of the user's folder, so an absolute path such as
+/home/ada/project/data.csv may not exist for it. With `--in-place`, it works in the folder itself.
+The hint appears if a line of the job's stderr has both the words of a file error and the path of
+the submission's folder, or of a folder that this machine shares.
+"""
 
 from __future__ import annotations
 

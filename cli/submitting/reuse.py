@@ -1,4 +1,9 @@
-"""Checks the options `--reuse` and `--keep-results-of`."""
+"""Checks the options `--reuse` and `--keep-results-of`.
+
+`--reuse JOB` takes the results of unchanged calls from an earlier job, instead of computing them
+again. `--keep-results-of NAME` also takes those of a function or program that may have changed. A
+batch job reuses nothing without it, because the grid can't tell what a program depends on.
+"""
 
 from __future__ import annotations
 

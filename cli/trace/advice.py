@@ -1,5 +1,9 @@
 """Says in one sentence where a job's time went, if its trace shows a cause. Nothing here does I/O.
 
+An example is "one task took 40s of 45s: task 0:17, render(17), on laptop". The trace has a *lane*
+(a timeline) for each machine, which consists of *spans* (periods of one activity). A *helper* is a
+machine that runs tasks for the job's leader.
+
 Each possible cause is charged with the time for which the job waited for it: the script with the
 time in which it ran alone, a task with the time in which no other task ran, and a transfer with the
 time in which it left a machine's workers idle. The cause with the most time is named, provided that
@@ -108,12 +112,14 @@ class _Job:
         self.name = trace.name
         self._slice_s = max(self.seconds, 1e-3) / SLICES
         self.working = self.profile(trace.spans(*kinds.ROW_KINDS))
+        """The profile of running tasks, over all machines."""
         # A takeover's gap begins when a leader is last heard of. Before the first known leader,
         # there may have been one whose lane is missing.
         leads = [*trace.spans(kinds.LEAD)]
         first_s = min((lane.period(span)[0] for lane, span in leads), default=self.seconds)
         periods = [(0.0, first_s, 1.0), *((*lane.period(span), 1.0) for lane, span in leads)]
         self.led = [min(1.0, each) for each in self.profile_of(periods)]
+        """The share of each slice during which the job had a leader."""
         self.counted_s = self.total(map(max, self.led, self.working))
         """The job's time without the gaps in which it had neither a leader nor a running task."""
 
@@ -309,6 +315,7 @@ def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
 
 
 def _link_advice(job: _Job, peers: list[str], spans: _Transfers) -> Advice:
+    """Describe the slow transfers `spans` of the helpers `peers`: direction, time and rate."""
     moving = job.profile(spans)
     leads = {
         lane.peer: job.total(map(min, moving, job.profile([(lane, span)])))

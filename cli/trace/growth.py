@@ -66,6 +66,13 @@ def _pieces(lane: PlacedLane) -> list[list[Span]]:
 
 
 def _rise(lane: PlacedLane, piece: list[Span], share_min: float) -> Growth | None:
+    """Return the growth within one piece of the memory series, or None if it doesn't qualify.
+
+    The range from the lowest to the highest sample is divided into tenths. The rise ends at the
+    first sample in the top tenth, and starts at the last earlier sample in the bottom tenth. It is
+    attributed to the task that reached the top if that task began in the lower half of the range,
+    and otherwise to the worker.
+    """
     low, high = min(span.size for span in piece), max(span.size for span in piece)
     if high - low < GAIN_MIN_BYTES or high < RATIO_MIN * low:
         return None

@@ -70,6 +70,11 @@ def _task_us(span: Span) -> float:
 
 
 def _confirmed(suspects: list[SlowMachine], samples: list[PlacedSpan]) -> Iterator[SlowMachine]:
+    """Yield the suspects that pass both the rank test and the comparison at range borders.
+
+    `samples` holds all machines' spans for one function. A border lies between two spans of a stage
+    that are neighbours in the order of tasks, but ran on different machines.
+    """
     times = sorted(_task_us(span) for _, span in samples)
     borders: dict[str, list[float]] = defaultdict(list)
     samples.sort(key=lambda each: (each[1].stage, each[1].first))
@@ -80,6 +85,7 @@ def _confirmed(suspects: list[SlowMachine], samples: list[PlacedSpan]) -> Iterat
     for suspect in suspects:
         own = sorted(_task_us(span) for _, span in suspect.spans)
         pairs = len(own) * (len(times) - len(own))
+        # This is the U statistic: the pairs of spans in which the suspect's is the slower one.
         slower = sum(bisect_left(times, each) - bisect_left(own, each) for each in own)
         deviations = (slower - pairs / 2) / math.sqrt(pairs * (len(times) + 1) / 12)
         at_borders = median_low(borders[suspect.peer] or [0.0])

@@ -1,7 +1,11 @@
-"""Reads what `grid top` and the page show from this machine's peer, asking mostly for changes.
+"""Reads what `grid top` and `grid ui` show from this machine's peer, asking mostly for changes.
 
-An open view polls every second or two, and may cost each peer at most 3 % of a core. All methods
-block, raise ControlError, and may be called from several threads at once.
+An open view polls every second or two, and may cost each peer at most 3 % of a core. The full lists
+of machines and jobs are too expensive for that, so they are cached. Each poll makes the cheap
+request *pulse*, which returns the machines' loads and the rows that may have changed, and merges
+its answer into the cache.
+
+All methods block, raise ControlError, and may be called from several threads at once.
 """
 
 from __future__ import annotations
@@ -35,7 +39,9 @@ sum of these times, unless a machine comes or goes.
 """
 LIST_S_PER_JOB: Final = 0.1
 LIST_S_MAX: Final = 180.0
-"""The whole list of jobs is used for longer than that: by this much for each job, up to a limit."""
+"""The list of jobs is cached for as long as `status`, plus `LIST_S_PER_JOB` for each job. That
+extra time is at most `LIST_S_MAX`.
+"""
 JOBS_LISTED_MAX: Final = 100
 FILES_LISTED_MAX: Final = 1_000
 TAIL_BYTES: Final = 64 << 10
@@ -78,7 +84,8 @@ class GridReader:
     def snapshot(self, client: Client) -> Snapshot:
         """Return the grid's machines, their loads and its jobs."""
         with self._lock:
-            # The flag keeps a call of `expire` that comes while another thread is in here.
+            # `expire` only sets a flag. If it reset the times itself, a thread that is in this
+            # block could overwrite them.
             if self._is_expired:
                 self._is_expired = False
                 self._status_s = self._listed_s = -math.inf
@@ -138,7 +145,11 @@ class GridReader:
         return pulse
 
     def _renumber(self) -> None:
-        """Correct the places in the queue, because no pulse has the dormant jobs."""
+        """Recompute each queued job's position in the queue.
+
+        A pulse leaves out the dormant jobs, which are far back in the queue and have closed their
+        replicas. Their cached positions would otherwise go stale as the queue advances.
+        """
         queued = [
             ((-(row.priority or 0), row.submitted_s), row.owner, job)
             for job, row in self._jobs.items()

@@ -10,7 +10,7 @@ peers' requests to the handler in `dht.kademlia.protocol`.
   sender must therefore prove its address by echoing an address token that was sent there (see
   `dht.core.tokens`). Until then, an answer is never larger than the request.
 - A request is sent up to three times with the same message id. A cancelled request leaves no state.
-- A request that gets no answer by UDP is repeated through the tunnel as well (see
+- A request that gets no answer by UDP is repeated over TCP as well, through the *tunnel* (see
   `dht.kademlia.tunnel`). An answer goes back the way that its request came.
 - Timeouts follow the measured round-trip times, including those of late answers, so overload does
   not cause ever more retransmissions.
@@ -165,6 +165,7 @@ class Rpc:
         await self._socket.send_to(datagram, address)
 
     def _receive(self, data: bytes, address: Address, tunnelled: Tunnelled | None) -> bytes | None:
+        """Do the work of `receive`. Raises `Dropped`. The cheap checks precede the signature's."""
         try:
             envelope = parse_datagram(data)
             kind = Kind(envelope.packet.kind)
@@ -213,6 +214,7 @@ class Rpc:
         return state.heard_at
 
     def _is_within_share(self, key: bytes, address: Address, has_token: bool, now_s: float) -> bool:
+        """Count a request against its sender's rate limit, and return whether it is allowed."""
         if key in self._trust:
             state = self.states.get(peer_id(key))
             is_tunnelled = address[1] == TUNNEL[1]
@@ -361,6 +363,13 @@ class Rpc:
         kind: Kind,
         body: bytes,
     ) -> tuple[Contact, Packet]:
+        """Transmit a request until it is answered, and return the sender and the answer.
+
+        The first transmission uses UDP, and also the tunnel if the contact last answered that way.
+        After a timeout, both are used. A `RETRY` answer brings a new address token, with which the
+        request is repeated at once. `contact` is None for a probe of an unknown address, which uses
+        only UDP. Raises `Unanswered` when the timeouts or `RETRIES_MAX` are used up.
+        """
         retries = timeouts = 0
         had_route = False
         by_udp, by_tunnel = True, contact is not None and self.is_tunnelled(contact.id)

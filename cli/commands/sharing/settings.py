@@ -163,7 +163,12 @@ def _fields(names: list[str]) -> set[str]:
 def _restart_if_needed(
     home: Home, flags: SetFlags, given: JoinOptions, before: JoinOptions
 ) -> bool:
-    """Restart the peer if `given` changes one of `SETTINGS`, and return whether it has."""
+    """Restart the peer if `given` changes one of `SETTINGS`, and return whether it has.
+
+    `given` holds the options of this command, and `before` the saved ones. `--restart`, `--via` and
+    a new `--until` also cause a restart. Raises ControlError if the peer doesn't come back with the
+    new settings.
+    """
     after = home.settle(given, save=False)
     # A default that is typed out, such as `--hours off`, differs from no saved value, but is not
     # worth a restart.
@@ -220,7 +225,7 @@ def _without_peer(home: Home, given: JoinOptions) -> Offer:
 
 
 def _comparable(options: JoinOptions) -> dict[str, object]:
-    """Return the saved settings by name, in a form in which the ways to say "default" are equal."""
+    """Return the saved settings by name, normalized so that an unset value equals its default."""
     live = {"memory": options.memory_bytes or 0, "gpus": options.gpus or "none"}
     shown = {name: each.show(getattr(options, each.field)) for name, each in SETTINGS.items()}
     return {"slots": slots_of(options), **live, "tags": options.tags, **shown}

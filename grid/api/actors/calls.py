@@ -7,7 +7,10 @@ once, and calls in quick succession share a message.
 A caller ends only when all its calls are answered, even if it fails. A call can't be cancelled,
 because it may already have taken effect.
 
-A replayed script gets recorded answers before it has made their calls. It then needs no round trip
+After a failure, the script is *replayed*: it runs again and repeats its calls. The leader then
+sends the recorded answers *ahead*, before the script has made their calls. Each comes with the
+call's *digest*, a short hash of the actor, the method and the arguments. If the call with that
+number (its *position*) has the same digest, the script takes the answer. It needs no round trip
 for each call, and reports the calls to the leader afterwards.
 """
 
@@ -73,8 +76,10 @@ class ActorCalls(open_stages.Stage):
 
     @property
     def idle(self) -> bool:
-        """True if no call is unanswered. A task keeps its slot until the leader says otherwise, so
-        its calls don't count until then.
+        """True if the process does not count as waiting for an actor.
+
+        That holds if all calls are answered. It also holds in a task until the leader sends
+        `ActorStalled`, because a task keeps its slot while it waits for an actor until then.
         """
         return not self._futures or (self._session.worker and not self._is_stalled)
 
@@ -98,7 +103,8 @@ class ActorCalls(open_stages.Stage):
             with self._answering:
                 self._futures[future.index] = future
                 was_ahead = bool(self._ahead) and self._answer_ahead(future.index)
-            # The leader must see stored arguments, so that it deletes their blobs.
+            # A call that was answered ahead is reported without its arguments. Arguments in blobs
+            # are the exception, because the leader must see them to delete those blobs.
             if was_ahead and not arguments.blobs:
                 arguments = wire.ANSWERED_AHEAD
             self._batch.append((digest, arguments))
@@ -168,7 +174,11 @@ class ActorCalls(open_stages.Stage):
                     self._session.send(wire.ActorCalls(caller, self._actor, first, batch, spare))
 
     def _spare(self, first: int) -> tuple[int, int]:
-        """Return `wire.ActorCalls.spare` for the calls from position `first` on."""
+        """Return the range of positions whose recorded answers the peer may drop if it must.
+
+        The range begins at the caller's last `grid.resume`. It ends at `first`, or earlier at a
+        call that is unanswered or whose answer has blobs that may still be read.
+        """
         at = min(self._read_until, first)
         # The reader thread adds an answer to `_unread` before it removes the answer's future.
         while at < first and at not in self._futures:

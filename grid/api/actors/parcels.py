@@ -1,8 +1,13 @@
 """Packs the arguments, answers and snapshots of actors into `wire.Parcel`s, and unpacks them.
 
-A parcel's data has one of three forms. A small value of built-in types is a bare pickle, which
-keeps the job's log compact. Any other value is a segment with one item. A large segment is stored
-as a blob, and the data only names it.
+A parcel is a pickled value with the list of the blobs that it needs. Parcels are recorded in the
+job's replicated log, so they should be small. The data has one of three forms:
+
+- A small value of built-in types is a bare pickle.
+- Any other value is a *segment* with one item. That is the format of tasks' arguments and results,
+  which also holds classes and the buffers of arrays.
+- A large segment is stored as a blob. The data is then the marker `STORED`, and the parcel's first
+  blob holds the segment.
 """
 
 from __future__ import annotations
@@ -32,9 +37,10 @@ ARGUMENT_BYTES_MAX: Final = 16 << 10
 snapshot frees them, so they don't pile up as answers do.
 """
 ANSWER_BYTES_MAX: Final = 128 << 10
-"""Answers up to this size go through the log into volumes, where they take no memory. A larger one
-gets a blob, which the peers track until the script's next checkpoint. A message with one such
-answer and as much printed text must fit into an event of the log.
+"""Answers up to this size go into the log. The leader later archives them in volumes (blobs of old
+calls), where they take no memory. A larger answer gets a blob of its own, which the peers track
+until the script's next checkpoint. A message with an answer of this size and as much printed text
+must fit into an event of the log.
 """
 DIGEST_BYTES: Final = 4
 """The length of the hash by which the leader compares a repeated call with the first one. It
@@ -92,6 +98,7 @@ def scalar_digest(actor: bytes, args: Args) -> bytes:
 
 
 def _with_results(item: Pickled, futures: list[Future[Any]]) -> Pickled:
+    """Wait for `futures`, and return `item` with their values in place of their placeholders."""
     segments: list[bytes] = []
     names: list[str] = []
     for future in futures:
@@ -183,8 +190,9 @@ def error_of(parcel: wire.Parcel) -> BaseException | None:
 def unpack_call(parcel: wire.Parcel) -> Callable[[], tuple[str, list[Any], Kwargs]]:
     """Fetch a call, and return a function that unpickles its method's name and its arguments.
 
-    The steps are apart because a failure of the first is the machine's, and one of the second is
-    the call's. A `Ref` is replaced with a copy of its object, which the actor may keep and change.
+    The steps are separate because their errors differ. A failed fetch is this machine's fault, and
+    fails the actor's task. A failure to unpickle becomes the call's answer. A `Ref` is replaced
+    with a copy of its object, which the actor may keep and change.
     """
     data = fetch(parcel)
     for blob, size in parcel.blobs:

@@ -1,11 +1,18 @@
 """The long-running task that holds an actor's object and runs its methods, one call at a time.
 
+An actor survives the loss of its worker by being *rebuilt* in another one from its recorded calls.
+To keep that short, this task now and then sends the leader a *snapshot*: a pickle of the object and
+of the random generators' states.
+
 The leader first sends the newest snapshot, if there is one, and then all calls since. A call that
 was answered before comes with that answer. If the method now gives another, the object is not the
 one that its callers have seen, and the job fails.
 
 An exception in a method is that call's answer. An exception anywhere else, such as in the
 constructor, fails the task, and the leader decides whether it runs again.
+
+For flow control, the leader gives *credit*: the number of bytes of answers that the actor may send.
+The actor runs no further call while it has exceeded its credit.
 """
 
 from __future__ import annotations
@@ -36,7 +43,8 @@ SAVE_AFTER_S: Final = 1.0
 SAVE_AFTER_BYTES: Final = 1 << 20
 """A snapshot is due once a rebuild would spend this long in methods, or once the calls since the
 last snapshot take this much of the job's log, and more than the snapshot does. The second
-condition needs a leader with volumes, to which long lists of calls can move.
+condition compares with the snapshot's size only if the leader can archive old calls in blobs,
+which are called volumes.
 """
 SAVE_AFTER_STORED_BYTES: Final = 8 << 20
 """A snapshot is also due once it would free this many bytes of blobs, and more than it takes."""
@@ -198,6 +206,11 @@ class _Server(open_stages.Stage):
         return value
 
     def _answer(self, arguments: wire.Parcel, recorded: wire.Parcel | None) -> wire.Parcel:
+        """Run one call, and return its packed result or exception.
+
+        During a rebuild, `recorded` is the call's earlier answer. If the new one agrees, return
+        `_REPLAYED`. Otherwise tell the leader, which fails the job, and never return.
+        """
         unpickle, method = parcels.unpack_call(arguments), "a method"
         value, error = None, None
         try:
@@ -249,7 +262,10 @@ class _Server(open_stages.Stage):
                 self._session.send(wire.ActorDone(answers))
 
     def _save(self) -> None:
-        """Send a snapshot, or the news that there is none. The object is then never tried again."""
+        """Send the leader a snapshot, or None if the actor is stateless or can't be saved.
+
+        The first snapshot is unpickled as a test. After one failure, no further snapshot is tried.
+        """
         self.flush()
         began_s, snapshot = time.monotonic(), None
         try:

@@ -1,4 +1,9 @@
-"""Limits the share of a process's time that goes into comparing the user's data."""
+"""Limits the share of a process's time that goes into comparing the user's data.
+
+The checks for lost changes pickle or hash values that may be huge. Each recurring comparison has a
+`Budget`, and its caller skips it unless `is_due`. After an initial `ALLOWANCE_S`, each second of
+comparing must be earned by `PAUSE_FACTOR` seconds of elapsed time, which limits it to about 5 %.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +35,7 @@ class Budget:
 
     @contextlib.contextmanager
     def charged(self) -> Iterator[None]:
+        """Charge the block's processor time to the budget, unless it is at most `cheap_s`."""
         began_s = _processor_s()
         yield
         if (cost_s := _processor_s() - began_s) > self._cheap_s:

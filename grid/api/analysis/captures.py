@@ -98,7 +98,7 @@ class Captures:
         attributes that are added later.
         """
         self._set_up: list[tuple[Any, str, Any]] = []
-        """The globals that are not sent, because a set-up has assigned them in every process."""
+        """The globals that are not sent, because `grid.setup` assigns them in every process."""
         data: dict[int, tuple[str, Any]] = {}
         for part in pickler.by_value:
             for name, value in self._watch(part):

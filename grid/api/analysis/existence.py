@@ -1,5 +1,8 @@
 """Makes a recorded result depend on which files exist, if C code may have tested for them.
 
+A script that restarts after a failure reuses a task's recorded result if the files that the task
+accessed are unchanged. Testing whether a file exists counts as an access.
+
 The grid can't observe that C code has looked for a file and not found it. If a restarted script
 then creates that file, the task's recorded result is stale, although the task never opened it.
 
@@ -31,7 +34,11 @@ _BEGAN_S: Final = time.time()
 
 
 def entries(root: str, names: Iterable[str], uses: Uses) -> Iterator[OwnFile]:
-    """Yield the entries for those of the script's files below `root` that exist."""
+    """Yield the entries for those of the script's files below `root` that exist.
+
+    An entry holds the prefixed name, a checksum of the name as its version, and whether the tasks
+    count as accessing it whatever the worker observes.
+    """
     may_look = _may_look(uses)
     for name in sorted(names):
         with contextlib.suppress(OSError):

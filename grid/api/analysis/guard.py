@@ -1,6 +1,7 @@
 """Detects, in a worker, that a task has changed its copy of data that the script reads later.
 
-The script would never see such a change. `lost_updates.watched` chooses the variables to watch.
+For example, a task calls `results.append(x)`, and the script then prints `results`. The script
+would never see that change. `lost_updates.watched` chooses the variables to watch.
 
 `Guard` remembers the watched variables when it gets a function, and compares them after the first
 and the last task of each bundle (the tasks that a worker receives together). It compares a task's
@@ -77,7 +78,12 @@ class Guard:
         self.reset(function, states)
 
     def reset(self, function: Any, states: States) -> None:
-        """Take the present values as the original ones, also for calls that are wrapped already."""
+        """Build the checks, with the variables' present values as the baseline.
+
+        Wrappers that `around` has already returned use the new baseline too. A change in a part
+        that the script is `sure` to read is an error. If the read is only `possible`, or the change
+        is in a library's object or in hidden state, it is a warning.
+        """
         names, generators = states[lost_updates.NAME]
         doubtful, self._marks = states.get(lost_updates.DOUBTFUL, ((), []))
         # A script of an earlier release sends no paths.
@@ -166,11 +172,16 @@ class Guard:
             yield from self._visible(thing, self._plan.arguments.get(type_name(type(thing)), []))
 
     def _hidden(self, value: Any) -> Iterator[_Check]:
+        """Yield checks of the generators, gradients and mapped arrays in `value`.
+
+        Only those are checked that the script's process has marked (see `hidden_state.py`).
+        """
         for kind, part in hidden_state.holders_in(value) if self._marks else ():
             if kind.mark(part) in self._marks:
                 yield _Check(kind.watch(part), kind.warning)
 
     def _visible(self, thing: Any, ways: list[str]) -> Iterator[_Check]:
+        """Yield a check of a library's object, if reading it in `ways` could reveal a change."""
         from grid.api.analysis.visible_changes import Original
 
         view = library_updates.view_of(thing, ways, self._plan.members, self._named)

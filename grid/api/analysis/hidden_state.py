@@ -57,6 +57,7 @@ _Holders: TypeAlias = list[tuple[Kind, Any]]
 
 
 def _position(generator: Any) -> int | None:
+    """Return a checksum of a random generator's state, or None if that can't be read."""
     source = getattr(generator, "bit_generator", generator)
     try:
         read = getattr(source, "get_state", None) or getattr(source, "getstate", None)
@@ -130,6 +131,10 @@ def marks(
     Every task gets the values in `held`. `given` holds the iterables of their arguments, and
     `passed` the `parts_of` those. `reseeded` has the ids of the generators that need no watching,
     and `named` returns the names in the task's code.
+
+    An array that writes through to a file always counts as observed. A gradient counts if the
+    script may use it later. A generator counts if several tasks share it, or if the script may draw
+    from it or send it again. `read_later` returns the script's later reads (see `liveness.py`).
     """
     common = [pair for value in held for pair in holders_in(value) if id(pair[1]) not in reseeded]
     repeated = [pair for part in passed for value in _repeats(part) for pair in holders_in(value)]

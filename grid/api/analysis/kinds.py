@@ -1,4 +1,8 @@
-"""Sorts the objects that a task can change by the way in which a change is detected.
+"""Classifies the objects that a task can change by the way in which a change is detected.
+
+A task works on a copy of the script's data, so its changes are lost, and the user should be told.
+No single comparison suits all objects. A library's object may fill a cache when it is only read,
+for example, so a difference in its contents proves nothing.
 
 - Plain data, pandas frames and the script's own objects are compared by content (see
   `lost_updates.py`).
@@ -164,6 +168,9 @@ def flattened(value: Any) -> Iterator[Any]:
 
 
 def sort_of(value: Any) -> str:
-    """Return the name by which a worker tells an argument from the task's other arguments."""
+    """Return an argument's category: its type's name, or "records" for a list of user objects.
+
+    Object ids differ between processes, so the script names the arguments to watch by category.
+    """
     holds_records = type(value) is list and value and is_own(type(value[0]))
     return "records" if holds_records else type_name(type(value))

@@ -1,6 +1,6 @@
 """Detects that a task changes a library's object in a way that the script would have seen.
 
-This extends `lost_updates.py` to objects such as a study, a model or a graph. It has no code for
+This extends `lost_updates.py` to objects such as an Optuna study or a model. It has no code for
 any particular library.
 
 1. In the script's process, `plan` finds the library objects that tasks can reach and that the
@@ -116,7 +116,11 @@ def plan(
 
 
 def view_of(thing: Any, ways: list[str], members: _Ways, named: set[str]) -> View:
-    """Return the view that the script has of a library's object.
+    """Return the aspects of a library's object that are to be compared after a task.
+
+    - Nothing is compared if the script later overwrites the object's state, as `model.fit()` does.
+    - Only lengths are compared if the script repeats the task's method calls.
+    - Otherwise the view has what the script reads, such as the attribute in `print(model.coef_)`.
 
     `ways` and `members` come from the `GuardPlan`, and `named` holds the names in the task's code.
     """

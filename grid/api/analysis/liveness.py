@@ -183,8 +183,13 @@ def _names_read(
     active: tuple[tuple[_Key, Position], ...],
     tasks: frozenset[_Key],
 ) -> _Found:
-    """Find the reads. A loop asks the same question for each of its maps, so the result is shared
-    and must not be changed.
+    """Find the reads that may follow the positions in `active`, which lists the stack's frames.
+
+    The first pass collects the reads in the rest of each active function. The second adds all reads
+    of each function that those reads name, transitively, except for the functions in `tasks`.
+
+    A loop asks the same question for each of its maps, so the result is cached and must not be
+    changed.
     """
     scopes = [((file, each.line, each.name), each) for file, found in files for each in found]
     bodies: dict[str, list[_Scope]] = {scope.name: [] for _, scope in scopes}

@@ -1,5 +1,9 @@
 """Compares a variable of a loop with its first value, for `loop_state.py`.
 
+A loop that restarts from a checkpoint loses every change that was not in the saved state, such as
+the items that it has appended to a list `losses`. This module detects such changes. The *parts* of
+a value are the objects that it leads to through items, attributes and closures.
+
 A variable may lead to objects that a restart restores, or that don't matter, such as a logger.
 `Walker` therefore splits its value into parts. `Watch` gives the remaining parts to the detectors
 that also check tasks: `snapshots.snapshot` for plain data and the script's own objects, and
@@ -191,7 +195,11 @@ def _is_tensor(part: Any) -> bool:
 
 
 def keys_of(parts: Iterable[Any]) -> set[int]:
-    """Return the numbers by which `is_among` recognises these objects, and views of them."""
+    """Return identity keys for these objects, which `is_among` tests.
+
+    A key is normally the object's `id`. An array that covers all of its underlying memory gets the
+    key of that memory, so that its views, such as `weights[0]`, match too.
+    """
     keys = set()
     for part in parts:
         key, whole = memory_of(part)

@@ -2,6 +2,15 @@
 
 This module only looks at syntax trees. It finds the loop that follows a call of `grid.resume`,
 lists the variables that the loop uses, and finds the statements that load and save the state.
+
+    saved = grid.resume(None)                        # `loading`
+    if saved: model.load_state_dict(saved)           # `loading`: it uses the result
+    while not converged(model):                      # `find_loop`
+        train(model)
+        grid.checkpoint(model.state_dict())          # `saving`
+
+A loop over a stream saves its checkpoints automatically, so it needs neither call. Functions are
+matched by name alone, so all findings are approximate.
 """
 
 from __future__ import annotations
@@ -103,6 +112,7 @@ def find_loop(file: str, place: Position, is_stream: bool) -> LoopSource | None:
 
 @functools.lru_cache(32)
 def _find_loop(place: Position, is_stream: bool, *trees: ast.Module) -> LoopSource | None:
+    """Do the search of `find_loop`. The first of `trees` is the file that contains `place`."""
     program = Program(*trees)
     around = [
         node

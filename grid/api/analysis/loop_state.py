@@ -250,7 +250,9 @@ class _Scope:
         self._skip([*((name,) for name in unknown), *self._positioned(), *self._deciding()])
         self._find(self._iteration())
         reloaded = self._reloaded()
-        # An object from before `resume` keeps its old parts, but a later one gets restored parts.
+        # `for_old` and `for_new` identify the parts that a restart restores, which may change. A
+        # variable from before `resume` is restored only where it is loaded in place. One that is
+        # assigned from `resume` on may also hold parts of the resumed state.
         rebound = {".".join(path) for path in self._rebound}
         in_place = [each for each in reloaded if each.name not in rebound]
         streams = [resumed] if self._is_stream else []
@@ -268,7 +270,7 @@ class _Scope:
     # ---- what a restart restores ----
 
     def _positioned(self) -> Iterator[Path]:
-        """Yield the targets of `resume`, and the iterators and numbers that its result positions.
+        """Yield the variables that `resume` assigns, and iterators and counters derived from them.
 
         Examples are `rows = islice(rows, first, None)` and `step = first * 50`.
         """
@@ -331,7 +333,11 @@ class _Scope:
         return head + uses(loop.target, *loop.body)
 
     def _find(self, found: list[Use]) -> None:
-        """Add the variables whose earlier values these uses may read, and skip the others."""
+        """Add to `_found` the variables that may carry a value into the next iteration.
+
+        `found` lists uses in the order of evaluation. A variable that is always assigned before it
+        is read carries nothing, and is excluded from all later searches.
+        """
         read: set[Path] = set()
         sometimes: list[Path] = []
         for path, binds, is_certain in found:

@@ -89,9 +89,14 @@ DOUBTFUL: Final = "watched for a warning"
 `hidden_state.py`. Earlier releases ignore it, and it is not part of the keys of `--reuse`.
 """
 PATHS: Final = "watched parts"
-"""The key of the entry with the access paths to watch. It holds those that the script may read, by
-variable, those that it is sure to read, those of the arguments, by their `sort_of`, and
-`View`'s `named`. Earlier releases ignore it, and it is not part of the keys of `--reuse`.
+"""The key of the entry with the access paths to watch (see `access_paths.py`). It has four parts:
+
+1. The paths that the script may read, by variable.
+2. The paths that it is sure to read, by variable.
+3. The paths that it may read of the tasks' arguments, by their `sort_of`.
+4. The names of the attributes that it reads of any object (see `snapshots.View`).
+
+Earlier releases ignore the entry, and it is not part of the keys of `--reuse`.
 """
 LOADED: Final = "watched modules"
 """The key of the entry with the job's own modules that the script has imported. A worker must
@@ -242,7 +247,7 @@ def _read_later(
         if not is_iterator(value):
             found = _distinct(value, paths)
         else:
-            # A set-up has made its iterator for each process on purpose.
+            # An iterator from a `grid.setup` function is meant to be separate in each process.
             found = [] if id(value) in map(id, own_variables.values.values()) else [(VALUE,)]
         if found:
             variables[name] = found
@@ -272,7 +277,10 @@ def _follow(value: Any, path: Path, reached: dict[int, set[Path]], depth: int) -
 
 
 def _distinct(value: Any, paths: set[Path]) -> list[Path]:
-    """Return the paths that read something of `value`, with one for all that can't be followed."""
+    """Return the paths that read something of `value`, sorted and without duplicates.
+
+    A path whose first step can't be followed becomes `(VALUE,)`, a read of the value itself.
+    """
     found = {
         path if len(path) == 1 or parts_at(value, path[0]) is not None else (VALUE,)
         for path in paths

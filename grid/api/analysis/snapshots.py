@@ -2,6 +2,10 @@
 
 `snapshot` covers a whole value. A `View` covers only the parts of a value that some access paths
 (see `access_paths.py`) read, so that a change of any other part goes unmentioned.
+
+For example, if the script reads only `config["rate"]`, the view ignores a task's change of
+`config["tmp"]`. In this module, a *frame* is a pandas object, and a *record* is an object that
+consists of its attributes, such as an instance of the user's dataclass.
 """
 
 from __future__ import annotations

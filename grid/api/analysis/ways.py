@@ -1,5 +1,9 @@
 """The ways in which a script can read a value. `access_paths.py` builds its paths from these.
 
+The way decides which of a task's lost changes the script could notice: `len(rows)` reveals a new
+row, but not an edited one. A *path* is a tuple of steps into a value, and ends with a way. For
+example, `print(x.rate)` reads `x` with the path `(".rate", TEXT)`.
+
 Workers of all releases receive the strings, so they must not be changed.
 """
 

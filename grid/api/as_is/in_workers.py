@@ -1,4 +1,10 @@
-"""The functions that wrap a pool's calls, in the grid's workers and in the pool's own processes."""
+"""The functions that wrap a pool's calls, in the grid's workers and in the pool's own processes.
+
+With `--as-is`, a standard pool such as `multiprocessing.Pool` still starts its local processes, but
+`router.py` sends its calls to the grid where possible. The local processes have two uses. They
+report the state that a call would have found in them (`describe`, `generator_states`), and they run
+the calls that must stay local (`run_locally`). In a worker, `run_on_grid` imitates such a process.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +34,10 @@ _barrier: Any = None
 
 
 def postpone(initializer: Function | None, args: Args, barrier: Any) -> None:
-    """Stand in for a pool's initializer, which must not run in a process that gets no call."""
+    """Replace a pool's initializer, and save the real one for the process's first local call.
+
+    The real one must not run in a process that gets no call.
+    """
     global _barrier
     _barrier = barrier
     _postponed[:] = [] if initializer is None else [functools.partial(initializer, *args)]
@@ -44,7 +53,10 @@ def run_locally(call: tuple[Any, Args, Kwargs]) -> Any:
 
 
 def describe(loaded: set[str], call: Any) -> inherited.Checksums:
-    """Return what a call would take from this process. `loaded` names the script's modules."""
+    """Return the checksums of the variables that `call` and the initializer would use here.
+
+    `loaded` names the modules that the script has imported.
+    """
     scan = inherited.Scan()
     scan.collect((_postponed, call))
     return inherited.checksums(scan.code.values(), loaded)
@@ -70,12 +82,15 @@ def run_on_grid(
     prepared: Function,
     call: tuple[Any, Args, Kwargs],
 ) -> Any:
-    """Make a call of the pool with this number. `prepared` makes it after the initializer.
+    """Run one call of the pool with the number `pool`, in a worker of the grid.
 
-    `code` only carries the functions and classes that calls name, with their variables.
+    `prepared(f)` runs the pool's initializer if this worker has not done so, and then calls `f`.
+    `code` is never read. The call's pickle refers to the script's functions and classes only by
+    name, and passing them here makes the grid send their definitions and variables.
 
     The grid reseeds the random generators before each task. In a standard pool, a generator that
-    was inherited or seeded at the start goes on from call to call, and so it does here.
+    was inherited or seeded at the start goes on from call to call. We therefore restore such
+    generators before each call, beginning with `initial_states`, and save them afterwards.
     """
     states = _generators_of(pool)
     is_first = not states
@@ -87,6 +102,7 @@ def run_on_grid(
     try:
         if is_first:
             before = {name: _state(name) for name in GENERATORS}
+            # `int()` does nothing, so this runs only the initializer, to see what it seeds.
             prepared(int)
             kept += [name for name in GENERATORS if _state(name) != before[name]]
         function, args, kwargs = call

@@ -5,6 +5,9 @@ process, which are as they were at the fork, or as a fresh import has made them.
 script's present values instead, and none of a library's. The results are the same only if those
 variables are equal, so each process computes their checksums.
 
+For example, a script forks a pool while `SCALE` is 1, and then sets `SCALE = 2`. The pool's
+processes would use 1 and the grid would use 2, so calls that read `SCALE` must stay local.
+
 The search follows all of the user's own code. In a library it stays within the module of the
 function that it has reached, since any large library has caches that differ between processes.
 """
@@ -55,7 +58,10 @@ class Scan:
         """The functions and the user's classes. Closures with the same code and name count once."""
 
     def collect(self, value: Any, write: Callable[[Any], object] = id) -> None:
-        """Raises StaysLocal for a means of sharing, and whatever pickling the value raises."""
+        """Pickle `value` into `write`, and add the functions and classes in it to `code`.
+
+        By default the bytes are discarded. Raises as `reduce` does, and whatever pickling raises.
+        """
         policy = fingerprint.Policy(self.reduce, cloudpickle.Pickler.dispatch_table)
         fingerprint.dump(value, policy, write)
 
@@ -68,7 +74,7 @@ class Scan:
         return digest.digest()
 
     def collect_call(self, call: Any) -> None:
-        """Do the same as `collect`, for a call that will be pickled more often than by its pool."""
+        """Do the same as `collect`, and warn if pickling the call twice gives different bytes."""
         if self.checksum(call) != self.checksum(call):
             warn(
                 "pickling changes an argument of this pool, and the grid pickles it more often "
@@ -77,7 +83,11 @@ class Scan:
             )
 
     def reduce(self, part: Any) -> Any:
-        """Return what is pickled for one object. Raises StaysLocal for a means of sharing."""
+        """Return what is pickled for one object, and record it in `code` if it belongs there.
+
+        Raises StaysLocal for an object that local processes share, such as an open text file, a
+        `multiprocessing.Queue` or an array in shared memory.
+        """
         kind = type(part)
         if part is list:
             return NotImplemented

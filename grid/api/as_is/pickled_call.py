@@ -31,7 +31,11 @@ class PickledCall:
 
 
 class CallPickler(ForkingPickler):
-    """The standard pool's pickler, which also notes the call's code and any means of sharing."""
+    """The standard pool's pickler, which also inspects the call.
+
+    `code` collects the call's functions and classes. `obstacle` is set if the call holds an object
+    that only local processes can share, such as an array in shared memory.
+    """
 
     def __init__(self) -> None:
         self._file = io.BytesIO()

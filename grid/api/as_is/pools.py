@@ -1,5 +1,8 @@
 """Connects the pools of `multiprocessing`, `multiprocess` and `concurrent.futures` to a `Router`.
 
+This is how `grid submit --as-is` intercepts the calls of an unedited program. Each pool's router
+decides whether a call runs on the grid or in the pool's own processes.
+
 A `Pool` has one thread that writes every call to its processes, through the attribute `_quick_put`.
 We replace that attribute, and give each result to the object that waits in the pool's `_cache`. An
 executor makes every call through `submit`.
@@ -89,6 +92,7 @@ def _is_redirected(stream: Any) -> bool:
 
 
 def _divert(module: Any, call: patches.Call) -> None:
+    """Redirect a new `Pool`'s calls to a router, just before the pool starts its processes."""
     pool = call.args[0]
     if not as_is.is_active() or isinstance(pool, module.ThreadPool) or pool._pool:
         return
@@ -152,6 +156,7 @@ class _Sender:
         self._put_locally((job, index, function, (argument,), {}))
 
     def _ask(self, function: Function, argument: Any) -> Callable[[], Any]:
+        """Start a call in the pool's own processes. Return a function that awaits its result."""
         result = self._module.ApplyResult(SimpleNamespace(_cache=self._waiting), None, None)
         try:
             self._start_locally(result._job, 0, function, argument)
@@ -179,6 +184,7 @@ class _Sender:
 
 
 def _submit(standard: Function, pool: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Replace `ProcessPoolExecutor.submit`, which is `standard`, with a call of the router."""
     with pool._shutdown_lock:
         # An executor starts its processes at its first call.
         if not hasattr(pool, _ROUTER) and as_is.is_active():

@@ -76,7 +76,7 @@ class LostStateError(GridError):
 
 
 class Router:
-    """The way to the grid for one pool. Raises an exception if the initializer can't travel."""
+    """Routes the calls of one pool. The constructor raises if the initializer can't be sent."""
 
     def __init__(
         self,
@@ -103,7 +103,9 @@ class Router:
         self._initialized = uses_of(initializer).bound
         """The variables that the initializer assigns, which a fresh process need not have."""
         self._functions: dict[str, tuple[dict[object, Any], Checksums, Fixed]] = {}
-        """By the name of a function: its calls' code so far, what that uses, and their carrier."""
+        """The cache of `_function_for`, by the function's name. An entry has the functions and
+        classes seen in its calls, the checksums of their variables, and the wrapper to submit.
+        """
         self._assigned: set[str] = set()
         """The variables that the calls on the grid may have assigned in their workers."""
         self._states: dict[str, bytes] | None = None
@@ -165,6 +167,16 @@ class Router:
         return dict(first().items() & second().items())
 
     def _function_for(self, scan: Scan, call: Any, ask_pool: AskPool) -> Fixed:
+        """Return the wrapper around `in_workers.run_on_grid` that runs `call` on the grid.
+
+        A wrapper is reused until a call brings a new function or class. One of the pool's processes
+        then reports the checksums of the variables that the call uses. Libraries' variables are
+        compared with a worker's at once, and the user's with the script's whenever the wrapper is
+        pickled. A difference raises StaysLocal.
+
+        Raises LostStateError if the call reads a variable that only earlier calls on the grid
+        assign, since just some of the workers would have that value.
+        """
         given = (
             each for each in scan.code.values() if not str(each.__module__).startswith(_PLUMBING)
         )
