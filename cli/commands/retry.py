@@ -263,7 +263,8 @@ def _check(home: Home, client: Client, job: Description) -> list[str]:
     if found.edited and job.in_place:
         raise UsageError(
             f"{_label(job)} would run {found.edited[0]} as it was sent, but you have edited it",
-            "submit it again with the items that are missing",
+            "submit it again with the items that are missing: repeat its grid submit line, and "
+            "leave out the items that have succeeded",
         )
     if found.edited:
         line = reruns.line_of(home, job.id) or f"its grid submit line, with --reuse {short(job.id)}"

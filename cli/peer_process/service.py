@@ -143,7 +143,10 @@ def save_settings(home: Home) -> None:
             lines[name] = f'{name}="{escaped}"\n'.encode()
         # systemd would reject the whole file.
         except UnicodeEncodeError:
-            console.warn(f"the service won't have {name}, which is not UTF-8")
+            console.warn(
+                f"the service won't have {name}, which is not UTF-8. If it is needed, correct it, "
+                "and type: grid leave; grid join --service"
+            )
     replace_file(RealDisk(), home.path / SETTINGS_FILE, b"".join(lines.values()), 0o600)
     console.note(f"The service keeps this shell's {', '.join(['PATH', *lines])}.")
 

@@ -39,5 +39,8 @@ async def serve(app: Guard, listener: socket.socket) -> None:
         try:
             await hypercorn_serve(application, config, mode="asgi")
         except* Exception:
-            console.warn("a malformed request has interrupted all others")
+            console.warn(
+                "a malformed request has interrupted all others. The server restarts by "
+                "itself, so just repeat any download that has failed"
+            )
         await trio.sleep(RESTART_S)
