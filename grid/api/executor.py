@@ -386,6 +386,10 @@ class Executor(concurrent.futures.Executor):
             GridFuture.cancel(call.future)
 
     def _ended(self, future: GridFuture, then: Any = None) -> None:
+        """Update the counts when a future is done, after calling `then` with it.
+
+        This may run in the thread that receives all results, so it must not block.
+        """
         if then is not None:
             then(future)
         with self._lock:
@@ -430,7 +434,12 @@ class Executor(concurrent.futures.Executor):
             session.wait(self._room, lambda: not self._feeding and self._running < limit)
 
     def _feed(self, session: Session) -> None:
-        """Send the calls of the backlog as the limit allows, until the backlog is empty."""
+        """Send the calls of the backlog as the limit allows, until the backlog is empty.
+
+        After a streak of quick calls, `ahead()` calls beyond the limit may be sent too (see
+        `AHEAD_MAX`). That requires `is_uniform`, which means that all calls in flight have the same
+        function. `first` is the number of the call with which that function began.
+        """
         limit, setup, function = self._limit, session.setup, None
         assert limit is not None
         # A single worker promises the order of the calls even if one is retried. In a replay, calls

@@ -1,6 +1,8 @@
 """Prints a hint when a job's process pool leaves machines idle.
 
-The hint appears once, and suggests `grid submit --as-is`, which runs standard pools on the grid.
+Either a standard pool runs on the script's machine alone, or a pool of the grid has a size that
+makes its calls wait. Both hints mention `grid submit --as-is`, which runs standard pools on the
+grid. A script gets at most one hint.
 """
 
 from __future__ import annotations
@@ -23,11 +25,11 @@ _STARTERS: Final = {
 }
 """The modules and functions in which the standard pools start their processes."""
 script_pid = 0
-"""The id of a submitted script's process, until the hint was considered. The driver sets it."""
+"""The pid of a submitted script's process, which the driver sets. It is 0 if no hint is due."""
 
 
 def process_starts() -> None:
-    """Give the hint if it is a pool that starts the process."""
+    """Give the hint if the stack shows that a standard pool is starting a child process."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         if (str(frame.f_globals.get("__name__")), frame.f_code.co_name) in _STARTERS:
             pool_is_local()
@@ -54,6 +56,7 @@ def calls_wait(size: int) -> None:
 
 
 def _hint(text: str, used: int = 0) -> None:
+    """Print `text` if the grid has more slots than this machine, and more than `used`."""
     global script_pid
     if script_pid != os.getpid():
         return

@@ -9,6 +9,7 @@ loss of machines in the same way as any other job. `grid.packing.commands` prepa
 - `task.py` runs one command as a task, with its own copies of its input files.
 - `own_files.py` warns of a command that has missed the input file of another one.
 - `process.py` starts the command's process and captures what it prints.
+- `records.py` keeps a job with `--in-place` from repeating finished commands.
 - `slurm/` gives a script that was written for Slurm its variables and output files.
 
 The script and the recorded results of a running job name `driver.main`, `task.run` and the classes

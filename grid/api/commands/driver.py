@@ -1,7 +1,10 @@
 """The script of a batch job, which maps its commands over the grid and reports their outcomes.
 
-Everything that it prints follows from the plan and the tasks' results, in the order of the items.
-When another machine takes the job over, its run of this script therefore prints the same bytes.
+The *plan* is the file that lists the commands, one on each line (see `plan.py`). A command's *item*
+is the value for which it runs, such as `a.txt` in `grid submit --each '*.txt' -- gzip {}`.
+
+Everything that this script prints follows from the plan and the tasks' results, in the order of the
+items. When another machine takes the job over, its run therefore prints the same bytes.
 """
 
 from __future__ import annotations
@@ -31,12 +34,22 @@ GRID_FAILED: Final = 125
 
 
 def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
-    """Run all commands of the plan, and return the job's exit status. `revise` may replace them."""
+    """Run all commands of the plan, print their output, and return the job's exit status.
+
+    A job with a single command ends with that command's status. A job with items ends with `FAILED`
+    if any command has failed. A command also fails if its change to a file conflicts with another
+    command's.
+
+    `revise` takes the plan's lines of commands and returns those to run. A job with dependencies
+    uses it to list its items only when it starts (see `grid.packing.commands.late`).
+    """
     with open(task.fetch(plan.PLAN), encoding="ascii") as file:
         settings, pace = plan.read_first_line(file.readline())
         # Some lines are padded (see `grid.packing.borders`), which `--reuse` must not notice.
         lines = revise([line.lstrip() for line in file])
     assert folder.current is not None, "a batch job has no copy of its folder"
+    # Adapt the merging of files, `--reuse` and the placement of tasks to shell commands. A conflict
+    # is collected instead of raised, so that it fails only its own command.
     conflicts: list[str] = []
     arrivals = folder.current.copy.arrivals
     own_files = OwnFiles(lines, arrivals.root)
@@ -93,7 +106,11 @@ def _own_files(line: str) -> list[str]:
 
 
 def _item(known: Book, line: str) -> str | None:
-    """Return the item of a line of the plan, or None unless its earlier result is to be kept."""
+    """Return the item by which `--reuse` matches a line of the plan with an earlier job's command.
+
+    Return None if the command must run again, because it names an edited file or because
+    `--keep-results-of` doesn't cover its program. `known` describes the earlier job.
+    """
     call = plan.read_call(line)
     if known.edited and not call.named(os.getcwd()).isdisjoint(known.edited):
         return None

@@ -21,9 +21,15 @@ from grid.ipc.patterns import COMMAND_FILES, SLURM_SCRIPTS, manifest_name
 PLAN: Final = "@/plan"
 STDIN: Final = "@/stdin"
 RECIPE: Final = "@/recipe"
-"""A job with steps may have this file, from which it writes its plan again when it starts."""
+"""A job with dependencies may have this file, from which it builds its final plan when it starts.
+
+See `grid.packing.commands.late`.
+"""
 SCRIPTS: Final = SLURM_SCRIPTS
-"""A command's word that begins like this names the copy of a Slurm script that works in place."""
+"""With `--in-place`, an argument with this prefix names the submitted copy of a Slurm script.
+
+The task replaces such an argument with the local path of that copy.
+"""
 JOB_PYTHON: Final = ""
 """As the first word of a command, this stands for the job's own Python interpreter."""
 NOTICE_FIELD: Final = 6
@@ -54,6 +60,7 @@ class Call(NamedTuple):
     """One command. Paths are relative to the working folder."""
 
     item: str
+    """The value for which the command runs, such as a file's name or an index of a Slurm array."""
     argv: list[str]
     files: dict[str, int]
     """Maps the path of each file that only this command gets to the file's permissions."""
@@ -68,7 +75,7 @@ class Call(NamedTuple):
         return any(self.slurm[NOTICE_FIELD:])
 
     def named(self, folder: str) -> set[str]:
-        """Return the paths from the working `folder` that the command's words may stand for."""
+        """Interpret each word of the command as a path, and return those relative to `folder`."""
         return {os.path.relpath(os.path.join(folder, word), folder) for word in _words(self.argv)}
 
     @property

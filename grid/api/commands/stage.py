@@ -51,10 +51,12 @@ class CommandStage(MapStage):
         self._failures = self.returned = 0
         self._is_stopped = False
         self._permits = threading.Semaphore(pace.limit)
+        """Under `--jobs`, sending a command takes one permit, and its result returns it."""
         self._held: dict[int, Arrived] = {}
         """The results that wait for their turn, by their first task."""
         self._held_bytes = self._next = 0
         self._positions: deque[int] = deque()
+        """The position in the plan of each result that `outcomes` is about to yield."""
         timeout_s = settings.timeout_s + TIMEOUT_GRACE_S if settings.timeout_s else None
         options = wire.Options(task_timeout_s=timeout_s, pure=False)
         run, is_ordered = partial(task.run, settings), not pace.fails_fast
@@ -92,7 +94,7 @@ class CommandStage(MapStage):
         self._arrive(Arrived(lo, hi - lo))
 
     def _report(self) -> None:
-        """Tell the leader the counts that users see, since it takes every result for a success."""
+        """Send the leader the counts to display. By itself, it would count no result as failed."""
         done_max = (self.returned if self._is_stopped else self._total) - self._failures
         if current().setup.counts_commands:
             current().send(wire.CommandCounts(self._total, self._failures, done_max))

@@ -1,12 +1,15 @@
 """Describes changes to files, and applies them to another process's copy of the job's folder.
 
 Each process of a job has its own copy of the folder. A task's changes are sent to its caller with
-the result, and a caller's changes are sent to workers with its calls (see `folder.py`). The
-former are `FileChange` records, and the latter plain `Change` records. `merging/` combines the
+the result, and a caller's changes are sent to workers with its calls (see `folder.py`). A task's
+changes are `FileChange` records, and a caller's are plain `Change` records. `merging/` combines the
 changes of many tasks.
 
 Changes come from other machines, so their names are checked. A name is relative to the job's folder
 and must not lead out of it.
+
+A large file may be created as a *stub*, a sparse placeholder whose contents are downloaded when it
+is first opened (see `grid.platform.stubs`).
 """
 
 from __future__ import annotations
@@ -71,11 +74,12 @@ class State(NamedTuple):
     mode: int
     size: int = 0
     changed_ns: int = 0
+    """The modification time (mtime)."""
     inode: int = 0
     touched_ns: int = 0
-    """The time of the inode's last change if `compares_ctime` is set, and otherwise 0."""
+    """The ctime if `compares_ctime` is set and the file has a single name, and otherwise 0."""
     content: stubs.Content | None = None
-    """The content of a stub, if `compares_ctime` is set."""
+    """If `compares_ctime` is set and the file is a stub, the location of its real contents."""
 
     @property
     def is_folder(self) -> bool:
@@ -94,7 +98,7 @@ class State(NamedTuple):
 States: TypeAlias = dict[str, State]
 """The state of each file, link and folder, by name."""
 Changed: TypeAlias = dict[str, State | None]
-"""The same for names that may be absent, which have None."""
+"""The state of each file, link and folder by name, with None for one that doesn't exist."""
 
 
 class Change(NamedTuple):
@@ -112,38 +116,62 @@ class Change(NamedTuple):
     hex hash and the size of a blob.
     """
     before: bytes = b""
-    """Further facts, for which only `effects.py` and `saved.py` have a use."""
+    """Says how the change relates to the file's previous version. `make` ignores this field.
+
+    In a task's result, it encodes the `digest`, or the `basis` and `header_bytes`, of a
+    `FileChange` (see `effects.py`). In a checkpoint, it says whether the script overwrote the file
+    or built on it (see `saved.Snapshot`).
+    """
     time_ns: int = 0
     """The modification time if it was set explicitly. With 0, the file gets the current time."""
 
 
 class Basis(enum.Enum):
-    """The ways in which a task's version of a file may depend on a version that it lacked."""
+    """Says whether a task might have written something else if it had seen other tasks' files.
+
+    Parallel tasks don't see each other's files. Suppose that each one runs:
+
+        [ -f all.csv ] || echo "id,value" > all.csv
+        echo "7,ok" >> all.csv
+
+    In a plain loop only the first task would write the header, but on the grid all of them do.
+    Their changes get the basis `ASSUMED_HEADER`, so the merge keeps the header once. "Assumed"
+    means that a subprocess wrote the file. We can't observe whether a subprocess tests for a file,
+    so we assume that it does.
+
+    `merging/kinds.py` chooses the basis, and `merging/arrivals.py` acts on it.
+    """
 
     NONE = enum.auto()
+    """The kind of the change is enough to merge it."""
     UNSURE = enum.auto()
-    """The task found the file absent or empty, and might have kept the contents of another version.
-    It may have appended, for example.
+    """The file was absent or empty, and we can't tell whether the task would have appended to
+    existing contents or overwritten them. The merge saves the version that it replaces.
     """
     LOOKED = enum.auto()
-    """The task created the file after looking for it in vain, or may have looked unseen."""
+    """The task created the file after finding it missing, or a subprocess created it. The merge
+    saves the version that it replaces, if the two differ.
+    """
     DAMAGED = enum.auto()
-    """The task changed a shared file in place (see `large_files.py`). The data is the machine."""
+    """The task used a file that workers share through hard links, and that was modified in place
+    (see `large_files.py`). The merge reports an error. `data` holds the machine's name.
+    """
     HEADER = enum.auto()
-    """The task looked for the file in vain, and wrote a header before its first append."""
+    """The task found the file missing or empty, wrote a header, and then opened it to append."""
     ASSUMED_HEADER = enum.auto()
-    """The same, for a program of which nobody knows whether it looked."""
+    """A subprocess created the file with a header, and then opened it to append."""
     FIRST_LINE = enum.auto()
-    """The task looked for the file in vain, and appended its first line like the rest."""
+    """The task found the file missing and only appended to it. Its first line may be a header."""
     ASSUMED_FIRST_LINE = enum.auto()
-    """A program appended all of a new file, and may have looked. There may be no header."""
+    """A subprocess created the file and only appended to it. Its first line may be a header."""
 
 
 class FileChange(NamedTuple):
     """A task's change to the job's folder, with the facts that are needed to merge it.
 
-    The first five fields are those of `Change`. The kind is never `DEFERRED`, but the data may be
-    the hash and size of a blob.
+    `name`, `kind`, `mode`, `data` and `time_ns` mean the same as in `Change`, with one difference.
+    A file whose contents are in a blob keeps its real kind instead of `DEFERRED`. Its `data` is the
+    blob's hash and size, and `is_stored` is true.
     """
 
     name: str
@@ -153,7 +181,7 @@ class FileChange(NamedTuple):
     time_ns: int = 0
     basis: Basis = Basis.NONE
     header_bytes: int = 0
-    """The size of the beginning of an `APPENDED` new file that is wanted only once."""
+    """The length of the possible header at the start of an `APPENDED` change's data, or 0."""
     digest: bytes = b""
     """The digest of the contents that an `EDIT` started from, or b"" if the file didn't exist."""
 
@@ -165,8 +193,8 @@ class FileChange(NamedTuple):
 # ---- reading files ----
 
 compares_ctime = False
-"""True in a process without inotify. It could otherwise not notice an edit that keeps a file's size
-and time. The time of the inode's change is not compared elsewhere, because the grid changes it too.
+"""True in a process without inotify, which needs the ctime to notice an edit that preserves a
+file's size and mtime. Other processes ignore the ctime, because the grid's own work changes it too.
 """
 
 
@@ -204,9 +232,10 @@ def explicit_mtime_ns(path: str, since_ns: int) -> int:
 
 
 def backdate(path: str) -> None:
-    """Make a file that was just written a nanosecond older than its inode.
+    """Set the mtime of a file that was just written to one nanosecond before its ctime.
 
-    A snapshot can then tell it from the files that a task writes within the same tick of the clock.
+    A plain write makes the two times equal. The difference therefore distinguishes this file from
+    one that a task writes within the same tick of the clock.
     """
     with contextlib.suppress(OSError):
         found = os.lstat(path)

@@ -13,6 +13,10 @@ form packs several meanings into each field. Only `to_wire` and `from_wire` know
 | leftover | name           | -3                   |          | last bytes       | version as JSON |
 | read     |                | -1                   | its kind |                  | text            |
 | copy     |                | -1                   | 4        | hash and bytes   | report          |
+
+A *leftover* is a file that the task left in its sandbox's /tmp or home (see `private.py`). A *copy*
+is a `Temporary`, and a *mark* is the encoded form of a `Basis`. For example, a task that prints
+"hi" and creates `a.txt` sends one "printed" record and one "file" record.
 """
 
 from __future__ import annotations
@@ -46,8 +50,9 @@ _MARKS: Final = {
     Basis.FIRST_LINE: b"first line ",
     Basis.ASSUMED_FIRST_LINE: b"assumed line ",
 }
-"""The words for `before`, which the size of a header follows. Release 0.10.0 reads an assumed
-header like any other, and an assumed first line like a plain append.
+"""The encoding of each basis in `Change.before`. A header's size follows, as in b"header 9".
+
+Release 0.10.0 reads `ASSUMED_HEADER` as `HEADER`, and `ASSUMED_FIRST_LINE` as a plain append.
 """
 _BASES: Final = {mark: basis for basis, mark in _MARKS.items()}
 
@@ -57,12 +62,13 @@ class Reading(enum.IntEnum):
 
     READ = 1
     MISSED = 2
+    """The task looked for a file that didn't exist."""
     LISTED = 3
-    """The text is a pattern."""
+    """The task listed a folder. `Read.text` is a glob pattern, such as "out/*"."""
     TEMPORARY = 4
     """This number marks a `Temporary` on the wire."""
     READ_ANY = 5
-    """A program ran on a machine without inotify. There is no text."""
+    """A subprocess ran on a machine without inotify, so it may have read any file."""
     # Release 0.10.0 sends 6 for a program that may have missed any file.
     LOGGED = 7
     """A logging handler has written a file. The text has the handler's number and the name."""

@@ -31,6 +31,10 @@ An example: The script writes `config.json` and maps a function over two items. 
 line. The result of task 1 arrives first, so its line is written first. The line of task 0 is then
 inserted before it, which gives the same file as a plain loop would.
 
+Large files are not copied for each process (see `large_files.py`). Such a file is either a *stub*,
+a placeholder that is *filled* with its contents when it is first opened, or a *shared* file, a hard
+link to the machine's single copy.
+
 Under `python job.py`, all processes work in the user's real folder, and nothing is synchronized.
 """
 
@@ -91,7 +95,7 @@ from grid.platform.notifications import MODIFY, MOVED, READ
 SHOWN_MAX: Final = 5
 """The number of files that a warning at the script's end lists by name."""
 _SHARED: Final = DEFERRED + 1
-"""The kind that a worker gives to a layer's `DEFERRED` file which it won't copy. It is not sent."""
+"""A worker's own kind for a `DEFERRED` file that it hard-links instead of copying."""
 _PLAIN_APPENDS: Final = Basis.NONE, Basis.ASSUMED_FIRST_LINE
 
 
@@ -174,7 +178,10 @@ class Folder:
                 self._base[name] = self._base[name]._replace(inode=os.stat(path).st_ino)
 
     def fetch_first(self) -> None:
-        """Replace the stubs that this worker could not have filled. Raises GridError or OSError."""
+        """Download the contents of all stubs now, if this worker can't do so when they are opened.
+
+        That is the case in a worker without a seccomp filter. Raises GridError or OSError.
+        """
         if large_files.is_unpaused:
             large_files.can_fetch = True
             self._restore(n for n in self._base if large_files.content_of(self.copy.path(n)))
@@ -208,6 +215,8 @@ class Folder:
             opens.forget()
             return TaskEffects([*damaged.values()], reads)
         changed, closing = self._open_denied_folders(events, changed)
+        # Describe each change. `known` has the files that the task is known to have read or opened,
+        # `kept` those that are still open, and `times` the mtimes of the closed ones.
         held = open_inodes(self.copy.root)
         read = self._read_first(events, changed)
         known = {name for name in changed if name in read or self.copy.path(name) in opens.opened}
@@ -248,6 +257,7 @@ class Folder:
             if change.kind == EDIT and change.name in times and not change.is_stored
         ]
         gone = [FileChange(each.name, REMOVED) for each in removals(changed, self._base)]
+        # Undo the changes. Open files and their parent folders stay for the next task.
         for name in list(kept):
             while name := os.path.dirname(name):
                 kept[name] = changed.get(name) or self._base[name]
@@ -263,7 +273,10 @@ class Folder:
         return TaskEffects([*gone, *found, *reversed(closing), *damaged.values()], reads)
 
     def _review(self, events: Events) -> list[Read]:
-        """Warn of what the tasks have missed, and return the reads that their caller must check."""
+        """Warn of lookups of files that were not uploaded, and return the tasks' reads.
+
+        The caller compares the reads with other tasks' writes (see `merging/siblings.py`).
+        """
         review_lookups()
         if opens.has_run_programs:
             touches.current.give_up()
@@ -313,9 +326,10 @@ class Folder:
         return change._replace(data=blob or changes.read(path), time_ns=time_ns)
 
     def _empty_stubs(self, events: Events) -> bool:
-        """Limit the room for the stubs that tasks have filled, and return True if any went.
+        """Turn the least recently read downloaded files back into stubs, to limit the disk usage.
 
-        The files in `events` stay, because the next task may well read the same ones.
+        Return True if any file was evicted. The files in `events` stay, because the next task may
+        well read the same ones.
         """
         for name in filter(self._is_filled, events):
             self._filled.pop(name, None)
@@ -591,7 +605,10 @@ class Folder:
         self.layer_builder.begin(self._base, self._layers)
 
     def _with_shared_files(self, layer: list[Change], outdated: set[str]) -> list[Change]:
-        """Return a layer in which the large files that exceed this worker's room are marked."""
+        """Return `layer` with the kind `_SHARED` for large files that this worker won't copy.
+
+        Those are the files in `outdated`, and those that don't fit into `EAGER_BYTES_MAX`.
+        """
         held = filter(self._is_in_blob, self._layered.keys() - {each.name for each in layer})
         room = EAGER_BYTES_MAX - sum(self._layered[name][-1].data[1] for name in held)
         marked = []
@@ -617,7 +634,7 @@ def _outdated(layers: list[list[Change]]) -> list[set[str]]:
 
 
 def review_lookups() -> None:
-    """Give the warnings that follow from the entries in `opens.seen`."""
+    """Warn of lookups of files that were not uploaded, and of readers of outdated shared files."""
     unsent_hooks.review(lookups.in_vain())
     for kind, path in list(opens.seen):
         if kind == open_log.STALE:
@@ -631,8 +648,10 @@ current: Folder | None = None
 _user_folder: Arrivals | None = None
 """Applies tasks' changes to the user's own folder in a process that has called `grid.connect`."""
 inherited: list[Blob] = []
-"""The layers that the arguments of a worker's dependent call have named. The worker applies them
-after loading the arguments (see `grid.api.stages.inherited_files`).
+"""In a worker, the extra layers of a dependent call, which is a call with futures as arguments.
+
+They hold the files that those futures' tasks wrote. Unpickling the arguments fills this list, and
+the worker then applies it (see `grid.api.stages.inherited_files`).
 """
 
 
@@ -673,9 +692,11 @@ def begin(root: str, base_snapshot: str, worker: bool, room_bytes: int) -> None:
 
 
 def report_end(beside: str) -> None:
-    """Warn of files that the script has missed or removed, and of changes that links would share.
+    """Warn of the ways in which the script's use of files has differed from a local run.
 
-    This runs when the script ends. Paths are shown relative to the folder `beside`.
+    The script may have looked for files that were not uploaded, changed files that are links on the
+    user's machine, or removed submitted files. This runs when the script ends. Paths are shown
+    relative to the folder `beside`.
     """
     if current is None:
         return

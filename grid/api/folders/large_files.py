@@ -4,9 +4,11 @@ Every process of a job has its own copy of the folder, and a machine may run doz
 can't each have a copy of a large input, or of the large files that their caller has made. Such a
 file must still look like any other, so it is never a symbolic link. There are three ways:
 
-- A worker's folder may be an overlay mount on the base snapshot (see `grid.platform.overlays`).
-- Where the machine can fetch a file at the moment when it is opened, the file is a stub (see
-  `grid.platform.stubs`).
+- A worker's folder may be an overlay mount on the base snapshot, which holds the submitted files
+  (see `grid.platform.overlays`).
+- Where the machine can fetch a file at the moment when it is opened, the file is a *stub*, a sparse
+  placeholder. A seccomp filter pauses each `open` of it until the peer has filled in the contents
+  (see `grid.platform.stubs`).
 - Any other machine fetches the file first. Each process copies as many files as it has room for,
   and gets hard links to the rest. Those are called *shared* files.
 
@@ -42,7 +44,7 @@ from grid.platform.stubs import Content, Table
 COPY_BYTES_MAX: Final = 128 << 20
 """A worker has its own copies of at most this much input, if the disk has room."""
 share_bytes = COPY_BYTES_MAX
-"""This worker's part of that size. With stubs, it applies to all of a machine's slots together."""
+"""This worker's part of `COPY_BYTES_MAX`. With stubs, a machine's workers divide that limit."""
 SCRIPT_COPY_BYTES_MAX: Final = 512 << 20
 """The script's process copies at most this much before the script starts, if the disk has room."""
 SHARED: Final = ".shared"
@@ -58,7 +60,7 @@ class _Shared(NamedTuple):
     path: str
     """The machine's own name of the file, outside any process's folder."""
     placed: str
-    """The path at which this process has got the file."""
+    """The path of the hard link in this process's folder."""
     mode: int
     time_ns: int
 
@@ -68,9 +70,12 @@ table: Table | None = None
 overlays: Overlays | None = None
 """This is set only in a worker whose folder is an overlay mount."""
 is_unpaused = False
-"""True in a process that has no filter although its machine has stubs, which it must never read."""
+"""True in a worker without a seccomp filter, on a machine that uses stubs.
+
+Nothing would fill a stub that this worker opens, so it would read zeros.
+"""
 can_fetch = False
-"""True once such a process can ask the peer for blobs. Until then, it merely copies stubs."""
+"""True once a worker with `is_unpaused` can ask the peer for blobs, and so replace its stubs."""
 on_private: Callable[[str, int], None] = lambda path, inode: None  # noqa: E731
 """A function that learns of each path that `make_private` has replaced, with the shared inode."""
 warn: Callable[[str], None] = lambda text: None  # noqa: E731
@@ -85,7 +90,7 @@ _shared: dict[int, _Shared] = {}
 
 
 def may_defer() -> bool:
-    """Return True if this process may have stubs, and prepare it for them."""
+    """Return True if this process can use stubs. Install the seccomp filter for them if needed."""
     return table is not None and open_filter.widen()
 
 
@@ -134,7 +139,10 @@ def forget(path: str) -> None:
 
 
 def has_content(path: str, root: str, content: Content) -> bool:
-    """Return True if a file below `root` has the content for which it once stood as a stub."""
+    """Return True if the file at `path`, a former stub, still holds the bytes of `content`.
+
+    It is compared with a temporary stub beside the folder `root`, which is filled when it is read.
+    """
     assert table is not None
     table.create(copy_path := f"{root}.compared", content, os.stat(path).st_size, 0o600)
     try:
@@ -254,7 +262,10 @@ def _link(shared: str, path: str, time_ns: int) -> None:
 
 
 def reveal_edits() -> None:
-    """Give a new time to each shared file whose edit would otherwise go unnoticed."""
+    """Without inotify, update the mtime of each shared file that was edited but kept its mtime.
+
+    `is_damaged` then notices the edit in every process. See `digests.py`.
+    """
     if unwatched_root:
         for inode in filter(is_shared, list(_shared)):
             _reveal_edit(_shared[inode])

@@ -151,10 +151,13 @@ class LayerBuilder:
         self._layers = tuple((blob, size, self._written) for blob, size, _ in self._layers)
 
     def excusable(self, layers: Layers, count_max: int) -> _Fingerprints | None:
-        """Return `own` as of `layers`, or None if the files can't be judged one by one.
+        """Return the fingerprint of each file that the script had written as of `layers`.
 
-        That is so if there are more than `count_max`, or if a link gives some of them a second
-        name, or if another thread has changed them since.
+        With these, a restarted script can reuse a result although a file differs, if the task never
+        accessed that file (see `grid.ipc.file_use`).
+
+        Return None if results must depend on all files together. That is so if there are more than
+        `count_max`, if one is a symbolic link, or if another thread has changed them since.
         """
         with self._lock:
             if len(self._own) > count_max or self._written != written(layers):
@@ -198,7 +201,11 @@ class LayerBuilder:
             return self._layers
 
     def _take_layer(self) -> list[Change]:
-        """Return the changes for the next layer, including those of any layers that it replaces."""
+        """Return the changes for the next layer, including those of any layers that it replaces.
+
+        This finds the changed files, skips those that are open in write-only mode, merges the
+        newest layers if there are `LAYERS_MAX`, and updates the fingerprints.
+        """
         # Searching the open files would take a tenth of a small map's time. A file that was not
         # open for reading and writing at the last search can't change without an event.
         if (

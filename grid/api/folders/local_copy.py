@@ -49,7 +49,7 @@ class LocalCopy:
         changes.compares_ctime = not self.watch.active
         large_files.unwatched_root = "" if self.watch.active else root
         self._shared: set[str] = set()
-        """The names of the inputs that this process shares with others."""
+        """The names of the large inputs that are hard links, not copies (see `large_files.py`)."""
         self.first = self._lower_states() if large_files.overlays else self._copy_all(room_bytes)
         """The state of each file right after the base snapshot was copied, by name."""
         self.since_task: Events = {}
@@ -90,9 +90,9 @@ class LocalCopy:
         return dict(pickle.loads(changes.read(saved)))
 
     def adapt(self, states: States) -> None:
-        """Begin to compare change times once inotify has run out of watches.
+        """Fall back on comparing ctimes, if inotify has run out of watches.
 
-        The times are added to `states`, which must describe the folder as it is.
+        The ctimes are added to `states`, which must describe the folder as it is.
         """
         if self.watch.active or changes.compares_ctime:
             return
@@ -104,7 +104,7 @@ class LocalCopy:
                     known[name] = state
 
     def _too_large(self, submitted: States, room_bytes: int) -> set[str]:
-        """Return the inputs that remain if the smallest ones are copied into the room."""
+        """Return the inputs to hard-link. The others, smallest first, fit into `room_bytes`."""
         sizes = {}
         for name, state in submitted.items():
             source = os.path.join(self.base_snapshot, name)
@@ -117,7 +117,7 @@ class LocalCopy:
         return {*sizes}
 
     def copy_submitted(self, name: str) -> None:
-        """Give a name the file or the folder that it has in the base snapshot. Raises OSError."""
+        """Copy the file or create the folder `name` from the base snapshot. Raises OSError."""
         source, path = os.path.join(self.base_snapshot, name), self.path(name)
         is_folder = os.path.isdir(source)
         if not is_folder or os.path.islink(path) or not os.path.isdir(path):

@@ -1,9 +1,12 @@
-"""Keeps the lines that tasks have logged in the script's log file, whatever its name in this run.
+"""Redirects the tasks' recorded log lines when a restarted script's log file has a new name.
 
-A script's logging handlers go to its workers (see `grid.api.settings.loggers`), so a task's result
-may append to the script's log. The name of that file often holds the time. After a takeover it then
-differs, although the results still hold. A result therefore says which of the script's handlers has
-written to a file, and a restarted script gives those lines to the same handler's new file.
+A script's logging handlers are sent to its workers (see `grid.api.settings.loggers`), so a task's
+result may append to the script's log, such as `run-0915.log`. If another machine takes the job
+over, the script runs again and may log to `run-0920.log`. The recorded results are still valid, but
+they name the old file.
+
+A result therefore also identifies the handler, by its position in the list from `find`. A worker
+adds that number with `reports`, and the script uses it in `redirect`.
 """
 
 from __future__ import annotations

@@ -76,7 +76,9 @@ class Event(NamedTuple):
 Handler = Callable[[Event], object]
 
 _PAUSED: Final = Action.OPEN, Action.OPEN_DESCRIPTOR, Action.TRUNCATE
+"""The actions whose system calls the seccomp filter may pause. Signals are delayed meanwhile."""
 _PASSING: Final = "os", "shutil", "genericpath", "posixpath", "subprocess"
+"""A call through one of these modules is attributed to the code that called the module."""
 _PROBES: Final = "ctypes.util", "platform"
 """These modules run programs such as `ldconfig` and `uname`, which only describe the machine."""
 _MODE_FLAGS: Final = {
@@ -182,7 +184,7 @@ def follow(watch: Watch) -> None:
 
 
 def follow_listings() -> None:
-    """Begin to notice listings. The script puts that off, because it means watching reads."""
+    """Begin to notice listings. That means watching all reads, so the script does it on demand."""
     if _watch is not None:
         _watch.follow_listings()
 

@@ -9,8 +9,12 @@ cases. Only the flags of the `open` call differ, so this module records them for
 The facts come from `observer.py`. Python's own calls are seen on every system. In a worker, the
 kernel usually also reports how C code and other programs open files for writing.
 
-The script's process writes its own calls to that log too. The peer learns from it which output
-files may build on a file that was not uploaded.
+The kernel's reports arrive in a log file, of which each process has one. `grid.platform.open_log`
+defines its kinds of entry. A worker collects its Python calls in memory, adds the log to them after
+a task (`complete`), and then clears everything (`forget`).
+
+The script's process instead writes its Python calls to its log. The peer learns from that log which
+output files may build on a file that was not uploaded.
 """
 
 from __future__ import annotations
@@ -61,7 +65,10 @@ therefore treats the file as if the task had read and modified it.
 read_first: set[str] = set()
 """The absolute paths that Python opened for reading before any write."""
 seen: dict[tuple[str, str], int] = {}
-"""The task's log entries, by kind and absolute path. Each has the number that it had first."""
+"""Maps the kind and absolute path of each of the task's log entries to the first entry's number.
+
+For example, `seen[open_log.APPENDED, path]` is the file's size before the task's first append.
+"""
 sees_programs = False
 """True if the kernel reports how C code and other programs open files for writing."""
 has_run_programs = False
@@ -100,10 +107,14 @@ class _ScriptLog:
 
 
 def watch(setup: wire.Setup) -> int:
-    """Have the kernel report the calls that this process needs to know of. Raises OSError.
+    """Install this process's seccomp filter if it needs one, and configure `large_files`.
 
-    Call this before the process opens any of the job's files. Return the size of the input files of
-    which the process may have copies of its own.
+    The filter reports how C code and subprocesses open files, and lets the peer download a large
+    file when it is first opened (see `grid.platform.open_filter`). A worker may have to do without
+    it after an interruption (see `grid.api.session.interruptions`).
+
+    Call this before the process opens any of the job's files. Return the number of bytes of input
+    files that the process may copy into its own folder. Raises OSError.
     """
     global sees_programs, _root, _log
     copy_bytes_max = large_files.share_bytes = setup.script_copy_bytes
@@ -160,7 +171,7 @@ def record(kind: str, path: str, number: int = 0) -> None:
 
 
 def _see(kind: str, path: str, number: int) -> None:
-    # A lookup whose purpose is unknown says less than a test, whichever came first.
+    # A lookup by the job's own code (number 0) overrides one by a library, whichever came first.
     if kind == open_log.SOUGHT and not number:
         seen.pop((kind, path), None)
     if len(seen) < PATHS_MAX:
@@ -257,6 +268,7 @@ def complete() -> None:
 
 
 def _take(entry: Entry) -> None:
+    """Add one of the observer's reports to `seen`, and an append to the other tables too."""
     kind, name, number = entry
     path = f"{_root}/{name}".removesuffix("/.")
     if kind == open_log.APPENDED and _script_log is None:
@@ -278,14 +290,18 @@ def is_by_program(path: str) -> bool:
 
 
 def pass_on_appends() -> None:
-    """Write this worker's known appends to `open_log.interrupted_path`. Raises OSError."""
+    """Save the appends that this worker has seen, before it exits because of an interruption.
+
+    The workers that replace it have no seccomp filter, and so can't see that a subprocess appends
+    (see `grid.api.session.interruptions`). They use `recall_appends` instead. Raises OSError.
+    """
     complete()
     with FileIO(open_log.interrupted_path(_root), "a") as file:
         file.write(b"".join(entry.encode() for entries in _appends.values() for entry in entries))
 
 
 def recall_appends(path: str) -> None:
-    """Assume that a new file was appended to as in an interrupted worker, unless more is known."""
+    """If we couldn't see how a new file was opened, use what `pass_on_appends` saved for it."""
     if not sees_programs and path not in opened:
         for entry in _passed_on().get(path[len(_root) + 1 :], ()):
             _take(entry)

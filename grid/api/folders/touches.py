@@ -85,7 +85,9 @@ class Touches:
         """The names of the files to which the current caller's logging handlers write."""
         self._copy: LocalCopy | None = None
         self._loose = b""
+        """The running function's hash without the script's files (see `grid.ipc.file_use`)."""
         self._files: tuple[OwnFile, ...] = ()
+        """The names and versions of the files that the script had written for that function."""
         self._cached_fingerprint: tuple[int, bytes] = -1, b""
         """The number of marks in the latest file fingerprint, and its encoded form."""
         self._module_count = 0

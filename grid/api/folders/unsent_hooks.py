@@ -182,9 +182,10 @@ class _Names:
         )
 
     def matching(self, pattern: str) -> list[str]:
-        """Return the names that match `pattern` and that the job lacks.
+        """Return the unsent names that match `pattern` and that the job has not created itself.
 
-        Any pattern that leads into a folder with unknown contents might match, and is returned.
+        If the pattern leads into a missing folder with unknown contents, it might match anything
+        there. The result is then the pattern itself.
         """
         start, rest = patterns.split(pattern)
         if self.lacks(start) and self.lacks(pattern):
@@ -211,7 +212,7 @@ class _Unsent:
 
     @functools.cached_property
     def entries(self) -> list[str]:
-        """The list as it was submitted."""
+        """The submitted list of unsent names. `grid.packing.unsent` describes its format."""
         if not self._setup.unsent:
             return []
         with open(self._setup.unsent, encoding="ascii") as file:

@@ -7,7 +7,7 @@ with the storage's address, so that equal tensors have different pickles in each
 A pickler meets one object at a time, and can't know that a later one overlaps it. `Arrays`
 therefore only notes them in a first pass. If some overlap, which is rare, the value is pickled
 again. Each group of overlapping arrays is then written as one buffer, and each of its members as a
-view of that. The buffer holds no data that the members don't show (see `layouts.py`).
+view of that. The buffer leaves out the parent array's other items (see `layouts.py`).
 
 The pickles name only the standard library, numpy and PyTorch, so every release can load them.
 """
@@ -45,7 +45,7 @@ _SCATTERED: Final = (
     "views of one array overlap in the script, but are separate copies in tasks, because their "
     "items lie far apart: pass the whole array and make the views in the task, or pass copies"
 )
-# A lambda is sent with its code.
+# This is a lambda so that it is pickled with its code, which workers of any release can load.
 _warn_of_backward: Any = lambda _: warn(_DETACHED, about=_DETACHED)  # noqa: E731
 _warn_of_backward.__torch_unserializable__ = True
 
@@ -58,6 +58,8 @@ class _Place(NamedTuple):
 
 
 class _Member(NamedTuple):
+    """An array or tensor, with the range of addresses [start, end) that its items span."""
+
     start: int
     end: int
     layout: Layout
@@ -75,7 +77,10 @@ class Arrays:
         """The place of each overlapping array in the buffer of its group."""
 
     def reduce(self, value: Any) -> Reduced | None:
-        """Reduce a tensor, or an array that overlaps or hides bytes. Otherwise return None."""
+        """Reduce a tensor, an array that overlaps another, or a view that `slices.py` trims.
+
+        Return None for any other value.
+        """
         kind = type(value)
         if _is_tensor(value):
             self._seen.append(value)
@@ -105,6 +110,10 @@ class Arrays:
         return bool(self._places)
 
     def _join(self, group: list[_Member]) -> None:
+        """Pack overlapping arrays into one buffer, or warn if that is impossible.
+
+        If all are read-only, no task could notice that they are separate, so nothing is done.
+        """
         if not any(_is_tensor(each.array) or each.array.flags.writeable for each in group):
             return
         for each in group:
@@ -152,7 +161,10 @@ def _layout_of(array: Any) -> Layout:
 
 
 def _crossing(arrays: list[Any]) -> Iterator[list[_Member]]:
-    """Yield each group of several arrays whose bounds cross, in the order of their addresses."""
+    """Yield each group of several arrays whose address ranges intersect, by address.
+
+    They need not have an item in common. `_overlaps` checks that.
+    """
     layouts = ((_layout_of(each), each) for each in arrays if each.nbytes)
     members = [_Member(*layout.bounds, layout, array) for layout, array in layouts]
     group: list[_Member] = []

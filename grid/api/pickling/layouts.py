@@ -28,7 +28,7 @@ ALIGNMENT_BYTES_MAX: Final = 16
 GROWTH_MAX: Final = 4
 """A buffer may be this many times as large as the items of its views, plus `SLACK_BYTES`."""
 SLACK_BYTES: Final = 16 << 10
-"""So few zeros cost too little to separate views for them."""
+"""This much padding is always accepted, so that small views can keep sharing their memory."""
 
 
 class Layout(NamedTuple):
@@ -49,7 +49,10 @@ class Layout(NamedTuple):
 
     @property
     def axes(self) -> list[tuple[int, int]]:
-        """The absolute stride and the length of each axis that moves, the shortest stride first."""
+        """The absolute stride and length of each axis, sorted by stride.
+
+        Axes with a single item or a stride of 0 are left out.
+        """
         pairs = zip(self.strides, self.shape, strict=True)
         return sorted((abs(step), count) for step, count in pairs if step and count > 1)
 
@@ -171,6 +174,7 @@ def _gaps(layouts: list[Layout], period: int) -> list[range]:
     """Return the longest unused ranges modulo `period`, trimmed so that items stay aligned."""
     used = []
     for each in layouts:
+        # A stride's drift is how far one step moves an address modulo the period.
         drifts = tuple(step - round(step / period) * period for step in each.strides)
         low, high = each._replace(strides=drifts).bounds
         start = low % period
@@ -183,6 +187,8 @@ def _gaps(layouts: list[Layout], period: int) -> list[range]:
 
 
 def _cut(layout: Layout, period: int, gaps: list[range]) -> Layout:
+    """Return the layout that a view has once `gaps` are removed from every period."""
+
     def moved(address: int) -> int:
         return address - sum((address - gap.start) // period * len(gap) for gap in gaps)
 

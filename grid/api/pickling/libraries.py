@@ -1,6 +1,7 @@
-"""Pickles the objects of libraries whose plain copies would silently behave differently.
+"""Recognizes the classes that a library creates for parameterized generics, as pydantic does.
 
-The pickles name only what every release of the grid has.
+Such a class, like `Box[int]`, can't be imported by name. `pickler.py` pickles it as the expression
+`Box[int]`, so that the receiver asks its own library for the class.
 """
 
 from __future__ import annotations

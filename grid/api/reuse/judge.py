@@ -1,11 +1,21 @@
 """Compares the script's calls with those of an earlier job, in a job with `--reuse`.
 
-Each new stage is paired with one stage of the earlier job: the next one that has the same function,
-or else the same name. Before a page of calls is sent, `Pairing` tells the job's leader which of
-them are unchanged. The leader then looks for their results (see `grid.scheduler.reuse`).
+For example, a user extends a map from 100 to 120 items and submits the script again. If nothing
+else has changed, only the 20 new calls need to run. The earlier job's calls and results are listed
+in a `Book` (see `grid.ipc.reuse.book`).
 
-The arguments are compared by their outlines (see `outline.py`). The earlier job's arguments are
-fetched when the stage opens, because pages are sent under a lock, where no request may wait.
+1. `Judge` pairs each new stage with the next earlier stage that has the same name and function. If
+   `--keep-results-of` names the function, the user has *vouched* for it, and the name is enough.
+2. Calls are sent in pages, which consist of segments (batches of pickled arguments). For each
+   segment, `Pairing` looks for a *doubt*, a reason why all its calls must run again. An example is
+   a change to a module or file that the calls can reach (see `reach.py`).
+3. If there is no doubt, it matches the arguments with those of the earlier tasks, by hashes that
+   ignore line numbers (see `outline.py`).
+4. The leader gets this `Verdict` before the page, and looks for the results (see
+   `grid.scheduler.reuse`).
+
+The earlier job's arguments are fetched when the stage opens, because pages are sent under a lock,
+where no request may wait.
 """
 
 from __future__ import annotations
@@ -46,6 +56,7 @@ class Judge:
         argument, and the second returns True if a task's result describes a failure.
         """
         self._free: dict[str, list[book.Stage]] = {}
+        """The earlier job's stages that have not been paired yet, by name."""
         for stage in known.earlier.stages:
             self._free.setdefault(stage.name, []).append(stage)
         self._lock = threading.Lock()
@@ -79,7 +90,8 @@ class Judge:
         with self._lock:
             free = self._free.get(name, [])
             same = (each for each in free if Key.read(each.key).function == described.key.function)
-            # A changed function takes no stage away, because it may be a new use of the name.
+            # If no function matches, the earlier stages stay available. This may be an additional
+            # stage with the same name, and a later one may still match them.
             source = next(iter(free) if is_vouched else same, None)
             if source is not None:
                 free.remove(source)
@@ -93,7 +105,10 @@ class Judge:
 
 
 class Pairing:
-    """A new stage and its earlier counterpart."""
+    """A new stage and its counterpart `source` in the earlier job.
+
+    If it has no counterpart, `doubt` says why.
+    """
 
     def __init__(
         self,
@@ -121,10 +136,12 @@ class Pairing:
         self._keys: dict[int, Hashable] = {}
         """The key of each earlier task's arguments. It is filled when a segment differs."""
         self._tasks: dict[Hashable, deque[int]] = {}
+        """The earlier tasks with each key, for matching a call whose position has changed."""
         self._last: tuple[Hashable, Segment] = None, Segment("")
         self._unfit = tuple(self._failures(source)) if source and is_vouched else ()
 
     def _failures(self, source: book.Stage) -> Iterator[int]:
+        """In a batch job, yield the earlier tasks whose command failed or whose result is lost."""
         if self._judge.commands is not None:
             has_failed = self._judge.commands[1]
             for row in source.results:
@@ -148,6 +165,7 @@ class Pairing:
         return msgspec.msgpack.encode(Verdict(source, self._is_vouched, tuple(found), unfit))
 
     def _judged(self, first: int, count: int, parts: Sequence[wire.Buffer]) -> Segment:
+        """Judge the segment in `parts`, which has the arguments of `count` tasks from `first`."""
         data = b"".join(parts)
         reach = Reach(_outlines(data))
         # The segments of a stage nearly always name the same things.
@@ -205,7 +223,12 @@ class Pairing:
         return known.inputs
 
     def _equal(self, first: int, data: bytes, is_seeded: bool) -> tuple[tuple[int, int, int], ...]:
-        """Return the runs of a segment's tasks whose arguments are those of earlier tasks."""
+        """Match a segment's tasks with earlier tasks that had the same arguments.
+
+        Each returned (lo, hi, source) matches the tasks [lo, hi) with the earlier tasks from
+        `source` on. A task's random seed depends on its position, so with `is_seeded`, it matches
+        only the earlier task at the same position.
+        """
         if not self._keys:
             for start, before in self._before.items():
                 for task, key in enumerate(self._item_keys(before), start):
@@ -226,6 +249,7 @@ class Pairing:
         return tuple(runs)
 
     def _item_keys(self, data: bytes) -> Iterator[Hashable]:
+        """Yield a key for each task of a segment. Tasks with equal keys have equal arguments."""
         if self._judge.commands is not None:
             items = map(self._judge.commands[0], serialize.load_segment(data).items)
             yield from (object() if item is None else item for item in items)

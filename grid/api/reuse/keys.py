@@ -3,6 +3,10 @@
 The key covers all that is sent to workers with the function (see `grid.api.session.process_state`).
 The files and packages that were submitted are not covered. They are compared when a job asks for
 `--reuse`, so that other jobs don't pay for it.
+
+A key is built from *outlines*, which are forms of pickles without file names and line numbers (see
+`outline.py`). Adding a comment above a function therefore keeps its key, while changing a global
+that it uses does not. A *set-up* is a function that was passed to `grid.setup`.
 """
 
 from __future__ import annotations
@@ -40,6 +44,7 @@ LOOKING_S: Final = 0.05
 LOOKING_SHARE: Final = 0.01
 """Looking for temporary files may take `LOOKING_S`, plus this share of the script's run time."""
 _OUTLINED: Final = ("setups", "modules", "process", "main", "folder")
+"""The kinds of process state that `_describe` hashes specially, and not as plain pickles."""
 SAME_RESULTS_SINCE: Final = "0.8.0"
 """The first release of peergrid under which a call gives the same result as under this one. Set it
 to the new version when a release changes what a task computes, so that older results aren't reused.
@@ -129,6 +134,7 @@ class Describer:
 
 
 def _describe(data: bytes, states: States) -> Described:
+    """Compute the key of the function in `data`, which is sent with the process's `states`."""
     steps = [Step(*fields) for fields in states.get("setups", ())]
     outlines = [_outline(unwrap(data)[1]), _outline(states.get("modules"))]
     packed = [states.get("process")]
@@ -195,6 +201,7 @@ def _definitions(pickled: bytes) -> bytes:
 
 
 def _folder(layers: object) -> list[bytes]:
+    """Return `Key.folder` and `Key.subfolders` for the job's folder as `layers` describes it."""
     if not layers or folder.current is None:
         return [bytes(DIGEST_BYTES)] * 2
     known, *numbers = folder.current.layer_builder.contents

@@ -1,5 +1,9 @@
 """Finds out what a call can reach besides its pickles, from the names in its code.
 
+`--reuse` may keep a call's earlier result only if nothing that the call can reach has changed. For
+example, a function that uses only `math` keeps its results after `data.csv` was edited. One that
+mentions `open` runs again.
+
 A pickle names a module, but doesn't show the module's code or the files that a task opens. `Reach`
 collects the names in the pickled code, and in all of the job's own modules that it may import. All
 conclusions err towards reaching more:
@@ -61,6 +65,7 @@ _OPENING: Final = _names(
     "load loadtxt genfromtxt fromfile fromregex memmap open_memmap save savez savez_compressed "
     "savetxt tofile"
 )
+"""The built-ins and attributes through which a call may do I/O or find other code."""
 _REFLECTING: Final = _names("getattr vars attrgetter methodcaller __dict__")
 """The names with which code can reach an attribute that it doesn't spell out."""
 _EXPLICIT: Final = _names(
@@ -76,6 +81,7 @@ _LOOKING: Final = _names(
     "getmtime listdir scandir walk fwalk iterdir glob rglob tell seek suppress copytree "
     "make_archive files sql read_parquet read_table dataset ParquetDataset load_files genericpath"
 )
+"""The names that suggest that code tests for files, lists them or tolerates their absence."""
 _SPECIFIC_ERRORS: Final = frozenset(
     name
     for name, value in vars(builtins).items()
@@ -86,6 +92,7 @@ _DYNAMIC: Final = _names(
     "eval exec globals __import__ __builtins__ __main__ __globals__ f_globals importlib pkgutil "
     "runpy pydoc shelve subprocess multiprocessing ctypes dill joblib"
 )
+"""The built-ins, attributes and packages that make a call dynamic."""
 _DYNAMIC_ATTRIBUTES: Final = {
     "sys": _names("modules"),
     "os posix": _names("system popen execv execvp spawnv spawnvp posix_spawn posix_spawnp"),
@@ -96,6 +103,7 @@ _DYNAMIC_ATTRIBUTES: Final = {
 """The attributes that find code by its name, for each group of packages."""
 _SOURCE: Final = _names("inspect traceback linecache _getframe __code__ __traceback__ subprocess")
 _FOLDER_OF_FILE: Final = _names("parent parents dirname with_name")
+"""Code that uses `__file__` with one of these is assumed to want only the file's folder."""
 _ARGV: Final = _names("argv orig_argv parse_args parse_known_args __file__")
 _PYTHON_FILE: Final = re.compile(rb"\.py\b")
 _SEEDED: Final = _names("random seed stage task context map_unordered submit")
@@ -112,6 +120,7 @@ class Reach:
         self.globals: set[str] = set()
         self.attributes: set[str] = set()
         self.is_whole = True
+        """False if a pickle could not be analysed, so that names may be missing."""
         self.catches = False
         """True if some code may handle the error about a missing file."""
         self.names_source = False
@@ -141,7 +150,7 @@ class Reach:
             self.add_code(code_of(fields))
 
     def add_text(self, text: bytes) -> None:
-        """Note the telling strings in a pickle or a constant."""
+        """Search a pickle or a constant for names of `.py` files and numpy's `allow_pickle`."""
         self.names_source |= _PYTHON_FILE.search(text) is not None
         if b"allow_pickle" in text:
             self.imports.add("pickle")

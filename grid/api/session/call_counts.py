@@ -1,8 +1,9 @@
-"""Counts the calls of the running script, task or method, so that a rerun can be recognised.
+"""Numbers the calls of the running script, task or actor method, so that repeats are detected.
 
-A call to an actor takes effect once however often its caller runs. The leader identifies it by its
-position among the caller's calls, and a nested task by the position of its stage. See
-docs/design/actors.md.
+A call to an actor must take effect once, even if its caller is retried. For example, a task calls
+`counter.add(1)` and then loses its machine. Its next attempt makes the same call, again as its call
+number 0, so the leader knows that this is a duplicate. A nested task is identified in the same way,
+by the position of its stage among its caller's stages. See docs/design/actors.md.
 """
 
 from __future__ import annotations

@@ -59,9 +59,14 @@ class Identities:
         """The latest settings, the same without the names of log files, and those names."""
 
     def describe(self, name: str, data: bytes, states: States, uses: Uses) -> tuple[Any, bytes]:
-        """Return the entry `file_use.STATE` or None, and the encoded `KeyTail` or b"".
+        """Return a function's extra data: one part for workers, and one for the job's log.
 
-        `data` is the pickle of the function `name`, wrapped with `states`.
+        The first is the state entry `file_use.STATE`: the loose identity, the script's files, and
+        the names of its log files. It is None if the script has no such files. The second is the
+        encoded `file_use.KeyTail`, or b"".
+
+        `data` is the pickle of the function `name`, wrapped with the process's `states`. `uses` has
+        the code and the variables that the function refers to.
         """
         state, loose, parts = None, b"", {}
         settings, logs = self._without_logs(states.get(PROCESS.name))
@@ -79,6 +84,10 @@ class Identities:
         return state, msgspec.msgpack.encode(file_use.KeyTail(loose, parts))
 
     def _without_logs(self, settings: bytes | None) -> tuple[bytes | None, tuple[str, ...]]:
+        """Return the pickled settings without the names of log files, and those names.
+
+        A log's name often contains the time, which must not affect the loose identity.
+        """
         if settings != self._settings[0]:
             self._settings = settings, settings, ()
             if folder.current is not None and (logs := log_files.find(folder.current.copy.root)):
@@ -90,7 +99,12 @@ class Identities:
 def _own_files(
     data: bytes, states: States, uses: Uses, logs: tuple[str, ...]
 ) -> tuple[OwnFile, ...]:
-    """Return the files that the script has written. One nameless entry may stand for them all."""
+    """Return the name and version of each file that the script has written, with a flag.
+
+    The flag is true if the tasks count as using the file whatever workers observe, as when the
+    function mentions its name. If accesses can't be tracked file by file, the result is one flagged
+    entry without a name, whose version covers all files.
+    """
     assert folder.current is not None
     layers = states.get(folder.ASPECT.name, ())
     own = folder.current.layer_builder.excusable(layers, FILES_MAX)

@@ -49,6 +49,7 @@ class Step(NamedTuple):
     """One set-up. It is sent as a plain tuple."""
 
     key: str
+    """"HASH/N" for a pickled function, or "MODULE/N" for an import. N tells repeats apart."""
     name: str
     module: str
     """The module whose import calls the set-up, or "" if `data` holds the function."""
@@ -59,7 +60,10 @@ class Step(NamedTuple):
     variables: tuple[Variable, ...] = ()
     """The global variables that the set-up has assigned or changed in the script."""
     may_fail: bool = False
-    """True if the function was defined and set up again, as when a notebook's cell is corrected."""
+    """True if a later set-up has redefined this function, as when a notebook's cell is corrected.
+
+    Workers still call this old version, but ignore its errors.
+    """
 
 
 State = tuple[tuple[Any, ...], ...]
@@ -145,6 +149,7 @@ class Setups:
         return Step(key, name, module, wrap(pickled, states)), PROCESS.snapshot()
 
     def _register(self, step: Step, snapshot: Snapshot, code: types.CodeType | None) -> None:
+        """Append a set-up, and mark the earlier ones that it redefines with `may_fail`."""
         with self._lock:
             steps = [
                 other._replace(may_fail=True)
@@ -165,6 +170,7 @@ class Setups:
             self._steps = [*steps, step]
 
     def _own(self) -> list[Step]:
+        """Return this process's own set-ups. In a worker, first drop those of an earlier task."""
         if self.running_task is not None and self._task != (task := self.running_task()):
             self._task, self._steps, self._snapshots, self._codes = task, [], {}, {}
         return self._steps
@@ -229,6 +235,7 @@ class Setups:
             self._received.append(step)
 
     def _repeat(self, step: Step) -> None:
+        """In a worker, recreate the state that the script had before a set-up, and call it."""
         states = load_states(unwrap(step.data)[0])
         PROCESS.enter(step.settings)
         for aspect in (DEFINITIONS, MODULES):

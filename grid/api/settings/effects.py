@@ -9,10 +9,14 @@ handlers. Each process therefore records the effect of its own call of each set-
 - The script sends its settings as if its set-ups had not run.
 - A worker applies its own effects on top of what it receives.
 - If the script has changed something since a set-up, the script's value wins. The script sends a
-  list of these places with its settings.
+  list of these *places* with its settings.
 
 A setting whose value is a dictionary, such as the environment, has one place for each key. Any
 other setting is a single place.
+
+For example, a set-up stores the process id in `os.environ["OWNER"]`. Its effect has the one place
+`("environment", b"OWNER")`, and each worker keeps its own value there. If the script later assigns
+that variable itself, all workers get the script's value.
 """
 
 from __future__ import annotations

@@ -169,7 +169,10 @@ class Sources:
     # ---- the caller ----
 
     def refresh(self, _cell: object = None) -> None:
-        """Notice the modules that were reloaded in place. Their files may soon change again."""
+        """Record the source of the modules that `%autoreload` has patched in place.
+
+        This also runs after each notebook cell, before the user can edit their files again.
+        """
         for name, version in list(self.versions.items()) if is_interactive() else ():
             is_edited = _stamp(version.path) != version.stamp
             if is_edited or version.is_patched():
@@ -205,7 +208,12 @@ class Sources:
         self.sent = state or {}
 
     def run(self, sources: _Texts) -> None:
-        """Run `sources` in the modules that have other code, and undo the previous caller's."""
+        """In a worker, re-execute the loaded modules whose code differs from the caller's.
+
+        `sources` has the caller's source code, by module. A module for which only the previous
+        caller sent code goes back to the code in its file. If `sent` is not empty, the modules that
+        hold values from a re-executed module are executed again too.
+        """
         previous, self.given, stale = self.given, sources, set[str]()
         # The caller's order comes first, in which a module follows those that it imports.
         for name in {**sources, **self.versions} if sources != previous else ():

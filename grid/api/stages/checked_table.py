@@ -16,7 +16,10 @@ from grid.api.pickling.class_table import ClassTable
 
 
 class CheckedTable(ClassTable):
-    """The table of a stage whose function carries all code that its calls name."""
+    """A `ClassTable` that calls `check` whenever a function or class has to be pickled anew.
+
+    `check` raises an error if the script's globals differ from those of the pool's processes.
+    """
 
     def __init__(self, check: Callable[[], None], *args: Any) -> None:
         super().__init__(*args)

@@ -1,19 +1,23 @@
 """Holds back the calls that have futures among their arguments, until those futures are done.
 
-Such a call is a *dependent call*, and the futures are its *dependencies*. Its stage reserves a task
-number for it at once, and gets its arguments from this module when all values are there.
+In `b = grid.submit(g, a)`, where `a` is a future, `b` is a *dependent call* and `a` is its
+*dependency*. A future is *settled* once it is done. A call is *decided* once it is known to be
+ready, or to end with a dependency's failure or cancellation. A dependent call's stage reserves a
+task number for it at submission, and gets its arguments from this module when all values are there.
 docs/design/dependent-calls.md has the design.
 
 - A call waits for one dependency at a time, in the order of its arguments. It therefore fails with
   the error of the first failed argument, whichever failed first in time.
 - A failure or cancellation is passed on by the thread that has settled the dependency, before that
-  thread settles any other future, and in the order of the calls. A call that is submitted later is
-  ranked as if it had been there. The order in which futures complete then depends only on the order
-  in which results arrive, which a replay repeats. A loop does this, and not recursion, because
-  chains can be long.
+  thread settles any other future, and in the order of the calls. A call that is submitted after its
+  dependency has failed gets the same place in the order of completion as if it had been waiting
+  (see `OrderedFuture.rank`). The order in which futures complete then depends only on the order in
+  which results arrive, which is the same when the script is replayed after a failure. Failures are
+  propagated by a loop, and not by recursion, because chains can be long.
 - Everything else happens in a thread of this module. Storing a large value means waiting for the
-  peer, which the thread that receives results must never do. That thread sends only a single call
-  with small values, because a chain would otherwise pay for a switch of threads at each link.
+  peer, which the thread that receives results must never do. As a shortcut, the receiving thread
+  does send a call itself if it is the only one to become ready and its values are small. A chain
+  would otherwise pay for a switch of threads at each link.
 """
 
 from __future__ import annotations
@@ -134,7 +138,11 @@ class Dependents:
             weakref.finalize(value, self._decided.put, wire.Discard((value.name,))).atexit = False
 
     def advance(self, calls: list[_Call]) -> None:
-        """Look at calls that are new, or whose awaited dependency has been settled."""
+        """Check calls that are new or whose awaited dependency is done, and queue the decided ones.
+
+        Failing a call settles its future, which calls this method again for that future's
+        dependents. The inner call only adds them to the outer call's heap.
+        """
         unvisited = self._unvisited
         if unvisited.calls is not None:
             for call in calls:
@@ -198,6 +206,7 @@ class Dependents:
         self.session.callbacks.complete([call.future], outcome)
 
     def _serve(self) -> None:
+        """Run this module's thread, which sends ready calls and cancels failed ones in batches."""
         # These are the stages of the current batch, each with its calls that have ended unsent.
         ended: dict[Any, list[int]] = {}
         count = 0

@@ -1,5 +1,8 @@
 """Gives a dependent call the files that the calls before it have written.
 
+A dependent call has futures among its arguments. After `a = grid.submit(download)`, the task of
+`grid.submit(parse, a)` expects to find the file that `download` has written.
+
 A task normally sees the caller's folder as it was when the call was submitted (see
 `grid.api.folders.folder`). The dependencies of a call may not even have started by then. The
 changes of each such task are therefore stored as a layer, which is a blob with a list of changes.
@@ -26,7 +29,11 @@ from grid.api.stages.futures import OrderedFuture
 
 
 class Layer(NamedTuple):
-    """The stored changes of one task. `call` and `settled` are the numbers of its future."""
+    """The stored changes of one task.
+
+    `call` is the task's position in the order of calls, and `settled` that in the order of
+    completion. `names` has all paths that it changed, and `appended` those that it appended to.
+    """
 
     call: int
     settled: int
@@ -72,6 +79,7 @@ def _store(future: OrderedFuture) -> Layer:
 
 
 def _for_layer(change: Change) -> Change:
+    """Convert a task's change for a layer, in which an edit simply replaces the whole file."""
     if change.kind == FOLDER:
         # A worker needs full access to the folder in order to create the files in it.
         return change._replace(mode=change.mode | stat.S_IRWXU)

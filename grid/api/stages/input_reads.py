@@ -1,9 +1,11 @@
 """Finds the input files that a task's arguments name, so that the task can run where they are.
 
-A script usually passes a file to a task as a plain path or string. Such an argument becomes a read
-hint (`wire.Read`) for the pack that holds the file. A folder's name stands for the files in it.
-Hints travel beside the pickled arguments and never change them, so a replay is not affected. A
-wrong or missing hint costs only a download.
+A script usually passes a file to a task as a plain path or string, as in `grid.map(count,
+["logs/a.txt"])`. Input files are stored in blobs called *packs*, and small files share one. Such an
+argument becomes a *read hint* (`wire.Read`), which tells the scheduler to prefer a machine that has
+the file's pack. A folder's name stands for the files in it. Hints travel beside the pickled
+arguments and never change them, so a replay is not affected. A wrong or missing hint costs only a
+download.
 """
 
 from __future__ import annotations
@@ -68,7 +70,9 @@ class InputReads:
         self._session = session
         self._misses = 0
         self._hinted: set[int] = set()
-        """The small files that have had a hint. One that many tasks share must not place them."""
+        """The positions in `_inputs` of the small files that have had a hint. Each gets only one,
+        or a file that all tasks name, such as a configuration, would draw them to the same machine.
+        """
 
     def of(self, task: int, arguments: Any) -> list[wire.Read]:
         """Return the hints for the task with these arguments."""

@@ -65,7 +65,7 @@ class Stage(open_stages.Stage):
     """The sending side of a stage, which `MapStage` and `SubmitStage` share."""
 
     asks_for_inputs = False
-    """True if the tasks ask for their input files by name, so that these are never stubs."""
+    """True if tasks fetch their input files by name, as the commands of a batch job do."""
 
     def __init__(
         self,
@@ -114,12 +114,14 @@ class Stage(open_stages.Stage):
         self.changed = Condition()
         self._writer = serialize.SegmentWriter(kind, self.classes)
         self._segments: list[tuple[list[wire.Buffer], int, int, BlobNames]] = []
+        """The next page's segments, each as (buffers, bytes, number of tasks, needed blobs)."""
         self._segment_bytes = 0
         self._reads: list[wire.Read] = []
         self._input_reads: list[wire.Read] = []
         self._inputs = None
         setup = session.setup
-        # A machine that could defer the inputs and doesn't has found them to be small.
+        # Read hints help only with large inputs. If this machine could download inputs on first use
+        # (`fills_placeholders`) but has fetched them in advance, they are known to be small.
         may_be_large = setup.defers_inputs or not setup.fills_placeholders or self.asks_for_inputs
         if setup.inputs and may_be_large and not session.worker:
             # Imported here because most jobs have no large inputs.
@@ -129,6 +131,7 @@ class Stage(open_stages.Stage):
         self.flushed = 0
         self._flushed_at = 0.0
         self._settled = 0
+        """The number of a map's tasks whose result or error has arrived."""
         self._credit = 0
         """The result bytes that were read but not reported yet. `changed` guards this count."""
         self._cuts: deque[int] = deque()

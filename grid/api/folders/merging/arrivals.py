@@ -10,6 +10,9 @@ as if the tasks had run one after another. These are the rules:
   version is kept in the folder `VERSIONS` beside the file.
 - If two tasks change the same file in place, their changes can't be merged. This raises an error,
   so that no update is lost silently.
+
+Each change has a `Basis`, which says whether it may begin with a header or may have been meant as
+an append (see `grid.api.folders.changes`). A task's `Key` is its position in the order of calls.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ VERSIONS: Final = "grid-versions"
 TOLD_FILES_MAX: Final = 5
 """The number of files that are named in each kind of warning."""
 _DOUBTFUL: Final = Basis.UNSURE, Basis.LOOKED
+"""With these bases, a task that wrote a whole file might have kept an existing file's contents."""
 
 
 class _Piece(NamedTuple):
@@ -140,6 +144,10 @@ class Arrivals:
             name = os.path.dirname(name)
 
     def _make(self, change: FileChange, key: Key, path: str) -> None:
+        """Merge one change, and log whether the file may build on an earlier version.
+
+        The peer reads that log when it collects the output files (see `grid.platform.open_log`).
+        """
         basis = change.basis
         if basis is Basis.DAMAGED:
             self._refuse_damaged(change)
@@ -155,6 +163,12 @@ class Arrivals:
             opens.record(open_log.CONTINUED if change.kind == APPENDED else open_log.KEPT, path)
 
     def _merge(self, change: FileChange, key: Key, path: str) -> None:
+        """Apply a change at its position `key` among the changes that the file already has.
+
+        If a later task has replaced or removed the file, the change is not applied. If later tasks
+        have only appended, their bytes (the tail) stay at the end. For example, if the appends of
+        tasks 0 and 2 have arrived, that of task 1 is inserted between them.
+        """
         pieces = self._pieces.setdefault(change.name, [])
         at = bisect(pieces, key, key=lambda piece: piece.key)
         later = pieces[at:]
@@ -212,7 +226,14 @@ class Arrivals:
         changes.make(self.root, FileChange(change.name, APPENDED, change.mode, after))
 
     def _without_header(self, change: FileChange, path: str) -> FileChange:
-        """Return what remains to be merged of an append, once the file has its header."""
+        """Handle the possible header of an append, and return the change that remains to be merged.
+
+        - If the file is absent or empty, the header is written at once, so that it stays before the
+          rows of all tasks. An `ASSUMED_FIRST_LINE` counts as data until another task repeats it.
+        - If the file already begins with the same header, the header is dropped.
+        - If the file begins differently, a mere first line is kept as data. A separately written
+          header turns the change into an `UNSURE` overwrite, so that both versions are kept.
+        """
         size, data = change.header_bytes, memoryview(change.data)
         is_assumed = change.basis is Basis.ASSUMED_FIRST_LINE
         header = bytes(data[:size]) or kinds.first_line(data)
@@ -253,7 +274,7 @@ class Arrivals:
         return sum(piece.size for piece in self._pieces.get(name, ())) == os.path.getsize(path)
 
     def _keep_every_line(self, change: FileChange, path: str) -> None:
-        """Keep a version with the lines that are taken for headers, since they may be data."""
+        """Keep a version in `VERSIONS` with all repeated first lines, in case they are data."""
         name = _version_name(change.name, "every-line")
         if self._is_all_appended(change.name, path):
             # From now on the first line is a header, which must stay before all pieces.

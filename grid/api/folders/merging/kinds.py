@@ -1,8 +1,12 @@
 """Decides which kind of change a task has made to a file, and thereby how the file is merged.
 
-The flags with which the task opened the file settle that (see `opens.py`). Without them, the kind
-is inferred from the inode, the old contents and the file's format. Where that would be a guess on
-which other tasks' data depends, the change is marked as `UNSURE`, and no version is dropped.
+For example, `open(path, "a")` normally gives `APPENDED`, "w" gives `WHOLE`, and "r+" gives `EDIT`.
+`grid.api.folders.changes` defines these kinds, and the `Basis` that qualifies them. A worker calls
+`classify` first. After restoring the file's old contents, it calls `compared` for each `EDIT`.
+
+The flags with which the task opened the file determine the kind (see `opens.py`). Without them, the
+kind is inferred from the inode, the old contents and the file's format. Where that would be a guess
+on which other tasks' data depends, the change is marked as `UNSURE`, and no version is dropped.
 
 It also matters whether the task has looked for a file before creating it. That is known only for
 Python's own calls, so another program is assumed to have looked.
@@ -66,6 +70,11 @@ def _was_touched(path: str) -> bool:
 
 
 def _by_flags(path: str, state: State, old: State | None, is_read: bool) -> int:
+    """Return the kind of change that the flags of the task's `open` calls imply.
+
+    If no flags were recorded, a database is an `EDIT`, and so is an existing file that was read
+    first or has kept its inode. The arguments are those of `classify`.
+    """
     first, together = opens.opened.get(path, (0, 0))
     if not first:
         is_in_place = old is not None and (is_read or old.inode == state.inode)

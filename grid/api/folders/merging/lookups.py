@@ -1,9 +1,11 @@
 """Tells a task's caller which files the task has read, missed and listed.
 
+A task *misses* a file if it looks for the file and doesn't find it.
+
 Only the caller can tell whether a task saw what it would have seen in a plain loop:
 
 - It knows which files other tasks have changed meanwhile (`siblings.py`).
-- After `grid.connect`, it works in the user's own folder, of which the tasks have nothing.
+- After `grid.connect`, it works in the user's own folder, whose data files tasks don't get.
 
 A worker therefore attaches these reads to its results (see `grid.api.folders.effects`).
 """

@@ -88,6 +88,11 @@ class Siblings:
             self._check(reader, writer, place)
 
     def _check(self, reader: _Use, writer: _Use, place: str) -> None:
+        """Warn if the reader's task ran without seeing the change by the writer's task.
+
+        That is so if the reader belongs to the writer's call, or to a later call that was made
+        before the change arrived. `place` is the key under which both were recorded.
+        """
         is_unseen = writer.key != reader.key and writer.key[0] <= reader.key[0] < writer.seen_from
         if not is_unseen or place in self._told or len(self._told) >= TOLD_MAX:
             return

@@ -38,11 +38,15 @@ NAMES_MAX: Final = 10_000
 BYTES_MAX: Final = 256 << 20
 """The size of the largest copy that is returned. It travels inside a result."""
 _FOREVER_NS: Final = (2**31 - 1) * 10**9
-"""The time of a marker while a task has the copy. Every file system can store it."""
+"""A marker's mtime while a task uses the copy. It is far ahead, but fits every file system."""
 _OVERWRITTEN: Final = "overwritten"
 
 opened: dict[str, str] = {}
-"""The copies that the running task has opened, each with its hash before, or `_OVERWRITTEN`."""
+"""The copies that the running task has opened, by path.
+
+Each value is the hash of the contents before the first open, or `_OVERWRITTEN` if that open
+truncated the file.
+"""
 _own: dict[str, tuple[str, str]] = {}
 """The path and the `_identity` of each of the script's temporary files, by its name's hash."""
 
@@ -124,6 +128,11 @@ class Entries:
         os.utime(self._marker(name), ns=(until_ns, until_ns))
 
     def _before_open(self, event: observer.Event) -> None:
+        """Start to track a file that may be a copy, when a task first opens it.
+
+        The file must have a name like those of `tempfile`, and must be new or already have a
+        marker.
+        """
         path = event.path
         folder, _, name = path.rpartition("/")
         if folder not in (self._folder, "/tmp") or not re.match(self._pattern, name):
@@ -138,7 +147,11 @@ class Entries:
                 self._mark(name, _FOREVER_NS)
 
     def _after_open(self, event: observer.Event) -> None:
-        """Report the missing parts of a path that can't be written. The error may go unread."""
+        """Report a write that failed because its folder is missing.
+
+        The folder may be a `TemporaryDirectory` of the script. The report then fails the job, even
+        if the script never reads the task's exception.
+        """
         path = event.path
         if event.is_missing and event.flags & os.O_ACCMODE:
             while path and not exists(path):
