@@ -290,7 +290,8 @@ class Leftovers:
                 self._warned = True
                 tell(
                     f"the script removed {listed([name])}, "
-                    "but it could not see what tasks on other machines had written to that path"
+                    "but it could not see what tasks on other machines had written to that path: "
+                    "if the script needs that data, use a relative path"
                 )
 
     def names(self, below: str = "") -> list[str]:
@@ -331,7 +332,8 @@ class Leftovers:
             held = {f"/{name}" for name in open_inodes("/").values()}
             if names := [name for name, path in own.items() if path in held]:
                 tell(
-                    f"the script didn't close {listed(names)}: the returned copy may be incomplete"
+                    f"the script didn't close {listed(names)}: the returned copy may be "
+                    "incomplete. Close such files before the script ends"
                 )
             self._deliver(own, workdir)
         except OSError as error:
