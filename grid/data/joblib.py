@@ -96,7 +96,8 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
     supports_retrieve_callback = True
     supports_inner_max_num_threads = True
     default_n_jobs = -1
-    # The inherited one is a `contextmanager`, which fails on a frozen exception.
+    # The inherited one is a `contextmanager`, which sets `__traceback__` on an exception. That
+    # fails if a task's exception is immutable, such as a frozen dataclass.
     retrieval_context = contextlib.nullcontext
 
     def __init__(

@@ -1,8 +1,16 @@
 """Runs the calls of joblib's default backend on the grid, for `grid submit --as-is`.
 
-Like the grid, that backend sends the script's functions with their present variables. Its processes
-import all modules afresh, though, and may share mapped files with the script. If either matters,
-the calls go to those processes after all. joblib itself still chooses threads where it would.
+With `--as-is`, a script that was written for one machine uses the grid without being changed. For
+example, `Parallel(n_jobs=4)(delayed(f)(x) for x in xs)` then runs each `f(x)` as a task.
+
+The results must be those that loky, the default backend, would give. Both loky and the grid pickle
+the script's functions with the current values of their variables, but they differ in two ways:
+
+- loky's processes import every module afresh, whereas tasks see the script's changes to modules.
+- loky's processes can write to memory-mapped arrays that they share with the script.
+
+If either difference matters, or a call can't be sent for another reason, the calls *stay local*:
+they run in loky's processes on the script's machine. joblib's threading backend is not affected.
 """
 
 from __future__ import annotations
@@ -69,6 +77,7 @@ class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
     """The method's name before joblib 1.5."""
 
     def _send(self, batch: Any, callback: Callback) -> None:
+        """Submit a batch of joblib's calls to the grid, or raise if it must stay local."""
         if self._run is None:
             if self._shares_arrays:
                 raise StaysLocal("its calls share arrays through mmap_mode")

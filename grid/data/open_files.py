@@ -20,7 +20,8 @@ from grid.data.shared_reader import SharedReader
 def _version(info: fs.Info) -> tuple[Any, ...]:
     """Return the fields of `info` that identify its content, beginning with the size.
 
-    An earlier release fails on the fields of a packed file, instead of reading the wrong bytes.
+    A packed file shares its blob with other small files, so it needs further fields that locate it
+    there. A release without packs fails on those fields, instead of reading the wrong bytes.
     """
     return info._replace(modified_s=0.0, holders=())[1:] if info.pack_size else info[1:3]
 

@@ -2,7 +2,8 @@
 
 The catalogue maps each path to a blob, and each blob to the peers that hold a copy. Several peers
 replicate it with Raft, and each applies the same events (`events.py`) to its own `Catalogue`. The
-paths are kept in a `Table` (`table.py`). This module does no I/O.
+paths are kept in a `Table` (`table.py`). Small files may share one blob, called a *pack*, and the
+table keeps their records in compressed *blocks*. This module does no I/O.
 
 - An operation changes either all the paths that it names or none, and has the same effect on every
   replica.
@@ -334,6 +335,10 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         return conflicts
 
     def _merge_removals(self, other: Catalogue, dot: Dot, keep: bool) -> int:
+        """Remove our files that `other` has seen but has since removed or replaced.
+
+        With `keep`, they move to `CONFLICTS` instead. Return the number of files that were moved.
+        """
         conflicts = 0
         for key, entry in self.table.entries():
             seen = [covers(other.clock, [file.dot]) for file, _, _ in origins(entry)]
@@ -358,6 +363,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         return conflicts
 
     def _merge_additions(self, other: Catalogue, dot: Dot, keep: bool) -> int:
+        """Add the files of `other` that our clock doesn't cover. Return the number of conflicts."""
         whole, by_file = [], []
         for key, entry in other.table.entries():
             new = [file for file, _, _ in origins(entry) if not covers(self.clock, [file.dot])]

@@ -141,9 +141,10 @@ class CatalogueClient:
         catalogue.
 
         That takes a majority, since any two majorities overlap. Exactly half is enough if it
-        includes the grid's creator, so that a grid of two works while the second machine is off.
-        A neighbour's neighbours count as covered, because their leader would have told it. In a
-        large grid, a survey never reaches a majority, so `VOTERS` answers are always enough.
+        includes the grid's creator, so that a grid of two works while the second machine is off. A
+        member also counts as covered if it is connected to a peer that answered: if that member led
+        a catalogue, its own surveys would have told that peer. In a large grid, a survey never
+        reaches a majority, so `VOTERS` answers are always enough.
         """
         members = self._peers.members
         covered = statuses.keys() | {

@@ -205,6 +205,10 @@ class FileNode:
         )
 
     async def _commit(self, peer: PeerId, event: Event) -> Outcome:
+        """Apply a change from `peer` as the leader, after the wait that `SETTLE_S` describes.
+
+        Raises NoAnswer if this peer doesn't lead the catalogue.
+        """
         replica, operation = self.group.replica, event.operation
         if replica is None:
             raise NoAnswer("this peer does not keep the catalogue")
@@ -231,10 +235,11 @@ class FileNode:
         return outcome
 
     def _unfit_for_packs(self, replica: CatalogueReplica) -> set[PeerId]:
-        """Return the peers that stand in the way of the catalogue's first packed files.
+        """Return the peers whose release may be too old for the catalogue's first packed files.
 
-        A peer of an earlier release could not list them. If it has a replica, it could not even
-        read the log, so the replicas that are not connected count too.
+        Packed files are small files that share one blob. A peer of an earlier release could not
+        list them. If it has a replica, it could not even read the log, so the replicas that are not
+        connected count too.
         """
         replicas = asked.peers_of(replica.raft.log.config.members)
         peers = {*replicas, *replica.state.awaited, *self.peers.mesh.connected()}

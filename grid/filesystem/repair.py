@@ -90,10 +90,16 @@ class Repair:
         self._peers = peers
         holders = (peer for content in replica.state.contents.values() for peer in content.holders)
         self._seen_s = dict.fromkeys(holders, trio.current_time())
+        """The time at which each peer last answered, or at which the repairs began."""
         self._garbage_s: dict[BlobId, float] = {}
+        """The time at which each blob was first seen without a path."""
         self._orphans_s: dict[PeerId, dict[BlobId, float]] = {}
+        """The time at which each orphan was first seen on each peer."""
         self._inventories: dict[PeerId, tuple[int, dict[BlobId, None]]] = {}
         self._settled: object = None
+        """A summary of the last round's inputs if that round left nothing to do, or else None. A
+        round with the same inputs ends after step 1.
+        """
 
     async def round(self) -> bool:
         """Run one round, and return whether it made copies. Raises NoAnswer if leadership ends."""

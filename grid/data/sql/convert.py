@@ -115,7 +115,11 @@ def _with_model(chunks: list[Chunk]) -> list[Chunk]:
 
 
 def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
-    """Convert the chunks in tasks, and repeat each task that the whole table has overruled."""
+    """Convert the chunks to Parquet in up to two rounds of tasks, and return the table.
+
+    In the first round, each task picks the types that suit its own share. The second round repeats
+    the shares that were not written with the types and notations of the whole table.
+    """
     shares, read = list(_shares(chunks)), progress.Named("read", read_share)
     results = list(progress.counted(grid.map(read, shares), "reading files", len(shares)))
     evidence, options = _combined(results), chunks[0].options or {}
@@ -123,6 +127,7 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
         raise SqlError(f"{name} is empty: it has no columns")
     if not chunks[0].columns:
         _check_named_columns(name, options, evidence)
+    # Decide how to read each column of the whole table, and word the warnings about it.
     rules = {column: columns.rules_of(column, options) for column in evidence}
     readings = columns.decided(evidence, rules)
     notes = [note for result in results for note in result.notes]
@@ -135,6 +140,7 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
     why_text, remarks = findings.explained(
         name, chunks[0].kind, evidence, readings, rules, notes, options, [*itertools.chain(*own)]
     )
+    # Prepare the second round. Its readers get this schema, in which unparsed text is still text.
     given = pa.schema(
         columns.guessed(column) if evidence[column].is_text else pa.field(column, each.kind)
         for column, each in readings.items()

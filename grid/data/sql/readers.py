@@ -31,7 +31,7 @@ class Chunk(NamedTuple):
 
     file: grid.File
     kind: str
-    """The file's format: "csv", "tsv", "json" or "arrow"."""
+    """The file's format: "csv", "tsv", "json", "xlsx" or "arrow"."""
     constants: dict[str, Any]
     """The extra columns that come from folder names such as `year=2024`, with their values."""
     first_line: bytes = b""

@@ -48,9 +48,15 @@ class Remark(NamedTuple):
 
     text: str
     when: str = "always"
-    """The queries for which it is printed: "always", or those in which the table is "described",
-    or those in which `column` is "used", "compared" by order, "matched" by equality, used
-    "unparsed", or "identified" by any use but arithmetic. `reading/advice.py` tells them apart.
+    """The queries for which `reading/advice.py` prints the remark:
+
+    - "always": every query.
+    - "described": only DESCRIBE, which prints all other remarks too.
+    - "used": those that use `column` at all.
+    - "compared": those that depend on its order, or compare it with a number.
+    - "matched": those that test it for equality or group by it.
+    - "unparsed": those that do more with it than to select it or to parse it.
+    - "identified": those that may use it as an identifier, and not only as an amount.
     """
     column: str = ""
 

@@ -2,8 +2,8 @@
 
 Each read is a task. It gets a `Position` that says how far the source has been read, and returns
 the new lines with the next position. If the stream waits for new data (`follow=True`), a line is
-returned only once its newline has been written. What the user has to know is printed by the task,
-and so appears once, with the task's result.
+returned only once its newline has been written. Warnings are printed by the task, and so appear
+once, with the task's result.
 
 Logs are rotated, so a position doesn't refer to files but to generations, which are the texts
 written between two rotations. `generations.py` explains this, and `log_files.py` lists and reads
@@ -145,6 +145,7 @@ class _Poll:
         )
 
     def run(self) -> Batch:
+        """List the files, match them to generations, read a batch, and check that none moved."""
         self._check_machine()
         state = self._state
         known = {seen.inode: seen.path for each in state.generations for seen in each.sightings}
@@ -269,7 +270,11 @@ class _Poll:
         return data
 
     def _began_ns(self, holders: Holders) -> float:
-        """Return the time up to which files are old if the previous poll didn't list them."""
+        """Return the modification time up to which a newly found rotated file is skipped as old.
+
+        The first poll skips all such files, and later polls skip none. A poll by release 0.1.0
+        doesn't list all rotated files, so after one the time is estimated from those it listed.
+        """
         if self._before is None:
             return math.inf
         if STATE_KEY in self._before.marks:
@@ -359,7 +364,7 @@ def _state_of(position: Position) -> _State:
 
 
 def _lines(data: bytes) -> list[bytes]:
-    """Return the lines of `data`, without any holes between them."""
+    """Return the lines of `data`, without the NUL bytes that a truncation left before them."""
     if b"\0" not in data:
         return lines_of(data)
     return [text for line in lines_of(data) if (text := line.lstrip(b"\0"))]

@@ -1,4 +1,15 @@
-"""Declares a query's tables in a DataFusion session, from the footers of their Parquet files."""
+"""Declares a query's tables in a DataFusion session, from the footers of their Parquet files.
+
+This code runs in a task, before the query is planned. Each table becomes a folder of symbolic links
+to its files, and a DataFusion view that scans this folder. A partition column, which has one value
+for each file, becomes a level of Hive-style folders: `table0/year=2024/00000007.parquet`.
+
+DataFusion can't scan every column as it is stored (see `layout.py`). A column is *unfit* if some
+files must be rewritten first, and *conflicting* if its types in different files have no common
+type. Neither matters unless the query reads that column. To find out, we scan the column under a
+made-up name, called its *mark*, and search the optimized plan for that name. If the mark is there,
+`register` asks for the rewrite or reports the conflict.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +35,12 @@ from grid.data.sql.table import NULL_PARTITION, Table, Tables, queries_of
 NAME_BYTES_MAX = 255
 """The longest name that file systems allow for a folder."""
 PIECE_CHARS = 16
-"""The number of characters of a long value in one folder's name. Each may take 12 bytes there."""
+"""A partition value that is too long for one folder name is cut into pieces of this many
+characters. A character takes up to 12 bytes once it is percent-encoded.
+"""
 SAMPLED_FILES_MAX = 3
 SAMPLED_ROWS = 1000
-"""The number of rows from each of that many files that show how a column of text is spelled."""
+"""The number of rows that `sample` reads from each of up to `SAMPLED_FILES_MAX` files."""
 SAMPLE_BUFFER_BYTES = 64 << 10
 """The size of one read for a sample. Without it, Arrow would read a row group's whole column."""
 
@@ -262,6 +275,9 @@ def _scan(
     `keys` has the folders' keys for each partition column. `absent` gives a made-up name to each
     column that can't be scanned. No file has a column of that name, so DataFusion leaves the real
     one alone, and the name shows in a query's plan only if the query needs the column.
+
+    `is_plain` says that DataFusion would infer `schema` by itself. With `uses_views`, text is read
+    as Arrow's string views (not SQL views), and then cast back to ordinary strings.
     """
     from datafusion import column, functions, literal
 
@@ -295,7 +311,7 @@ def _scan(
         kind = next(each for each in kinds if not pa.types.is_null(each))
         if name in nulls:
             return literal(pa.scalar(None, pa.string())).cast(kind)
-        # The call also keeps DataFusion from taking the least text for the least value.
+        # `nullif` also hides the column's statistics, which are in text order: "10" < "9".
         return functions.nullif(folder(name), null).cast(kind)
 
     null, patterns = literal(pa.scalar(NULL_PARTITION)), _null_patterns(table)

@@ -52,6 +52,7 @@ def of_table(
     footer of the file with an index, and is called only where types differ.
     """
     is_declared = table.schema is not None
+    # Collect the table's column names. Of two that differ only in case, the first is used.
     names = dict.fromkeys(table.schema.names if is_declared else table.partitions)
     for schema, files in () if is_declared else schemas:
         own = schema.names
@@ -62,6 +63,7 @@ def of_table(
             )
         known = list(names)
         names |= {name: None for name in own if types.match(name, own, known) is None}
+    # Collect the spellings and types that each column has in the files.
     columns: dict[str, list[_Variant]] = {name: [] for name in names}
     for schema, files in schemas:
         own = schema.names
@@ -70,6 +72,7 @@ def of_table(
             if name is not None:
                 columns[name].append(_Variant(each.name, each.type, files))
 
+    # Choose one type for each column.
     layout, fields = TableLayout(None), []
     for name, variants in columns.items():
         if is_declared:
@@ -88,6 +91,7 @@ def of_table(
             kind = pa.string() if is_flat else types.queried(variants[0].kind)
             if not (table.mixes and is_flat):
                 layout.conflicts.add(name)
+        # Find the files that must be rewritten before the column can be scanned as `kind`.
         is_checked = table.is_rewritable and not is_declared
         unfit: list[int] = []
         if name not in table.partitions:
@@ -126,13 +130,15 @@ def _common(variants: list[_Variant], footer: Callable[[int], Any]) -> tuple[Any
         if kind is None or filled:
             kind, pair = _widest(filled)
     is_fine = pair and kind is not None and pa.types.is_timestamp(kind) and kind.unit == "ns"
-    # Far dates are more common than nanoseconds that matter.
+    # Some dates may be outside the range of nanoseconds, so use microseconds. Dates such as
+    # 9999-12-31 are more common than values that need nanosecond precision.
     if is_fine and any(_unfit(each, each.name, kind, footer) for each in variants):
         kind = pa.timestamp("us", kind.tz)
     return kind, pair
 
 
 def _widest(variants: list[_Variant]) -> tuple[Any, list[_Variant]]:
+    """Return a type that holds all `variants`, or None, and two that differ, if any do."""
     typed = [each for each in variants if not pa.types.is_null(each.kind)]
     kinds = [types.queried(each.kind) for each in typed]
     kind, pair = kinds[0] if kinds else pa.null(), list[_Variant]()

@@ -134,6 +134,7 @@ def rewrite_file(file: grid.File, path: str, span: tuple[int, int], order: Order
                 if order.rows is not None and rows >= order.rows:
                     return
 
+        # This is the schema to write, which has text in place of intervals.
         text = types.storable(schema).remove_metadata()
         try:
             formats.write_parquet(

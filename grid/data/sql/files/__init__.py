@@ -1,6 +1,7 @@
-"""Decides which files make up a SQL table, and what they contain. This code runs in the script.
+"""Decides which files make up a SQL table, and what they contain.
 
 - `listing.py` finds the files that a path, folder or pattern names.
 - `partitions.py` derives columns from folder names such as `year=2024`.
 - `signatures.py` recognises a file's format by its first bytes.
+- `drift.py` warns of columns that only some of the files have.
 """

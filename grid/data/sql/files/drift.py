@@ -1,4 +1,9 @@
-"""Finds the columns that only some files of a table have, as happens when an export renames one."""
+"""Finds the columns that only some files of a table have, as happens when an export renames one.
+
+For example, `jan.csv` has the column `price`, and `feb.csv` calls it `cost`. The table then has
+both columns, and `sum(price)` leaves out February. This is known as schema drift. The query still
+runs, but the user gets a warning, unless `union_by_name = true` says that the files may differ.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +20,11 @@ _READERS = {"tsv": "csv", "arrow": "csv"}
 
 
 def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Note]:
-    """Yield a note for each column that a file lacks. `files` pairs names with their columns.
+    """Yield one warning for each column that some file lacks.
 
-    JSON leaves out keys without values, so there a file must also have a key that the other lacks.
+    `kind` is the files' format, and `files` pairs each file's name with the names of its columns.
+    JSON writers often omit keys that have no value. A JSON file is therefore reported only if it
+    also has a key that the file with the column lacks, which suggests a renaming.
     """
     distinct = {tuple(names): file for file, names in reversed([*files])}
     # Names match in any case, and except in Parquet also whatever their spaces.

@@ -94,7 +94,16 @@ def _last_partitions(folders: Sequence[str]) -> tuple[str, ...]:
 
 
 def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
-    """Describe the `files` that `pattern` matched, and leave out those that are not data."""
+    """Describe the `files` that `pattern` matched, and leave out those that are not data.
+
+    `typed` is the path as the user wrote it, and `pattern` is the glob that was made from it. A
+    file's *tail* is its path below the pattern's fixed start: for `sales/**/*.csv`, the file
+    `sales/2024/a.csv` has the tail `("2024", "a.csv")`. A pattern is *bare* if it says nothing
+    about file names, like `sales` or `sales/*`.
+
+    If no file looks like data, files that would have been left out are returned after all. Raises
+    SqlError if the files include a Delta or Iceberg table.
+    """
     # With its escaped characters masked, the pattern splits at its first real wildcard.
     root, rest = split_pattern(re.sub(r"\[[*?[]\]", "_", pattern))
     depth, wild = len(_parts(root, script_folder())), _parts(rest, "")
@@ -170,5 +179,6 @@ def _is_hidden(tail: Sequence[str]) -> bool:
 
 
 def _is_note(file: grid.File) -> bool:
+    """Return whether `file` is named like documentation or a list of checksums."""
     is_text = file.suffix == ".md" or file.stem.upper() in ("README", "LICENSE")
     return is_text or bool(_CHECKSUMS.fullmatch(file.name))

@@ -1,8 +1,11 @@
-"""Finds the expressions to which the usual engines give different meanings.
+"""Finds the expressions to which common SQL engines give different meanings.
 
-Programs rely on our meaning, so it stays, and the query gets a warning. Each finding names two
-spellings that leave no doubt, one for our meaning and one for DuckDB's. These rules replace
-nothing. They are tried first, so that they see each node as the user wrote it.
+For example, `7 / 2` is 3 here and 3.5 in DuckDB. Programs rely on our meaning, so it stays, and the
+query gets a warning. The text of such a warning is called a *finding*. It states our meaning and
+offers two unambiguous spellings, one for our meaning ("for that") and one for DuckDB's.
+
+A rule (see `rules.py`) notes a finding with `context.doubt`, and `checker.py` prints it. These
+rules replace nothing. They are tried first, so that they see each node as the user wrote it.
 
 The rules for string functions are in `ambiguous_text.py`.
 """
@@ -195,9 +198,11 @@ def _cast(node: exp.Expr, context: Context) -> None:
 
 
 def _operand_is(node: exp.Expr, quality: str) -> bool:
-    """Return whether the rule of the first operand of `node` has noted this quality of it.
+    """Return whether the first operand of `node` has been flagged with `quality`.
 
-    A later rule may replace the operand, so the note is on the node or the alias that uses it.
+    The flags are "has_no_fraction", as for `floor(x)`, and "is_instant" for an absolute time such
+    as `to_timestamp(n)`. A later rule may replace the operand, so the flag is stored in the `meta`
+    of the node or the alias that uses it.
     """
     item = item_behind(node.this)
     return bool(node.meta.get(quality) or (item and item.meta.get(quality)))
@@ -282,6 +287,7 @@ def _field(node: exp.Expr, context: Context) -> None:
 
 
 def _is_placed(node: exp.Expr) -> bool:
+    """Return whether `node` is a naive time to which AT TIME ZONE gave a zone other than UTC."""
     value = (item_behind(node) or node).unalias().unnest()
     if value.meta.get("is_local", True) or zone_of(value) in UTC_NAMES:
         return False
@@ -310,7 +316,11 @@ def _comparison(node: exp.Expr, context: Context) -> None:
 
 
 def _inexact(values: list[exp.Expr], context: Context) -> None:
-    """Note `values` if only their literals make them floats, and floats can't hold them."""
+    """Warn if `values` are computed in floats here, where DuckDB would use exact decimals.
+
+    In `round(price * 0.35, 2)` with an integer `price`, only the literal makes the product a float.
+    The loop follows sums, products and CASE down to their operands, and empties `values`.
+    """
     leaves: list[exp.Expr] = []
     followed: list[exp.Expr] = []
     while values:

@@ -3,8 +3,9 @@
 None of these optimizations has a setting that turns it off. But the optimizer knows nothing about
 the result of `greatest(x)`, which is simply `x`. Such a barrier changes no value and no type.
 
-The numbers are those of reports in apache/datafusion. `tests/data/sql/test_engine_bugs.py` has a
-query for each, and fails as soon as DataFusion answers it correctly without our help.
+`hidden(x)` adds a barrier. Numbers such as (24246) below are issues of apache/datafusion.
+`tests/data/sql/test_engine_bugs.py` has a query for each, and fails as soon as DataFusion answers
+it correctly without our help.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
-"""Prints the warnings about a translated query.
+"""Prints the warnings about a translated query. There are three kinds:
 
-The rules have noted the forms about which engines disagree. Some of those count only if a sample of
-the data has an affected value. `text_comparisons.py` finds the comparisons that look like mistakes.
+- A *doubt* concerns an expression that has another meaning in other engines, such as `7 / 2`. The
+  rules in `ambiguities.py` have recorded these during the translation.
+- A *suspicion* is a doubt that matters only for rare values, such as `upper(s)` for "ß"
+  (`ambiguous_text.py`). It is printed only if a sample of the data has such a value.
+- `text_comparisons.py` finds text that is compared with a date or number of another spelling.
 """
 
 from __future__ import annotations

@@ -11,7 +11,8 @@ The subquery reads those values instead, and only equalities connect it to the o
     SELECT (SELECT sum(b.v) FROM b, (SELECT DISTINCT a.day FROM a) d
             WHERE b.day <= d.day AND d.day = a.day) FROM a
 
-The real equalities compare a text form of each value, which exists for null too.
+`d.day = a.day` would not hold for null. The generated SQL therefore compares a text form of each
+value (`_KEY`), in which null is the empty string.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ _KEY = "coalesce('=' || CAST($1 AS TEXT), '')"
 
 @rule(exp.Subquery)
 def _value(node: exp.Expr, context: Context) -> Replacement:
+    """Rewrite a scalar subquery. The operands of IN, ANY and ALL are left to `subqueries.py`."""
     query = node.this
     is_tested = isinstance(node.parent, exp.Any | exp.All) or node.arg_key == "query"
     if "field" not in node.meta or is_tested:
@@ -61,7 +63,12 @@ def _without_having(query: exp.Expr) -> None:
 
 
 def _look_up(node: exp.Expr, query: exp.Expr) -> Replacement:
-    """Turn a subquery that picks one row into an aggregate, which DataFusion requires it to be."""
+    """Turn a subquery that picks one row into an aggregate, which DataFusion requires it to be.
+
+    `SELECT v … ORDER BY day LIMIT 1` becomes `SELECT first_value(v ORDER BY day) …`. Without LIMIT
+    1, a second subquery counts the rows, and makes the query fail if there are several. Return None
+    for a subquery with other clauses, such as GROUP BY.
+    """
     limit = query.args.get("limit")
     is_first = limit is not None and limit.expression == exp.Literal.number(1)
     clauses = ["order", "limit"] if is_first else ["order"]
@@ -98,7 +105,11 @@ def _look_up(node: exp.Expr, query: exp.Expr) -> Replacement:
 
 
 def decorrelate(query: exp.Expr, place: exp.Expr) -> None:
-    """Give `query` a domain if it needs one and can have one. It stands in place of `place`."""
+    """Join the aggregate subquery `query` with its domain, in place, as shown at the top.
+
+    `place` is the node of the outer query that `query` belongs to or will replace. Nothing changes
+    if DataFusion can already join on all the conditions, or if no reliable domain can be built.
+    """
     owner = place.find_ancestor(exp.Select, exp.From, exp.Join)
     if not is_total(query) or not isinstance(owner, exp.Select) or not owner.args.get("from_"):
         return

@@ -56,7 +56,9 @@ def _constant(text: str, like: exp.Expr) -> exp.Expr:
 
 def normalize(nodes: Iterable[exp.Expr], context: Context) -> None:
     """Replace each float among `nodes` with its normal form."""
-    # A plan that only chooses what to fetch from a database must show its filters plainly.
+    # `huge` is None if the plan won't be run, and only tells `sources/pushdown.py` what to fetch
+    # from a database. That module can pass on `x > 1` but not `nanvl(x, NaN) + 0 > 1`, so nothing
+    # is replaced then.
     for node in list(nodes) if context.huge is not None else ():
         if not is_constant(node) and not node.unnest().meta.get("is_normal") and _is_float(node):
             zero, nan = _constant("0", node), _constant("NaN", node)
@@ -105,7 +107,8 @@ def _moving_sum(window: exp.Window) -> Replacement:
     """Return the replacement for a sum or an average of floats over a frame whose start moves.
 
     DataFusion subtracts the values that leave the frame, so one NaN or infinity would spoil all
-    later rows. Those values are therefore left out, and their least and greatest are added.
+    later rows. We therefore count those values as 0, and then add their minimum and maximum within
+    the frame. That gives the right infinity or NaN only for the frames that contain one.
     """
     node = unfiltered(window.this)
     spec = window.args.get("spec")

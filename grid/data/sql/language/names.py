@@ -9,7 +9,8 @@
 - Every column of a result has an alias, so that later rules can't change its name. If the user gave
   none, the alias is the name that DataFusion would have chosen.
 
-If the columns of a table can't be determined, the names that may refer to them are left alone.
+An *item* is one expression in the list after SELECT. `scopes.py` defines `Field` and `Scope`. If
+the columns of a table can't be determined, the names that may refer to them are left alone.
 """
 
 from __future__ import annotations
@@ -87,6 +88,11 @@ class Resolver:
         return fields
 
     def _cte(self, cte: exp.CTE, outer: Scope | None, ctes: Ctes) -> Cte:
+        """Resolve one WITH query.
+
+        A recursive one reads its own columns. Those come from the anchor, which is the left side of
+        its UNION, so the anchor is resolved first.
+        """
         body = cte.this.unnest()
         cte.args["alias"].set("this", identifier(cte.alias))
         assert cte.parent is not None
@@ -222,6 +228,10 @@ class Resolver:
         """Give each item of a SELECT an alias, which no other item has.
 
         Return False if that is impossible, because unnest() turns a struct into several columns.
+
+        An unnamed item gets the name that DataFusion gives it, if the SELECT is a result or a table
+        and can be planned by itself. Otherwise it is named by its text. A repeated name gets a
+        number, so `SELECT a.id, b.id` has the columns `id` and `id_1`.
         """
         holder = node.find_ancestor(exp.From, exp.Join, exp.CTE, exp.Select)
         is_seen = not isinstance(holder, exp.Select) and not node.meta["scope"].is_correlated

@@ -1,7 +1,16 @@
-"""Tells what the user has meant by a number, where its type alone doesn't show that.
+"""Tells whether a DECIMAL expression is one that the user thinks of as an integer or a float.
 
-The rules hold some integers in decimals, so that they can't overflow, and turn some literals into
-decimals, so that a price keeps its cents. Neither may change what a later division means.
+The rewriting rules introduce decimals that the user never wrote. These must not change what a later
+division means:
+
+- A huge `sum(n)` of integers is held in a decimal, so that it can't overflow. `sum(n) / 2` must
+  still be an integer division. `is_whole` recognises this case.
+- In `price * 0.5` with a decimal `price`, the literal becomes a decimal, so that no cents are lost.
+  A quotient of that product must still have the precision of a float. `has_literal_fraction`
+  recognises this case.
+
+Both functions trace the expression back through subqueries, and look for the flags "is_decimal" and
+"is_literal" that `operators.py` has left in the nodes' `meta`.
 """
 
 from __future__ import annotations

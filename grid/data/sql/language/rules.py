@@ -8,6 +8,10 @@ replacement, which must therefore be in DataFusion's dialect.
 Equal expressions must stay equal, because DataFusion matches the items of a SELECT with the keys of
 GROUP BY by comparing them. A rule for an expression should therefore not depend on the clause in
 which the expression stands.
+
+The tree is sqlglot's. There, `node.this` is the first operand, `node.expression` is the second,
+`node.expressions` is a list of operands, and `node.meta` is a dict for our own annotations. A
+function call is an `exp.Anonymous`. An *item* is one expression in the list after SELECT.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ them, and the items of a SELECT precede the clauses that may refer to them.
 
 
 class Suspicion(NamedTuple):
-    """A finding that counts only if a sample of the text `value` has a match of `pattern`."""
+    """A warning, `finding`, that is printed only if a sample of `value` matches `pattern`."""
 
     finding: str
     value: exp.Expr

@@ -1,7 +1,10 @@
-"""Finds some of the texts that an expression yields, without running its query.
+"""Finds example values of a string expression, without running its query.
 
 A column is followed through subqueries and views to the tables that store it. Their samples are
 read only on demand, and only once.
+
+`checker.py` uses the values to decide whether a warning applies to the data. For `trim(city)`, they
+are the result of applying `trim` to a sample of the column `city`.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ query, and so is any that numbers tied rows, takes the first few rows, or adds u
 
 `query.py` therefore runs such a WITH query by itself, and gives the main query its result as a
 table. Both texts are cut from the user's own, so that they mean exactly what the user wrote.
+
+For example, take `WITH s AS (FROM t LIMIT 5) FROM s a JOIN s b USING (id)`. The five rows are
+computed first. The body of `s` is then replaced by `(FROM "with 1")`, which reads those rows.
 """
 
 from __future__ import annotations

@@ -3,6 +3,12 @@
 DataFusion turns each of these tests into a join. It can do so only in a condition such as WHERE,
 and some of its joins lose the difference between false and null. It is more reliable with a
 subquery that is used as a value, so the other cases are rewritten into such subqueries.
+
+For example, `SELECT EXISTS (SELECT * FROM b WHERE b.k = a.k) FROM a` becomes
+
+    SELECT (SELECT count(*) FROM b WHERE b.k = a.k) > 0 FROM a
+
+In this module, a *total* is a query that aggregates without GROUP BY, as that subquery does.
 """
 
 from __future__ import annotations
@@ -149,9 +155,14 @@ def _quantified(node: exp.Expr, context: Context) -> Replacement:
 
 
 def _any(test: exp.Expr, sign: type[exp.Expr], query: exp.Expr) -> Replacement:
-    """Return `left sign ANY (query)`, where `left` is the left operand of `test`.
+    """Return an equivalent of `left sign ANY (query)` that consists of aggregate subqueries.
 
-    The result evaluates `left` and `query` several times. Return None if that is not possible.
+    `left` is the left operand of `test`, and `sign` is the comparison. For example, `x < ANY (q)`
+    is true if `x` is less than the maximum of `q`. Otherwise it is false if `q` is empty or no null
+    is involved, and else null.
+
+    The result evaluates `left` and `query` several times. Return None if they are random, or if
+    `query` doesn't have exactly one column.
     """
     left = test.this
     if len(query.unnest().meta.get("fields") or ()) != 1 or is_volatile(test):

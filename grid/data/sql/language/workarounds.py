@@ -2,6 +2,10 @@
 
 Every workaround has test queries in `shapes.sql` or `test_engine_bugs.py` of `tests/data/sql`.
 Remove a workaround once its queries pass without it.
+
+`rules.py` explains how rules are applied. To *draw* a value is to evaluate a random function. A
+*total* or *grand total* is the row of an aggregate without keys, which exists even if there are no
+input rows.
 """
 
 from __future__ import annotations
@@ -287,10 +291,11 @@ def _days_between(node: exp.Expr, context: Context) -> Replacement:
 
 @rule(exp.Window, exp.Order)
 def _computed_sort_keys(node: exp.Expr, context: Context) -> None:
-    """Allow a key such as `abs(k) < 3`, by which DataFusion fails to see that it has sorted.
+    """Write a sort or partition key such as `abs(k) < 3` as `greatest(key, key)`.
 
-    It goes wrong when it estimates the ranges of the operands. It computes an expression that is
-    used twice beforehand, and then sorts by a plain column.
+    DataFusion misjudges the ranges of such a key's operands, and then fails to recognise that its
+    own sort has produced the required order. An expression that occurs twice is computed beforehand
+    as a common subexpression, so the sort sees only a plain column.
     """
     if isinstance(node, exp.Window):
         keys = node.args.get("partition_by") or []

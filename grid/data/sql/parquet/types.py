@@ -2,6 +2,11 @@
 
 A column's *stored* type says what is in one file (`stored_schema`). Its *queried* type is what a
 query sees (`queried`), and the table's type is wide enough for the queried types of all files.
+
+For example, a stored UUID is queried as text. If one file stores a column as int32 and another as
+float64, the table's type is float64 (`wider`).
+
+A `kind` is a `pyarrow.DataType`, and a *leaf* is a type that is no list, struct or map.
 """
 
 from __future__ import annotations

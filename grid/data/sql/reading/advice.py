@@ -2,6 +2,12 @@
 
 Columns are matched by their names alone. A warning may therefore concern a column of the same name
 in another table, but it always says which file it is about.
+
+For example, `price` stays text because one of its cells is "unknown". `ORDER BY price` then gets a
+warning, since it sorts alphabetically, but `SELECT price` doesn't. `findings.py` writes each
+warning as a `Remark`, whose field `when` names the uses that it concerns.
+
+In this module, a column's `user` is the node of the syntax tree that takes it as an operand.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Decides the type of each column for a whole table, although no task sees all of its rows.
 
-Each block of rows yields `Evidence`: the notations that fit all its values (`notations.py`), each
-with the narrowest type that holds them. Combining evidence intersects the notations and widens the
-types. The outcome therefore doesn't depend on how the rows are divided into blocks, files or tasks.
-A block without values, such as one that has only `NA`, rules nothing out.
+A *notation* is a way to spell values, such as with a decimal comma (`notations.py`). Each block of
+rows yields `Evidence`: the notations that fit all its values, each with the narrowest type that
+holds them. Combining evidence intersects the notations and widens the types. The outcome therefore
+doesn't depend on how the rows are divided into blocks, files or tasks. A block without values, such
+as one that has only `NA`, rules nothing out.
 
 For example, a block with `1,500` allows a decimal comma and a thousands comma. If another block has
 `2,5`, only the decimal comma remains. If none does, the column is ambiguous and stays text.
@@ -39,8 +40,9 @@ from grid.data.sql.reading.options import Options, arrow_type
 SAMPLED_CELLS = 32
 """The number of a block's cells that tell whether a column of text is mostly numbers or dates."""
 CELLS_MAX = 50_000
-"""The number of a column's distinct cells at which the search for merged numbers stops. Few codes
-have more, and hashing all the cells of a key or a measurement would slow down every conversion.
+"""The number of a column's distinct cells at which we stop looking for two that become the same
+number, such as the codes 250.1 and 250.10. Few columns of codes have more, and hashing all the
+cells of a key or a measurement would slow down every conversion.
 """
 RETURNED_CELLS_MAX = 2_000
 """The number of a column's distinct cells that a task returns, which take about 20 kB."""
@@ -175,7 +177,7 @@ class Evidence:
     old_year: Cell | None = None
     """A date whose two-digit year may belong to the previous century."""
     invisible: Cell | None = None
-    """A text that differs from what a user would type after seeing it."""
+    """A cell with characters that a user can't see, such as trailing spaces (`_INVISIBLE`)."""
     has_unquoted: bool = False
     """False if all values are strings of JSON, which don't become numbers or booleans."""
     is_any_case: bool = False
@@ -191,6 +193,7 @@ class Evidence:
     """
 
     def __add__(self, other: Evidence) -> Evidence:
+        """Return the evidence of both sets of rows: the common notations, with wider types."""
         kinds, has_huge = self.kinds, self.has_huge or other.has_huge
         example, culprit = self.example or other.example, self.culprit or other.culprit
         if kinds is None or other.kinds is None:
@@ -368,6 +371,8 @@ def examined(
     def cell(at: int) -> Cell:
         return Cell(texts[at].as_py(), file, None if row is None else row + at)
 
+    # This narrows the notations and widens the types. The rest of the function gathers the examples
+    # and hints from which `findings.py` writes its warnings.
     evidence, found = add(texts)
     kinds = evidence.kinds or {}
     first = pc.index(texts.is_valid(), True).as_py()
@@ -379,6 +384,7 @@ def examined(
         at = pc.index(pc.match_substring_regex(values[:PADDING_ROWS], _INVISIBLE), True).as_py()
         if at >= 0:
             evidence = replace(evidence, invisible=cell(at)._replace(text=values[at].as_py()))
+    # If this block has ruled out notations, find the cell that did so.
     has_narrowed = known.kinds is None or len(kinds) < len(known.kinds)
     is_notable = evidence.resembles_values or rules.kind is not None
     if has_narrowed and PLAIN not in kinds and is_notable and allowed:
@@ -387,6 +393,7 @@ def examined(
         evidence = replace(evidence, **blamed)  # type: ignore[arg-type]
     elif not kinds:
         evidence = replace(evidence, culprit=cell(first))
+    # For dates, check whether a two-digit year leaves the century or the order in doubt.
     best = next(iter(kinds), PLAIN)
     if isinstance(best, Calendar) and not best.pattern and not evidence.old_year:
         evidence = replace(evidence, old_year=_old_year(found[best], cell))

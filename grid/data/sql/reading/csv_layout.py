@@ -2,6 +2,16 @@
 
 The first row is the header and the file has no title, unless the rows show otherwise. The caller
 warns of each departure from that, and a user's option replaces each guess.
+
+A *title* is any text above the table. This file has a title of two lines, and the delimiter ";":
+
+    Sales report
+
+    shop;amount
+    Oslo;12
+
+The heuristics look for *values*. A value is a cell that looks like a number, a date or a boolean,
+and not like a name. Words above a column of values are the main sign of a header.
 """
 
 from __future__ import annotations
@@ -209,6 +219,7 @@ def _rows(sample: bytes, syntax: Syntax) -> tuple[list[bytes], list[Row]]:
 
 
 def _syntax(sample: bytes, delim: str, options: Options) -> Syntax:
+    """Return the delimiter, quote and escape for `sample`. An empty `delim` is guessed."""
     quote, escape = options.get("quote", '"'), options.get("escape")
     syntax = Syntax(delim or ",", quote, "" if escape == quote else escape or "")
     if not delim and options.get("verbatim"):

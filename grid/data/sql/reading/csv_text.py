@@ -4,6 +4,8 @@ Arrow's parser is fast but trusting. A quote at the start of a field opens a val
 next quote, wherever that is, so one stray quote silently swallows rows. Each block that has quotes
 is therefore checked first, with Arrow's functions: a closing quote must end its field. Only a block
 that fails this check is repaired, field by field, in Python.
+
+With `verbatim`, nothing is repaired. That is how release 0.1.0 reads a file (`options.py`).
 """
 
 from __future__ import annotations
@@ -187,8 +189,10 @@ def rows(
 
 
 def _despite_open_quote(rest: bytes, syntax: Syntax, tell: Tell, verbatim: bool) -> bytes:
-    """Most programs that write tabs quote nothing, so there the quote is a part of its value.
-    Elsewhere it suggests that the file was cut off, and raises ValueError.
+    """Return `rest`, which has a quote that is never closed, as well-formed rows.
+
+    Most programs that write tab-separated files quote nothing, so there the quote is kept as a part
+    of its value. Any other file was probably cut off, so ValueError is raised.
     """
     if syntax.delim == "\t" and not verbatim:
         return repaired(rest, syntax, tell, is_last=True)[0]

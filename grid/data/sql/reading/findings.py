@@ -2,6 +2,11 @@
 
 Each sentence names the column or the file, quotes a cell, and gives the option that settles the
 matter. `advice.py` prints those that concern a query.
+
+The input comes from `columns.py`: a column's `Evidence` says which types and notations fit its
+cells, and its `Reading` is the one that was chosen. A `Note` is a reader's warning about one file.
+The output consists of `Remark`s, which are sentences about the whole table. Throughout, `function`
+is the SQL function to recommend, such as "read_csv".
 """
 
 from __future__ import annotations
@@ -48,6 +53,10 @@ def explained(
 
     `kind` is the files' format, and `files` has the evidence of each file by itself. Raises
     SqlError if a column's values don't fit the type that the user has given it.
+
+    A column that was parsed gets a remark if its values could also mean something else. A column
+    that stayed text gets a reason, which is shown below a type error. It also gets a remark if a
+    query could silently go wrong, for example by sorting numbers alphabetically.
     """
     function = FUNCTIONS.get(kind, f"read_{kind}")
     why_text, remarks = {}, [*warnings(notes)]

@@ -1,6 +1,8 @@
 """Finds rows of a CSV file or a sheet that look like totals or like further headers.
 
-Such rows are still read as data, because only the user can know. They are found by their values:
+A last row such as `Total,60` below 10, 20 and 30 doubles the result of `sum(amount)`. Only the user
+can know what such a row means, so it is still read as data, with a warning. These rows are found by
+their values:
 
 - A total equals the sum of all other rows, and a subtotal that of the group above or below it.
 - A header repeats the columns' names, or has words where the other rows have numbers or dates.
@@ -11,6 +13,9 @@ unlikely cause, or if the row also differs from the others, for example by an em
 
 To keep the cost independent of a file's size, only its first and last rows are examined. Their sum
 is not that of the file, so a long file's total is recognised by dwarfing all of them.
+
+The *odds* of a row are a heuristic score, not a probability. They grow with the size of the sum and
+the number of its terms, are multiplied over the columns, and must reach `ODDS_MIN`.
 """
 
 from __future__ import annotations
@@ -31,9 +36,11 @@ END_ROWS = 500
 END_CELLS = 3000
 """A wide file has fewer rows examined, so that they have about this many cells."""
 GLANCE_ROWS = 6
-"""In all but a table's first chunk, more rows are examined only if this many show something."""
+"""The number of rows at each end that a quick first check examines. If it finds nothing, the full
+check is skipped. The first chunk of a CSV table and each sheet always get the full check.
+"""
 ODDS_MIN = 15
-"""The odds against chance from which a sum counts. 10 + 20 + 30 = 60 is just enough."""
+"""The score at which a row is reported as a total. 10 + 20 + 30 = 60 is just enough."""
 LAST_ROW_ODDS = 4
 """The factor for a last row with an unusual label. With it, 10 + 30 = 40 is just enough."""
 UNITS = 10**6
@@ -46,7 +53,10 @@ Columns = list[list[str]]
 
 
 def ends(earlier: Any, block: Any) -> Any:
-    """Return the first and last rows of a file, given those of its `earlier` blocks, or None."""
+    """Return the first and the last `END_ROWS` rows that have been read, up to `block`.
+
+    `earlier` is the result for the previous block, or None for the first block.
+    """
     if earlier is not None:
         block = pa.concat_tables([earlier, block], promote_options="default")
     return _ends(block, END_ROWS)
@@ -57,7 +67,7 @@ def _ends(rows: Any, count: int) -> Any:
 
 
 def notes(chunk: Chunk, rows: Any, length: int) -> list[Note]:
-    """Return the warnings about `chunk`, which has `length` rows and the `ends` `rows`."""
+    """Return the warnings about `chunk`, which has `length` rows. `rows` comes from `ends`."""
     most = min(END_ROWS, max(END_CELLS // rows.num_columns, 4 * GLANCE_ROWS))
     skips_glance = chunk.model is None and not chunk.start
     counts = [most] if skips_glance else [GLANCE_ROWS, most]

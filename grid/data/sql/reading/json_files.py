@@ -4,9 +4,9 @@ Arrow's parser is fast, but it rejects a field whose type changes, and rounds la
 block is given to Arrow first. If that fails or may have lost something, `json_records.py` parses
 the block instead. Both ways give the same values.
 
-A string never becomes a number on its own, but strings may become dates or times. For a column that
-is decided by `columns.py`. Within an object or an array, each block gets the type that fits its
-strings, and blocks that disagree are read again with the type of the whole table.
+A string never becomes a number on its own, but strings may become dates or times. For a top-level
+column, `columns.py` decides that. Within an object or an array, each block gets the type that fits
+its strings, and blocks that disagree are read again with the type of the whole table.
 """
 
 from __future__ import annotations
@@ -163,7 +163,11 @@ class _Parser:
         return self._column(name, json_records.array(values, kind, self._tell), classes)
 
     def _column(self, name: str, values: Any, classes: set[type]) -> tuple[Any, Any]:
-        """Return a column's field and final values. If it is text, `classes` tells from what."""
+        """Return a column's Arrow field and final values.
+
+        `classes` has the Python types of the JSON values. They show whether a column of text came
+        from strings alone, or also from numbers, objects or arrays.
+        """
         field = self._fields.get(name)
         if pa.types.is_nested(values.type):
             if _depth(values.type) > DEPTH_MAX:

@@ -1,7 +1,15 @@
 """Converts a share of a table's files, which is the input of one task, to a Parquet file.
 
-`convert.py` submits these functions as tasks. Each task also reports which types fit its columns
+`convert.py` submits `read_share` as a task. Each task also reports which types fit its columns
 (`columns.Evidence`), so that the script can choose one schema for the whole table.
+
+A share is a list of chunks, which are whole files or ranges of lines. A reader yields each chunk as
+blocks, which are Arrow tables whose text has not been parsed yet.
+
+To read most data only once, the task guesses the types from its first block and starts writing.
+Suppose that `price` has only integers there, and a later block has `2.5`. That *overturns* the
+guess. The task reads on to complete its evidence, but returns no file. The script then submits the
+share again, with the types of the whole table.
 """
 
 from __future__ import annotations
@@ -110,8 +118,11 @@ class _Reader:
         self.evidence: TableEvidence = {}
         self.notes: dict[tuple[str, str], Note] = {}
         self._own: dict[tuple[str, int], Evidence] = {}
+        """The evidence of single chunks, by the column's name and the chunk's index."""
         self._cells: dict[str, Any] = {}
+        """The distinct texts that were seen in each numeric column, up to a limit."""
         self.is_whole = True
+        """True as long as `readings` suits all blocks, so that the written file is complete."""
         first = chunks[0]
         self.file = first.file.name
         self._chunks, self._given, self._is_final = chunks, given, decided is not None
@@ -153,7 +164,11 @@ class _Reader:
         return found
 
     def _review(self, run: list[_Block]) -> None:
-        """Gather what the evidence of the whole share hides about blocks that it includes."""
+        """Update `_cells` and `_own` from blocks that `_typed` has added to the evidence.
+
+        The combined evidence doesn't show whether two spellings become the same number, nor which
+        notations one file would allow by itself.
+        """
         rows = pa.concat_tables(block.rows for block in run)
         # Integers have few spellings, so a sample serves in case floats follow.
         limits = {pa.int64(): columns.RETURNED_CELLS_MAX, pa.float64(): columns.CELLS_MAX}

@@ -75,6 +75,7 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
         keep(key, found, is_own)
 
     def keep(key: str, found: Table, is_own: bool) -> None:
+        """Store `found` under `key`. A table with `parts` becomes a UNION ALL view of them."""
         if parts := found.parts:
             scope = {f"part{at}": f"part {at} of {key}" for at in range(1 + len(parts))}
             for own, part in zip(scope.values(), (replace(found, parts=()), *parts), strict=True):
@@ -101,6 +102,7 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
             scope[key] = f"{key} of {name}"
             add(scope[key], table, source, reader, view.query, is_own=False)
         tables[keys[name]] = Table((), view=(view.query, scope), hidden=name not in names)
+    # `asked` has the database tables, which are still empty. Do steps 2 and 3 for them.
     if asked:
         tags = local.tags_of(files_of(tables))
         statements = _call(pushdown.plan_reads, query, tables, asked, tags=tags)

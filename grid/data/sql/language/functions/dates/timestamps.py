@@ -134,6 +134,11 @@ def align(sides: Sequence[exp.Expr]) -> None:
     """Convert the times among `sides` in place, so that DataFusion needs no nanoseconds for them.
 
     Nothing happens unless one of them is a timestamp. Text is taken to be a timestamp too.
+
+    `sides` are operands that need one type, such as those of a comparison or the branches of a
+    CASE. In `t < '9999-12-31'`, both become timestamps in microseconds. Nanoseconds are used only
+    if a side has them and no constant is outside their range. Dates and text are taken as local
+    times in the first zone that any side has.
     """
     if not any(is_a(side, "timestamp") for side in sides):
         return
@@ -252,6 +257,13 @@ def _values(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.Cast, exp.TryCast)
 def _cast(node: exp.Expr, context: Context) -> Replacement:
+    """Correct the casts to and from dates and timestamps.
+
+    - TRY_CAST accepts more spellings, such as '2024/1/5', and 20240131 can be cast to a date.
+    - A cast to a number gives nanoseconds wherever DataFusion alone would.
+    - A cast to TIMESTAMP keeps the local time of a zone (see `_is_local`). It gives microseconds,
+      unless the value has nanoseconds already or is a constant within their range.
+    """
     value, kind = node.this, node.args["to"]
     is_tried = isinstance(node, exp.TryCast)
     if is_tried and kind.is_type("date") and is_a(value, "text"):
