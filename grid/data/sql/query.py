@@ -89,7 +89,8 @@ def sql(text: str, /, **tables: Any) -> Result:
     if not is_parsed(text) and first_word(text) != "show":
         tell(
             "warning: the query has unusual syntax, so DataFusion ran it as it is, without "
-            "our checks for integer overflow and with case-sensitive names"
+            "our checks for integer overflow and with case-sensitive names. If a sum or "
+            "a product may overflow, cast its operands to DECIMAL(38) or DOUBLE"
         )
     return result
 
