@@ -79,7 +79,11 @@ log = logging.getLogger(__name__)
 
 
 class HostedJob:
-    """A job whose log has a replica on this peer, or is about to have one."""
+    """A job whose log has a replica on this peer, or is about to have one.
+
+    The replica of a waiting job may be *dormant*: it is closed and exists only on disk, so that a
+    long queue needs no heartbeats. `replica` is then None, and `dormant` summarizes it.
+    """
 
     def __init__(
         self, job: JobId, signed: SignedSpec, spec: JobSpec, registry: JobRegistry
@@ -113,7 +117,8 @@ class HostedJob:
         self.output.advance(Event.OPENED if dormant is None else Event.CLOSED)
         if dormant is not None:
             self.follow()
-            # Release 0.11.0 notes nothing, and closes only the replicas of queued jobs.
+            # Release 0.11.0 doesn't record the phase in the log. It closes only the replicas of
+            # queued jobs, so this job must be queued.
             if self.life.phase not in WAITING:
                 self.output.advance(Event.NO_ROOM)
 
@@ -124,7 +129,10 @@ class HostedJob:
 
     @property
     def notes(self) -> queueing.Notes:
-        """The notes in the job's log. On its leader, these are only the committed ones."""
+        """The key-value records in the job's log, such as its state in the queue.
+
+        On the leader, these are only the committed ones.
+        """
         if self.replica is None:
             return self.dormant.notes if self.dormant is not None else {}
         return self.replica.job_state.notes if self.replica.leads() else self.replica.latest_notes()
@@ -155,7 +163,10 @@ class HostedJob:
 
     @property
     def dormant_row(self) -> JobRow | None:
-        """The job's row while it is dormant. A long queue would slow `grid jobs` down without."""
+        """The job's row of `grid jobs` if the job is dormant, and otherwise None.
+
+        The row is cached, because thousands of jobs may be queued.
+        """
         if self.dormant is None:
             return None
         if self._row is None or self._row.phase != self.life.phase or self._row.waits_for:
@@ -538,7 +549,11 @@ class JobRegistry:
         return self.rows(dict.fromkeys((*heard, *recent, *also, *self.hosted, *self.led)))
 
     def rows(self, jobs: Collection[JobId]) -> dict[JobId, JobRow]:
-        """Return the rows of those of `jobs` that this peer knows, by job id, newest first."""
+        """Return the rows of those of `jobs` that this peer knows, by job id, newest first.
+
+        A dormant job has a cached row. For any other job, a run or replica here takes precedence
+        over the archive, and the archive over the job's announcement.
+        """
         table: dict[JobId, JobRow] = {}
         hosted = filter(None, map(self.hosted.get, jobs))
         dormant = {held.job: row for held in hosted if (row := held.dormant_row)}

@@ -1,4 +1,12 @@
-"""Passes a peer's jobs, tasks and files to other peers before it leaves the grid."""
+"""Passes a peer's jobs, tasks and files to other peers before it leaves the grid.
+
+`grid leave` takes two steps. A borrowed machine, which has joined with `--until`, takes them by
+itself before its time is up.
+
+1. `hand_over_files` has other machines copy the stored data that exists only here.
+2. `leave` transfers the leadership of running jobs, and returns unfinished tasks to their leaders.
+   It then sends other machines this one's hours for `grid usage`.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +37,7 @@ LEAVE_S: Final = 5.0
 
 @dataclass
 class Leaving:
-    """The two steps of `grid leave`. A borrowed machine takes them by itself."""
+    """Takes the two steps of leaving the grid."""
 
     home: Home
     profile: Profile
@@ -50,7 +58,8 @@ class Leaving:
                 for step in steps:
                     await step(note, strict)
             else:
-                # A borrowed machine has little time, which neither step must use up alone.
+                # Copy both at once. A borrowed machine has a deadline, and the first transfer could
+                # otherwise take all the time that is left.
                 await for_each(lambda step: step(note, strict), steps)
         except BaseException:
             self.repair.holdings.is_leaving = False

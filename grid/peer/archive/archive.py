@@ -11,6 +11,10 @@ A removed job leaves a tombstone in the file `jobs.removed`, so that the peer ca
 and why the job was removed. The tombstone is written before the folder is deleted. A crash or a
 restored backup can leave both a tombstone and a folder. In that case the job is kept and the
 tombstone is dropped.
+
+A tombstone may include a *notice*, which is either the owner's signed order to forget the job, or
+the leader's signed announcement of its end. Notices are passed to the machines that were off at the
+time (see `grid.peer.kept.removals`).
 """
 
 from __future__ import annotations
@@ -85,7 +89,7 @@ class Tombstone(msgspec.Struct):
 
 
 def inputs_of(spec: JobSpec) -> tuple[bytes, ...]:
-    """Return the value of `Entry.inputs` for a job."""
+    """Return the blob ids of a job's code and, if it has one, of its list of input files."""
     return tuple(ref.id for ref in (spec.code, spec.inputs) if ref is not None)
 
 
@@ -233,6 +237,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
     def _record(
         self, job: JobId, spec: JobSpec, outcome: Outcome, shown: Description
     ) -> IndexRecord:
+        """Build a job's index entry and its row of `grid jobs`. This reads the job's folder."""
         path = self._path(job)
         since_s = folders.kept_since(path, self._since_s(job, outcome.ended_s))
         row = summary(describe(job, spec, outcome.state, outcome, shown))

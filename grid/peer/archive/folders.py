@@ -124,7 +124,10 @@ def read_end(folder: str, me: PeerId) -> tuple[Outcome, Description]:
 
 
 def decode_end(data: bytes) -> Announcement:
-    """Return the announcement in `END`, which may be a minority failure. Raises CodecError."""
+    """Decode the content of the file `END`. Raises CodecError.
+
+    The result may be a `LoneFailure`, which announces a failure in a minority partition.
+    """
     end = decode(data)
     if not isinstance(end, Announcement):
         raise codec.CodecError(f"the end of a job is a {type(end).__name__}")
@@ -186,7 +189,11 @@ def sizes_in(path: str) -> BlobSizes | None:
 
 
 def has_record(folder: str, spec: JobSpec, outcome: Outcome, me: PeerId) -> bool:
-    """Return the value of `Entry.has_record`. A job of `grid.connect()` has no record to share."""
+    """Return True if the folder has the script's whole output, and proves that `me` keeps the job.
+
+    The proof is the file `LINEAGE`, or a spec that names `me`. A job of `grid.connect()` always
+    gives False, so that its output is not copied to other machines.
+    """
     try:
         names = os.listdir(folder)
         for name, length in (("stdout", outcome.stdout_bytes), ("stderr", outcome.stderr_bytes)):

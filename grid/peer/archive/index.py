@@ -48,13 +48,16 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     blob_bytes: int = 0
     """The total size of the job's output files, including those that this machine doesn't store."""
     fetched: bool = False
+    """True if the job's owner has downloaded its results."""
     blobs: tuple[bytes, ...] = ()
     is_reusable: bool = False
     """True if the job's results are kept for `--reuse`. `blobs` and `blob_bytes` include them."""
     is_spread: bool = False
     """True if the job's output files are spread over the grid, and this machine has a share."""
     output_blobs: int = -1
-    """The number of the first `blobs` that hold output files. An earlier release wrote none."""
+    """`blobs[:output_blobs]` hold output files, and the rest are kept for `--reuse`. The value is
+    -1 in an entry of an earlier release, which is then rebuilt from the job's folder.
+    """
     has_record: bool = False
     """True if this machine has all of the script's output, and can prove that it keeps the job."""
     inputs: tuple[bytes, ...] = ()

@@ -1,11 +1,17 @@
-"""Keeps what a later job needs to reuse an ended one, on each of the ended job's replicas.
+"""Saves an ended job's calls and results, so that `--reuse` and `grid retry` can use them later.
 
-When a replica deletes the job's log, it writes the reusable part into the job's folder. The archive
-pins the blobs that this part refers to, and counts them towards the ended jobs' share of the disk.
+The calls and results are in the job's Raft log, which is deleted after the job ends. Each replica
+therefore extracts an index of them (`book.Earlier`), and writes it into the job's folder. The
+archive pins the blobs that the index refers to, and counts them towards the ended jobs' share of
+the disk.
 
-The values of `--env` are not kept. Their names are, and their digest, with a key that is derived
-from the job's own key. The digest's key is encrypted on the disk, and only the machines of the
-job's owner are given it, so other members can't test guesses against the digest.
+A long job has moved its older history out of the log, into blobs called *volumes*. Reading them is
+slow, so `keep` only saves a snapshot that refers to them. `whole` reads them on demand.
+
+A later job must know whether its `--env` values are the same, but those may be secrets. Only their
+names and a keyed digest are therefore kept. The digest's key is derived from the job's own key, and
+is encrypted on the disk. Only the machines of the job's owner are given it, so other members can't
+test guesses against the digest.
 """
 
 from __future__ import annotations
@@ -50,8 +56,11 @@ class Kept(msgspec.Struct, array_like=True, frozen=True):
     """The encoded `book.Earlier`."""
     env_digest: bytes
     wrapped_key: bytes
+    """The key of `env_digest`, encrypted so that only this peer can read it."""
     sealed: tuple[bytes, tuple[int, ...]] | None = None
-    """If the job has volumes, which `earlier` leaves out, its last snapshot and its epochs."""
+    """The job's last snapshot and its leaders' Raft terms, or None if the job has no volumes.
+    `earlier` lacks the compacted history in the volumes, and `whole` restores it from these.
+    """
 
 
 def env_digest(env: Mapping[str, str], key: bytes) -> bytes:
@@ -112,7 +121,7 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
 
 
 async def whole(kept: Kept, job: bytes, store: BlobStore) -> bytes:
-    """Return the encoded `book.Earlier` with the work in those volumes that this machine has.
+    """Return the encoded `book.Earlier`, completed from the volumes that this machine has.
 
     Raises OSError or ValueError.
     """

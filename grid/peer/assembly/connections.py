@@ -1,4 +1,8 @@
-"""Builds the parts of a peer that reach other members and know who they are."""
+"""Builds the parts of a peer that reach other members and know who they are.
+
+A peer uses its port in two ways. The DHT node finds members by UDP, and the *mesh* holds the
+connections that carry messages and blobs. Both exist already, and the parts here are built on them.
+"""
 
 from __future__ import annotations
 
@@ -41,16 +45,19 @@ class Connections:
         self.mesh, self.node, self.supervisor = mesh, node, supervisor
         profile, jobs, name = local.profile, local.jobs, local.names.look_up
         self.outgoing = OutgoingQueue(mesh, supervisor, local.wiring.lost, name=name)
+        # Reachability: who is there, who can't be reached and why, and who can relay traffic.
         self.presence = Presence(local.names, node, mesh, jobs, reports.news)
         self.links = Links(mesh, node, name=name, tell=self.presence.tell)
         self.disconnection = Disconnection(mesh, node, self.links, local.rng)
         self.relays = Relays(local.network, mesh, node)
+        # Facts about each member: its resources, its version, and what it may do.
         load = LoadMeter(lambda: local.machine.counters(local.home), mesh.traffic)
         self.inventory = Inventory(
             node, mesh, profile, supervisor, self.disconnection.why, load.read, name=name
         )
         self.releases = Releases(node, mesh, profile, self.presence, name, supervisor)
         self.access = Access(local.membership, profile.trust, mesh, self.outgoing, jobs)
+        # Downloads of blobs from other peers.
         self.fetcher = Fetcher(
             local.store,
             mesh.read_blob,
@@ -59,6 +66,7 @@ class Connections:
             is_connected=lambda peer: mesh.path(peer) is not None,
             name=name,
         )
+        # Invites, renewals and revocations.
         self.members: Members = Members(
             local.home,
             local.membership,

@@ -1,4 +1,18 @@
-"""Builds the parts of a peer that accept jobs, store their logs and run their scripts."""
+"""Builds the parts of a peer that accept jobs, store their logs and run their scripts.
+
+Each submitted job has its own Raft group, and the group's leader runs the job's script. A job
+passes through the main parts in this order:
+
+1. `submissions` signs the job, and chooses the peers that will store its log.
+2. `hosted` creates the log, and reacts to its commits and elections.
+3. When this peer is elected, `led` creates a *run*, which executes the job for one Raft term.
+   `gossip` announces the job to the grid.
+4. The run waits in `Leadership._await_turn`, and then starts the script.
+5. After the job has ended, `repair` keeps enough copies of its results until `retention` or
+   `removals` deletes them.
+
+A part that needs one that is built later gets a lambda, which it calls only when both exist.
+"""
 
 from __future__ import annotations
 
@@ -55,9 +69,11 @@ class Leadership:
         self._local, self._net = local, net
         jobs, store, membership, machine = local.jobs, local.store, local.membership, local.machine
         mesh, post, supervisor = net.mesh, net.outgoing.post, net.supervisor
-        # This comes first, because it settles the store's quota.
+        # Disk space. Loading the ended jobs raises the store's quota, so it must come before
+        # `CopyHolder` gets its fraction of that quota.
         self.retention = local.load_ended_jobs()
         copies = CopyHolder(jobs.me, store, net.fetcher, post, int(KEPT_SHARE * store.quota_bytes))
+        # Announcements, from which all peers learn each job's leader and state.
         self.gossip = Gossip(
             jobs.me,
             membership.grid,
@@ -71,12 +87,14 @@ class Leadership:
             lambda job, leader: self.cancellations.heard_running(job, leader),
             Witnesses(jobs.me, jobs.board, lambda *asked: self.replicas.survey(*asked), supervisor),
         )
+        # `--verify`, and the list of the machines that it has caught returning wrong results.
         self.quarantine = Quarantine(
             local.home.path / "quarantine", membership, machine.wall_s, post, mesh.connected
         )
         verification = Verification(
             membership, mesh, net.node, self.quarantine, jobs.names, local.directory.roster.origin
         )
+        # Running scripts: whether this machine is willing, whether it is able, and the runs.
         self.rest_controller = RestController(
             local.home, local.profile, machine, mesh, net.outgoing, supervisor
         )
@@ -100,6 +118,7 @@ class Leadership:
             self._await_turn,
             work.helper,
         )
+        # Commands about existing jobs, such as `grid show`, `cancel`, `retry` and `jobs`.
         self.file_servers = FileServers(work.services, mesh, work.services.name_of)
         self.queries = JobQueries(self._answers(work.services), mesh, membership.grid)
         self.cancellations: Cancellations = Cancellations(
@@ -116,11 +135,14 @@ class Leadership:
             local.directory.count_members,
             self.queries.local.reasons.add,
         )
+        # The jobs' Raft replicas. `dormancy` closes those of waiting jobs to save resources.
         self.hosted: HostedJobs = HostedJobs(
             jobs, self.led, self.queries, work.helper, store, copies, supervisor, self._replicas
         )
         self.replicas: ReplicaManager = self.hosted.replicas
         self.dormancy: Dormancy = Dormancy(self.hosted)
+        # The queue. A job reserves resources on a machine before it starts. `reserving` serves such
+        # requests here, `offers` tracks what each machine has free, and `placer` chooses one.
         self.reserving = Reserving(
             work.services, local.profile, self.queries.open_old_spec, self._send
         )
@@ -140,6 +162,8 @@ class Leadership:
             self._may_run,
         )
         self.job_queue: JobQueue = JobQueue(placer, self.dormancy)
+        # Ended jobs: finding their files, passing them on for `--after`, and copying or removing
+        # them.
         self.holdings = Holdings(jobs, local.profile, mesh, net.node, net.fetcher)
         self.dependencies = Dependencies(self.queries, self.holdings, self.job_list)
         self.adoption = Adoption(self.hosted, self.holdings, net.access)
@@ -148,6 +172,7 @@ class Leadership:
         self.owner_requests: OwnerRequests = OwnerRequests(
             jobs, self.queries, membership, self.removals, supervisor
         )
+        # New jobs from this machine's user.
         self.submissions: Submissions = Submissions(
             membership,
             store,
@@ -163,12 +188,22 @@ class Leadership:
         )
 
     async def _await_turn(self, run: ReplicatedRun) -> None:
+        """Wait until a job that this peer has been elected to lead may start its script here.
+
+        1. Wait for the jobs of `--after` to end.
+        2. If another voter is better suited, for example because this machine is paused, try
+           briefly to hand it the leadership.
+        3. Wait until the queue admits the job.
+
+        The call is cancelled if the job moves to another leader meanwhile.
+        """
         await self.dependencies.wait(run)
         if kept := await self.led.kept.check(run.replica):
-            # The script has had its turn, and is still here.
+            # The script's process from an earlier term is still running here and has kept its
+            # reservation, so the job doesn't queue again. `--timeout` counts from that start.
             run.began_s = kept.began_s
             return
-        # The queue chooses the leader of a job with a placement.
+        # Skip step 2 if the queue is about to choose the script's machine anyway.
         if run.spec.placement is None or not self.job_queue.must_queue(run):
             await self.rest_controller.scripts.elected(run)
         await self.job_queue.admit(run)
@@ -183,6 +218,7 @@ class Leadership:
             self.offers.heard(peer, message)
 
     def _answers(self, services: Services) -> JobAnswers:
+        """Build the part that answers questions about this peer's jobs."""
         net = self._net
         return JobAnswers(
             self._local.jobs,
@@ -201,6 +237,7 @@ class Leadership:
         )
 
     def _replicas(self, hosted: HostedJobs) -> ReplicaManager:
+        """Build the manager of this peer's Raft replicas, which reports changes to `hosted`."""
         local, net, machine = self._local, self._net, self._local.machine
         return ReplicaManager(
             local.home.jobs,

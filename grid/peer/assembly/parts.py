@@ -1,4 +1,9 @@
-"""The list of the parts that handle messages or commands, or work in the background."""
+"""Lists all parts of a peer, and builds those that no other group of parts needs.
+
+A *part* is an object whose method `declare` registers its message handlers, commands and background
+tasks (see `grid.peer.wiring`). Listeners are called in the order of registration, so the order of
+the list matters. `Parts._list` gives the constraints.
+"""
 
 from __future__ import annotations
 

@@ -44,7 +44,10 @@ HAND_OVER_S: Final = 5.0
 goes, which delays the job by a few seconds.
 """
 BUSY_S: Final = 30.0
-"""The job stays here if a task has run here for this long, because moving would end that task."""
+"""The job is not handed over if one of its workers here has been busy for longer than this without
+a break. Running tasks usually survive a change of leader, but not all do, such as those with nested
+calls.
+"""
 
 
 @dataclass
@@ -118,8 +121,9 @@ class Detaching:
             await replica.committed(replica.propose([Noted(DETACHED, jobs.me)]))
             # Once the queue has chosen a script's machine, the job goes there and stays there.
             is_placed = is_placed_script(run.spec) and run.output.life.phase not in WAITING
-            # A reluctant machine would pass the job straight back (see `grid.peer.rest.scripts`).
             is_busy = run.place is not None and run.place.runner.held_s > BUSY_S
+            # A machine that would rather not run scripts, such as another owner's workstation,
+            # would pass the job straight back (see `grid.peer.rest.scripts`).
             if stays or is_placed or is_busy or self.neighbours.reluctance(other, run.spec):
                 return
             while (entry := jobs.board.get(run.job)) is not None and entry.leader != other:

@@ -149,6 +149,12 @@ class Commands:
                 self.detaching.later(job)
 
     async def _submit_detached(self, call: Call) -> None:
+        """Create a job for `grid submit -d`, and report whether this machine may be switched off.
+
+        The event "submitted" is sent once the job exists. "copying" and "preparing" report the
+        steps of `detaching.py`, and "accepted" has the result.
+        """
+
         async def progress(missing: int | None) -> None:
             if missing is None:
                 await call.event("preparing")
@@ -183,7 +189,11 @@ class Commands:
         await call.event("accepted", accepted)
 
     async def start(self, call: Call) -> Started:
-        """Let a job go on here although this machine was away and hears of no other replica."""
+        """Handle `grid start`, which releases a job that waits to hear from its other replicas.
+
+        A job waits like that after this machine was off or asleep, because it may have continued
+        elsewhere in the meantime.
+        """
         job, replicas = job_in(call.params), self.hosted.replicas
         was_held = replicas.awaits_other_replicas(job)
         if was_held:

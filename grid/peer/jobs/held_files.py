@@ -1,11 +1,23 @@
-"""Keeps this machine's share of an ended job's output files, if those are spread over the grid.
+"""Keeps this machine's share of a job's output files after the job has ended.
 
-Each large file is on two machines, which need not be replicas of the job. While the job runs, they
-keep it as one of the job's copies. When the job ends, each such machine reads the outcome, and
-writes the blobs that it has into the job's folder. It also archives the job as a replica would,
-only without the script's printed output. Restarts, retention and `grid forget` thus treat all
-holders alike. Copies that the outcome doesn't name, such as overwritten files, are released.
-`grid.peer.kept` looks after the copies from then on.
+Large output files are not collected on the leader. Each is a blob on two machines, its *holders*,
+which need not be among the *replicas* that store the job's Raft log. While the job runs, a holder
+pins (protects from eviction) each blob that the leader asks it to keep. These blobs are the job's
+*copies*. Their pins end with the job, but the user may download the files days later.
+
+When a job ends, each machine with copies therefore takes these steps:
+
+1. It pins all the copies under a temporary name.
+2. It reads the job's *outcome*, the record of how the job ended, which lists the output files. A
+   long list is stored in separate blobs, called *pages* (see `grid.protocol.listing`).
+3. It records the listed blobs that it has in the job's folder, and pins them for as long as the job
+   is archived. If it has such blobs but no replica, it first archives the job, without the script's
+   printed output. Restarts, retention and `grid forget` thus treat all holders alike.
+4. It drops the temporary pins, which releases the other copies.
+
+For example, a job writes model.bin twice, and this machine has a copy of each version. The outcome
+lists only the second, so the first is released. From then on, `grid.peer.kept` replaces any copy
+that is lost.
 """
 
 from __future__ import annotations
@@ -44,8 +56,8 @@ if TYPE_CHECKING:
 ATTEMPTS_MAX: Final = 100
 PAUSE_S: Final = 0.5
 PAUSE_S_MAX: Final = 900.0
-"""The outcome is asked for this often, with pauses that double between these limits. That takes
-almost a day, during which the copies stay.
+"""Reading the outcome is tried `ATTEMPTS_MAX` times, with pauses that double from `PAUSE_S` to this
+limit. That takes almost a day, during which the copies stay pinned.
 """
 log = logging.getLogger(__name__)
 
@@ -62,8 +74,9 @@ class HeldFiles:
     """The number of ended jobs whose copies have yet to be archived or released."""
 
     def ended(self, job: JobId, outcome: Outcome, needs: tuple[str, ...]) -> None:
-        """Take the outcome of a job of which this peer has a replica."""
-        # An outcome that has only pages leaves it to them to name the blobs with the contents.
+        """Handle the end of a job of which this peer has a replica. `needs` are its features."""
+        # The archive pins the blobs that the outcome names directly. If those are all pages, the
+        # pages must be read to find the blobs with the files' contents.
         has_only_pages = all(
             file.name == listing.PLACEHOLDER and file.start for file in outcome.files
         )
@@ -71,12 +84,12 @@ class HeldFiles:
             self._begin(job, outcome)
 
     def heard_end(self, job: JobId, entry: Entry) -> None:
-        """Take the announcement that a job without a replica here has ended."""
+        """Handle the announcement that a job without a replica here has ended."""
         if job in self.copy_holder.jobs() and job not in self.jobs.archived:
             self._begin(job, entry)
 
     def _begin(self, job: JobId, end: Outcome | Entry) -> None:
-        """Pin all of the job's copies, which are about to be released, until they are sorted."""
+        """Pin the job's copies under a temporary name, and start `_sort` in the background."""
         store, owner = self.copy_holder.store, f"ending:{job.hex()}:{id(end)}"
         for blob in (*store.pinned_by(owner_of(job)), *store.pinned_by(job.hex())):
             store.pin(owner, blob)
@@ -84,6 +97,11 @@ class HeldFiles:
         self.nursery.start_soon(self._sort, job, end, owner)
 
     async def _sort(self, job: JobId, end: Outcome | Entry, owner: str) -> None:
+        """Keep the copies that are output files, and then drop the temporary pins named `owner`.
+
+        `end` is the outcome if this peer has a replica. Otherwise it holds the announcement of the
+        job's end, and the outcome is fetched from other peers. Failures are retried.
+        """
         backoff = Backoff(PAUSE_S, PAUSE_S_MAX)
         try:
             for _ in range(ATTEMPTS_MAX):
@@ -131,9 +149,10 @@ class HeldFiles:
         return shown, codec.decode(data, Outcome)
 
     async def listed(self, job: JobId, outcome: Outcome, owner: str) -> list[File]:
-        """Return the entries of an outcome and of its pages, which are fetched for `owner`.
+        """Return the file entries of an outcome and of its pages.
 
-        Raises ValueError, OSError or one of `BLOB_ERRORS`.
+        The pages are fetched, and pinned under the name `owner`. Raises ValueError, OSError or one
+        of `BLOB_ERRORS`.
         """
         store, files = self.copy_holder.store, list(map(listing.entry_of, outcome.files))
         for file in outcome.files:

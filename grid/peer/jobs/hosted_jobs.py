@@ -20,6 +20,10 @@ These rules hold:
   The leader only proposes them.
 - A job has at most one run on this peer. A new run waits until the previous run has cleaned up.
 - A run that has lost its leadership takes no further action and sends no further messages.
+
+An outcome can be overruled. In particular, a job may fail in a minority partition while it goes on
+elsewhere. Such a *minority failure* has `Outcome.alone_in` set, and is discarded when this peer
+learns that the job has continued (see `_compare_outcome`).
 """
 
 from __future__ import annotations
@@ -111,7 +115,9 @@ so a gigabyte takes about 4,000 requests.
 """
 REPLACEMENTS_MAX: Final = 100
 REPLACE_PAUSE_S_MAX: Final = 30.0
-"""A winning branch's outcome is asked for this often, with pauses that double up to this limit."""
+"""Fetching a winning branch's outcome is tried `REPLACEMENTS_MAX` times, with pauses that double up
+to this limit.
+"""
 WAKE_S: Final = 1.0
 """The time that a question waits for a woken job's leader. Elections take some milliseconds."""
 EARLY_KEEPS_MAX: Final = 64
@@ -205,9 +211,10 @@ class HostedJobs:
         return job
 
     def _marker(self, job: JobId, spec: JobSpec) -> Marker | None:
-        """Return the marker of a job with `--in-place`.
+        """Return the marker of a job with `--in-place`, a hidden subfolder of the job's folder.
 
-        The submitter needs no share for that, unless no other machine could run the job.
+        A peer normally accesses it only within a folder of `grid set --share`. The submitting peer
+        is exempt from that rule if the job also has a replica on another machine.
         """
         if spec.in_place and first_leader(spec) == self.jobs.me and len(spec.replicas) > 1:
             return Marker(job, spec.in_place, [Share(f"{spec.in_place.path}:rw")])
@@ -235,7 +242,7 @@ class HostedJobs:
         self._host(replica.info, replica.spec).attach(replica, None)
 
     def closing(self, replica: Replica) -> None:
-        """Note the time from which a replica that falls asleep hears nothing of its job."""
+        """Record that a waiting job's replica is closing, and will miss further events."""
         if held := self.jobs.hosted.get(replica.job):
             held.output.advance(Event.PUT_TO_SLEEP)
 
@@ -387,6 +394,7 @@ class HostedJobs:
     async def _fill(
         self, job: JobId, output: JobOutput, history: bytes, first: Sequence[PeerId]
     ) -> None:
+        """Fill the gaps in a job's stdout and stderr, from the local log or from other peers."""
         # The state of the replica here has the start of the output, even if the disk was full. That
         # may be the only copy, so it is held on to when the job ends and the replica is removed.
         logged: Mapping[int, bytearray] = {}
@@ -552,7 +560,8 @@ class HostedJobs:
             raise RefusedError("only a job's leader may ask a peer to keep or discard its blobs")
         if isinstance(message, Discard):
             self.copy_holder.discard(job, message.blobs)
-        # A leader that has missed the job's removal is about to drop the job without a word.
+        # If the job was removed, its leader will drop it on learning that, and won't tell this peer
+        # to release any new copies.
         elif not self.jobs.archived.was_removed(job):
             self.nursery.start_soon(self.copy_holder.answer_keep, peer, message)
 
@@ -755,6 +764,10 @@ class HostedJobs:
                     self.led.announce_state(replica.info.signed, term, held.output, replica)
 
     async def _lead_now(self, held: HostedJob, replica: Replica, term: int) -> None:
+        """Run the job until it ends or the leadership is lost, and archive it if it has ended.
+
+        This peer may have been running tasks for the previous leader, so `helper` is told first.
+        """
         job = replica.job
         if in_place.always_starts_afresh(replica.spec):
             for helped in self.helper.workspaces(job):

@@ -1,7 +1,11 @@
-"""Passes other peers' messages about jobs to the runs, the helper and the replicas.
+"""Routes other peers' messages about jobs to the objects that handle them.
 
-These belong to lower layers, which know nothing of `grid.peer.wiring`. The two parts in this module
-therefore make the declarations for them.
+- A *run* (`JobRun`) schedules a job that this peer leads. It gets, for example, tasks' results.
+- The *helper* (`Helper`) runs tasks for jobs that other peers lead. It gets their messages.
+- The *replicas* store Raft logs, and get Raft's messages.
+
+These objects belong to lower layers, which know nothing of `grid.peer.wiring`. The two classes in
+this module therefore register the handlers for them.
 """
 
 from __future__ import annotations
@@ -75,6 +79,11 @@ class JobMessages:
         self.hosted.led.loopback.receive = self._from_own_run
 
     def _to_own_run(self, message: Message) -> None:
+        """Pass a message from this peer's helper to this peer's run of the same job.
+
+        Both exist if this peer was elected while it was running tasks for the previous leader. The
+        message is queued if the run is not ready, or if earlier messages are still queued.
+        """
         if (run := self.jobs.led.get(_job_of(message))) is None or run.abandoned:
             return
         if run.helpers is None or run.early:

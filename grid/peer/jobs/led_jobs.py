@@ -60,7 +60,9 @@ if TYPE_CHECKING:
     from grid.worker.workspace import Services, Workspace
 
 RECORDED: Final = features.ACTORS, features.FUTURES, features.OUTPUTS
-"""The features whose use becomes a need of the job, because other machines act on that."""
+"""The protocol features that are added to a job's required ones when it first uses them, because
+other machines treat such a job differently.
+"""
 
 
 @dataclass
@@ -194,9 +196,11 @@ class LedJobs:
         )
 
     async def _note_use(self, run: JobRun, request: wire.Need, post: Post) -> None:
-        """Answer a process that is about to use a feature of release 0.10.0 or before.
+        """Allow or refuse a process's request to use an optional feature, such as actors or GPUs.
 
-        All of the job's machines have those features, so nobody has to leave the job.
+        The use of a feature in `RECORDED` is recorded, and the helpers are told. No helper has to
+        leave the job, because every release from 0.10.0 on has the features that are requested
+        here.
         """
         feature, needs, error = request.feature, self.jobs.board.needs, ""
         if feature not in needs.own:

@@ -1,6 +1,8 @@
-"""Tells users why a job waits in the queue.
+"""Tells users why a job waits in the queue, for `grid explain`.
 
-Any replica of a job can answer, so looking at a dormant job doesn't wake it.
+An example is "the job waits for 4 free slots on desk, behind 2 jobs". A queued job is often
+dormant, which means that its Raft group is closed. The reasons therefore need no leader: any peer
+that stores the job's log can compute them without reopening the group.
 """
 
 from __future__ import annotations
@@ -20,7 +22,11 @@ if TYPE_CHECKING:
 
 
 def why_queued(held: HostedJob, jobs: JobRegistry, machines: Machines) -> list[Reason]:
-    """Return the reasons why a job without processes waits."""
+    """Return the reasons why a job has not started.
+
+    It waits for the jobs of `--after`, or else for a suitable machine to exist, or else for free
+    slots on such a machine.
+    """
     if held.life.phase is Phase.AWAITING_DEPENDENCIES:
         texts = [
             f"the job waits for {dependency.label} to end"

@@ -29,7 +29,9 @@ if TYPE_CHECKING:
     from grid.scheduler.job_run import JobRun
 
 SURVEY_S: Final = 0.8
-"""The time that one list waits for the machines' occupancies. Its asker waits at least a second."""
+"""The total time that one list waits for machines to report their resources. It must be below the
+timeout of whoever has asked for the list, which is at least a second.
+"""
 STUCK: Final = "no-machine", "no-room", "too-few-owners"
 """The codes of the reasons that last until somebody acts."""
 
@@ -40,12 +42,17 @@ class RowReasons:
 
     jobs: JobRegistry
     machines: Callable[[JobRun], Awaitable[Machines]]
-    """A function that asks the machines for their resources, at the rate of a progress line."""
+    """A function that asks the machines for their resources. It is rate-limited in the same way as
+    for the progress line of `grid submit`.
+    """
     why_leaderless: Callable[[JobId], str]
     awaits_other_replicas: Callable[[JobId], bool]
 
     async def add(self, rows: dict[JobId, JobRow]) -> None:
-        """Replace the rows of waiting jobs. The rows themselves may be cached, and don't change."""
+        """Replace each waiting job's row in `rows` by a copy with its reason and queue position.
+
+        The original rows are not modified, because they may be cached.
+        """
         places = queueing.places(
             (queueing.rank_of(held.spec), held.spec.owner, job)
             for job, held in self.jobs.hosted.items()
@@ -79,6 +86,7 @@ class RowReasons:
         return await self._reason_of_tasks(run, until_s) if run else ("", False)
 
     async def _reason_of_tasks(self, run: JobRun, until_s: float) -> tuple[str, bool]:
+        """Return why a started job makes no progress, or "", and whether somebody must act."""
         names = self.jobs.names
         here = names([self.jobs.me])
         reasons = explain(run, here, names)

@@ -1,7 +1,10 @@
-"""Collects snapshots of a running job's files from its machines, for `grid result --now`.
+"""Collects the files that a running job has written so far, for `grid result --now`.
 
-The command's peer asks the leader and each helper. An answer only lists the files. Their contents
-are blobs, which the command downloads like those of an ended job.
+A *snapshot* here is a copy of those files on one machine, and is unrelated to Raft's snapshots. The
+peer on the user's machine asks the job's leader for one, and then each *helper*, which is another
+machine that runs the job's tasks. An answer only lists the files, as a *page* in the format of
+`grid.protocol.listing`. The contents are blobs, which the command downloads like those of an ended
+job.
 """
 
 from __future__ import annotations

@@ -311,7 +311,11 @@ class Submissions:
             await for_each(connect, self.rng.sample(others, min(count, len(others))), timeout_s)
 
     def _all_keep_records(self) -> bool:
-        """Return True if `features.RECORDS` would keep no connected machine out of a job."""
+        """Return True if each connected machine that can get work supports `features.RECORDS`.
+
+        With that feature, a batch job with `--in-place` records in its folder which commands have
+        finished. Requiring it would exclude the machines that lack it.
+        """
         supports = self.mesh.supports
         able = [peer for peer in self.mesh.connected() if supports(peer, features.MINIMUM_VERSION)]
         return all(supports(peer, features.RECORDS) for peer in able)

@@ -1,10 +1,19 @@
-"""Stores a copy of an ended job here, at the request of a holder (a machine that has one).
+"""Copies an ended job to a further machine, so that its results survive the loss of another.
 
-The new holder archives the job as a replica would, so restarts, retention and `grid forget` treat
-all holders alike. It takes the outcome only from a peer that proves to have been a replica or a
-holder of the job's record, and it stores only blobs that this outcome names. With the record it
-gets such a proof of its own. It counts the job's retention period from the same moment as the
-sender, because a job would otherwise live on by moving from one machine to the next.
+A *holder* is a machine that keeps some *parts* of an ended job. A part is either a blob with output
+files or the job's *record*, which consists of its outcome and the script's printed output. When
+`repair.py` finds too few copies of a part, the holder sends `Adopt` to another machine. This module
+has both sides of that request. The receiver takes these steps:
+
+1. It fetches the outcome, which says how the job ended and lists its files. It accepts one only
+   from a known replica of the job's log, or from a peer with a *lineage*. That is a chain of
+   signatures which proves that the peer was given the job.
+2. It archives the job as a replica would, so restarts, retention and `grid forget` treat all
+   holders alike. The retention period counts from the same moment as the sender's. A job would
+   otherwise live on by moving from one machine to the next.
+3. It downloads the requested parts, but only blobs that the outcome names. With the record it gets
+   a lineage of its own.
+4. It answers with the parts that it keeps.
 """
 
 from __future__ import annotations
@@ -66,7 +75,7 @@ class Adoption:
         wiring.request(Adopt, self._answer)
 
     async def settled(self) -> None:
-        """Wait for a while until each job that has ended here is in the archive with its files."""
+        """Wait up to `CLOSING_S` until each job that has ended here is archived with its files."""
         hosted = self._jobs.hosted.values()
         with trio.move_on_after(CLOSING_S):
             while self.hosted.held_files.sorting or any(each.output.outcome for each in hosted):  # noqa: ASYNC110

@@ -56,7 +56,9 @@ class Census:
     states: dict[Part, dict[PeerId, int]]
     """The machines that have each part, with `CACHED` or `KEPT`."""
     is_borrowed: dict[PeerId, bool] = field(default_factory=dict)
-    """Whether each machine that has answered is borrowed. Those that are leaving are left out."""
+    """Maps each machine that has answered to True if it is borrowed, which means that it has joined
+    with `--until` and will leave by then. Machines that are already leaving are left out.
+    """
 
 
 @dataclass
@@ -119,7 +121,7 @@ class Holdings:
         return self.mesh.hello(peer) is not None
 
     def understands(self, peer: PeerId) -> bool:
-        """Return True for a connected peer that has the feature `KEEPING`."""
+        """Return True for a connected peer whose release can report and adopt parts of jobs."""
         return self.mesh.supports(peer, features.KEEPING)
 
     async def _ask_connected(self, parts: Sequence[Part]) -> Census:

@@ -1,7 +1,9 @@
-"""Frees the script and the input files of a forgotten job.
+"""Deletes the script and the input files of a job that `grid forget` removes.
 
 After a job's end, these blobs stay in the store as a cache, so that the next job with the same
-inputs sends nothing. Only their manifest says which job they belong to.
+inputs sends nothing. The store doesn't know which jobs they belong to. This module therefore reads
+each job's *manifest*, the list of its input files and of the blobs (*packs*) that contain them. A
+blob that another running or archived job also uses is spared.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Finds out for `grid show` whether all output files of an ended job can be downloaded now."""
+"""Finds out for `grid show` whether all output files of an ended job can be downloaded now.
+
+The files are blobs on several machines, some of which may be off. This module fetches the job's
+list of files, asks the reachable machines which of the blobs they have (see `holdings.py`), and
+counts the files that none of them has.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +38,7 @@ async def add_reach(shown: Description, holdings: Holdings, held_files: HeldFile
     def missing(census: Census) -> list[bytes]:
         return [blob for blob in blobs if not census.states[job, blob]]
 
+    # The job's id, in place of a blob's, stands for its outcome and its printed output.
     parts = [(job, name) for name in (job, *blobs)]
     census = await holdings.census(parts, lambda found: not missing(found), machines_in(shown))
     elsewhere = await holdings.on_earlier_peers(missing(census))

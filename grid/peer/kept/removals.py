@@ -1,12 +1,16 @@
-"""Makes a job's removal reach the machines that were away at the time.
+"""Makes a job's removal reach the machines that were off or unreachable at the time.
 
-A machine that removes a job keeps a notice in the job's tombstone. Whenever two peers connect, each
-asks the other for the notices about its own jobs. A notice counts only for what is signed in it, so
-the word of the peer that passes it on deletes nothing:
+For example, a laptop has a job's results, and is closed while the job's owner types `grid forget`.
+It must delete them when it returns.
 
-- `grid forget` signs an order with the key of one of the owner's machines. The order removes
+A machine that removes a job keeps a small record of it, the tombstone, with a signed *notice*.
+Whenever two peers connect, each asks the other for notices about the jobs that it still has. The
+receiver verifies the signature, so the peer that passes a notice on can't forge a removal. There
+are two kinds of notice:
+
+- An *order*, which `grid forget` signs with the key of one of the owner's machines. It removes
   everything of the job, even a replica that is running it.
-- A job that has expired or was evicted leaves its leader's announcement of its end. That stops a
+- The leader's announcement of the job's end, if the job has expired or was evicted. That stops a
   replica which has missed the end. It removes no results, because each machine has its own limits.
 
 The announcement is also sent for a job that is still kept. A machine that has copies of the job's
@@ -77,7 +81,7 @@ class Removals:
         wiring.task(self._begin, restart=False)
 
     async def _begin(self) -> None:
-        """Let the questions begin. Background tasks start only when all replicas are loaded."""
+        """Unblock `_ask`. This runs as a background task, and so after all replicas are loaded."""
         self._is_loaded.set()
 
     # ---- passing notices on ----
@@ -102,6 +106,7 @@ class Removals:
             notices = answer.notices if answer is not None else ()
             for notice in notices:
                 await self._take(notice, peer)
+            # A full answer may have left notices out, so ask again about the remaining jobs.
             rest = {*batch}.difference(notice.job for notice in notices)
             if len(notices) == NOTICES_MAX and len(rest) < len(batch):
                 jobs += [job for job in batch if job in rest]

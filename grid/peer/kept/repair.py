@@ -42,14 +42,16 @@ if TYPE_CHECKING:
     from grid.peer.wiring import Wiring
 
 PAUSE_S: Final = 5.0
-"""The pause before a census. By then, a restarting peer is back, and a job is archived."""
+"""The pause before copies are counted. It gives a restarting peer time to come back, and a job that
+has just ended time to be archived.
+"""
 RETRY_S: Final = 10.0
 RECHECK_S: Final = 3_600.0
 """All jobs are checked every `RECHECK_S`, because a holder may remove a job or lose a blob without
 leaving. Jobs that still lack copies are checked after pauses that double from `RETRY_S` to that.
 """
 BATCH_JOBS: Final = 500
-"""The number of jobs in one census."""
+"""The number of jobs in one census, which is one round of asking the machines what they have."""
 NAMED_MAX: Final = 5
 """The number of jobs that a message names."""
 
@@ -108,6 +110,10 @@ class Repair:
             self._changed.set()
 
     async def _run(self) -> None:
+        """Repair new jobs and those that lack copies, until cancelled.
+
+        All jobs are checked when a holder is lost, and every `RECHECK_S`.
+        """
         backoff, recheck_s = Backoff(RETRY_S, RECHECK_S), trio.current_time()
         while True:
             retry_s = trio.current_time() + backoff.take() if self._short else math.inf
@@ -205,6 +211,7 @@ class Repair:
             }
             if reluctance and note is not None:
                 await note(f"handing over the results of {ended.spec.name}")
+            # Try the preferred machines first, then also the submitter, and then borrowed ones.
             for limit in sorted({*reluctance.values()}):
                 targets = {peer for peer in reluctance if reluctance[peer] <= limit}
                 await self._copy(ended, goal, Census(states, census.is_borrowed), targets)
@@ -222,7 +229,8 @@ class Repair:
             size = self.adoption.size_of(ended, part[1])
             sources = census.states[part]
             plan.add(part[1], size, goal.copies, vital=True, spread=True, unconfirmed=sources)
-        # The plan's time stands still, so a machine that has refused a part is not asked again.
+        # The plan is always given the time 0, so its retry delays never expire, and a machine that
+        # has refused a part is not asked again.
         while (orders := plan.plan(0.0)) or plan.wake_s() < 0:
             await for_each(partial(self._send, ended, plan, census), orders)
             if job not in self.jobs.archived or (self.holdings.is_leaving and me in counted):
