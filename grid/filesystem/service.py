@@ -138,8 +138,11 @@ class FileService:
                 return msgspec.to_builtins(self._unreachable())
 
     async def _go_on_without_others(self, accept_loss: bool) -> None:
-        """Create the catalogue however few members answer. With `accept_loss`, also give up a
-        catalogue that they may have. Raises OSError if one of them is known to be running.
+        """Handle `grid fsck --create` and `--accept-loss`.
+
+        Create the catalogue (the replicated table of file names) even if few members answer. With
+        `accept_loss`, also give up any catalogue that the absent members have. Raises OSError if a
+        member is known to be running but can't be reached.
         """
         peers = self.node.peers
         self._check_role(b"")
@@ -268,6 +271,8 @@ class FileService:
                 for status in others
                 if status.standing is not None and status.standing.leader
             ]
+            # `standings` has the other replicas' views of the catalogue's Raft group. This peer
+            # counts as a member while any view lists it, or while none of them has a leader.
             votes = not standings or any(peers.me in peers_of(each.members) for each in standings)
             if before is None and votes and standings:
                 await note(
@@ -289,6 +294,12 @@ class FileService:
 
 
 def _row(row: Row, there: set[PeerId], asked: str, grid: bytes) -> tuple[Any, ...]:
+    """Convert a row of the catalogue to the tuple that answers `file_requests.List`.
+
+    A folder is (path,), and a file is (path, size, blob, time, holders, is a signed view). A file
+    that shares its blob with others also has its offset and the blob's size. Only the holders in
+    `there`, the reachable peers, are listed. `asked` is the path in the request.
+    """
     if (content := row.content) is None:
         return (row.path,)
     holders = [peer.hex() for peer in content.holders if peer in there]

@@ -43,8 +43,10 @@ STATE: Final = "own files"
 the names of the script's log files.
 """
 EXISTENCE: Final = "\0/"
-"""Before a file's name, this prefix stands for the mere fact that the file exists. Nothing shows
-that C code has looked for a file, so a worker that may run such code marks the prefix as a folder.
+"""The name `EXISTENCE + "a.csv"` stands for the fact that a.csv exists, whatever its content.
+
+A worker can't observe C code that only tests whether a file exists. If it may run such code, it
+marks this prefix as a folder, so that its results depend on all names with the prefix.
 """
 MARKS_MAX: Final = 2_048
 """A worker that has looked at more names marks the whole folder instead."""
@@ -54,8 +56,10 @@ SEARCHED_BYTES_MAX: Final = 1 << 20
 """Arguments are searched for names only if their pickles, without large buffers, are this small."""
 UNTOUCHED: Final = 128
 UNTOUCHED_MASK: Final = 4 | UNTOUCHED
-"""A flag of a segment that stands for a fingerprint without marks or files, as in most jobs.
-`--verify` uses the same bit only together with the other one in the mask.
+"""The segment flag `UNTOUCHED` replaces an empty fingerprint, which most jobs have.
+
+`--verify` uses the same bit for `NUMERIC`, but only together with `PROBED` (4). The test is
+therefore `flags & UNTOUCHED_MASK == UNTOUCHED`.
 """
 LOOSE_BYTES: Final = 8
 """A fingerprint holds this many bytes of the loose identity."""

@@ -31,7 +31,7 @@ MODELS = "@/.models/"
 COMMAND_FILES = "@/files/"
 """In a batch job, the names of the files that belong to single commands begin like this."""
 SLURM_SCRIPTS = "@/script/"
-"""In a job in place, the name of the copy of a Slurm script begins like this."""
+"""In a job with `--in-place`, the name of the copy of a Slurm script begins like this."""
 PEER_HOME = frozenset({"identity", "machine.json"})
 """The file names by which a peer's home is recognised (see `grid.peer.home`). That folder holds a
 secret key, so it is never sent as an input.
@@ -41,8 +41,9 @@ RECOVERY_KEY = "gridkey1"
 ZARR_METADATA = frozenset({".zarray", ".zattrs", ".zgroup", ".zmetadata"})
 """The only dotfiles that are sent unasked. A Zarr store can't be read without them."""
 MARKER_PREFIX = ".grid-"
+"""A job with `--in-place` has a hidden subfolder, its *marker*, whose name begins like this."""
 RECORDS = "commands"
-"""The subfolder of a job's marker that `grid.api.commands.records` describes."""
+"""The marker's subfolder that records finished commands (see `grid.api.commands.records`)."""
 LINKED = ".//"
 """The prefix of a linked file in the list of unsent names (see `grid.packing.unsent`)."""
 _INSTALLED = frozenset({"site-packages", "dist-packages"})

@@ -308,11 +308,11 @@ class Setup(ToChild, tag=1, frozen=True):
     logs_keys: bool = False
     """True if the peer writes `Stage.key` to the job's log, so that later jobs can reuse it."""
     reuse: str = ""
-    """The path of the book of a job with `--reuse` (see `grid.ipc.reuse.book`), or ""."""
+    """With `--reuse`, the path of the earlier job's index (`grid.ipc.reuse.book`), or else ""."""
     fills_placeholders: bool = False
     """True if the peer can fetch files on demand (see `grid.platform.stubs`)."""
     defers_inputs: bool = False
-    """True if the job's input files begin as stubs."""
+    """True if the job's input files begin as stubs: sparse files that are filled when opened."""
     limits_calls: bool = False
     """True if the peer enforces `Options.limit` for this job's driver."""
     counts_commands: bool = False
@@ -332,7 +332,7 @@ class Setup(ToChild, tag=1, frozen=True):
     kind: JobKind | None = None
     """The job's kind. A running peer of an earlier release gives none."""
     keeps_records: bool = False
-    """True if all of the job's machines follow `grid.api.commands.records`."""
+    """True if finished commands are recorded in the job's folder (`grid.api.commands.records`)."""
     stdin_path: str = ""
     """The file in the working folder that the script, or each command, reads as its stdin."""
     slots: int = 1
@@ -418,7 +418,7 @@ class Run(ToChild, tag=3, frozen=True):
     expected_us: int = 0
     """The estimated run time of the bundle, for which the worker may hold its results back."""
     slow_us: int = 0
-    """The trace has no use for a description of a task that succeeds in less than this time."""
+    """A task that succeeds in less than this time need not be reported with `Slow`."""
 
 
 class Result(ToChild, tag=4, frozen=True):
@@ -893,8 +893,11 @@ class CommandCounts(FromChild, tag=130, frozen=True):
 
 
 class Preview(FromChild, tag=120, frozen=True):
-    """Asks for up to `count` of the next unused recorded maps with the function of `stage`, which
-    has no page yet. `Reply.text` is a msgpack list of `Previewed`, in base64.
+    """Prefetches recorded results for a script that is being rerun, to save a round trip per map.
+
+    It asks for the next `count` recorded maps, at most, that have the function of `stage` and have
+    not been replayed. `stage` has sent no `Page` yet. `Reply.text` is a msgpack list of
+    `Previewed`, in base64. See `grid.api.stages.previews`.
     """
 
     id: int
@@ -913,7 +916,10 @@ class Previewed(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Repeated(FromChild, tag=121, frozen=True):
-    """Ends a stage that has no page, because it has taken the results of `Previewed.index`."""
+    """Reports that `stage` has taken the prefetched results of the recorded stage `index`.
+
+    This ends the stage, which sends no `Page`. See `Preview`.
+    """
 
     stage: int
     fn: int

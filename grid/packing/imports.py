@@ -117,7 +117,8 @@ def walk(
         # The source adds folders to sys.path. Modules that seemed foreign may be in those folders,
         # so the walk is repeated.
         search = found.search
-        # An addition by a file that may never run, such as setup.py, can't replace the import path.
+        # A file that may never run, such as setup.py, may have added a module's folder to sys.path.
+        # The job can't rely on that, so the module still counts as found by the import path.
         kept.update(place for _, place in found.places if place.parent not in traversal.added)
 
 
@@ -159,7 +160,11 @@ class _Walk:
         self._groups = 0
 
     def run(self, tree: ast.Module, module: Runnable | None) -> Imports:
-        """Return the modules that are reachable from the script, whose syntax tree is `tree`."""
+        """Return the modules that are reachable from the script, whose syntax tree is `tree`.
+
+        Required imports are followed first, then conditional ones and plugins, and optional ones
+        last. A module that is reachable in several ways thus counts as the strictest of them.
+        """
         found, script = self._found, self._collector.script
         package = module.package if module else None
         self._queue = [(script, tree, package or "")]
@@ -203,6 +208,7 @@ class _Walk:
         return metadata.files(self._path, [self._collector.script, *self._found.files], folders)
 
     def _follow_required(self) -> None:
+        """Analyse the queued modules and all that they require, and locate imports in batches."""
         while self._queue or self._waiting:
             self._follow(strict=True)
             waiting, self._waiting = self._waiting, {}
@@ -269,6 +275,7 @@ class _Walk:
                 self._later += [file for file, _ in _local(place, name)]
 
     def _follow_optional(self) -> None:
+        """Add the local modules that the script may import but can run without, ignoring errors."""
         while True:
             while self._later:
                 if (path := self._later.pop()) not in self._seen:

@@ -1,7 +1,13 @@
-"""Adds the files to a job's tarball by which its processes find the user's own code.
+"""Lets a job import the user's own code from folders other than the script's.
 
-The code keeps its position relative to the script, so that paths built from `__file__` hold. The
-tarball names the folders to import from (see `grid.worker.child.import_path`).
+On the user's machine, Python may find `src/mylib` through PYTHONPATH or an editable install. Other
+machines have neither. This module therefore adds generated files to the job's tarball:
+
+- a list of the folders to put on `sys.path`, which `grid.worker.child.import_path` reads;
+- a forwarding package for each package whose folder has another name (see `RENAMED`);
+- the metadata of the user's projects, for `importlib.metadata`.
+
+The code itself keeps its position relative to the script, so paths built from `__file__` work.
 """
 
 from __future__ import annotations

@@ -58,7 +58,9 @@ class Recipient:
 
     show: Show = lambda text: None
     stock: Callable[[Path, int], bytes] = lambda hashes, size: b""
-    """Makes the request `Submissions.stock`, which returns the hashes of the peer's packs."""
+    """Asks the peer which packs it already has (see `Submissions.stock`). It takes a file of hashes
+    and the total size of the job's packs, and returns the hashes that the peer has, concatenated.
+    """
     peers_index: PeersIndex = None
 
 

@@ -78,7 +78,7 @@ class Submission:
     """The folder of a job with `--in-place`."""
     kind: JobKind = JobKind.SCRIPT
     arguments: str = ""
-    """The value of `JobSpec.arguments`."""
+    """The job's arguments as lists of jobs show them (see `arguments_text`)."""
 
 
 def with_header(

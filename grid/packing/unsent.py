@@ -46,7 +46,8 @@ has not been scanned by then is listed without its contents.
 """
 ENTRIES_MAX: Final = 100_000
 """The scan also stops when it has read this many unsent entries, which takes well under a second.
-Folders that are too large to list would otherwise cost time without bringing it nearer to its end.
+`NAMES_MAX` alone would not bound the time, because a folder that proves too large to list is read
+but adds only one name.
 """
 GRID_OUTPUT: Final = re.compile(r"grid-([0-9a-f]{8}(-\d+)?|versions|outside)|slurm-[\d_]+\.out")
 """Matches the names of the folders and logs that the grid itself leaves beside the user's files."""
@@ -143,6 +144,11 @@ class Scan:
         return path
 
     def _run(self, root: str) -> None:
+        """Scan in order of importance, because the limits may end the scan early.
+
+        First come the folders that the job has within the base folders, then their unsent
+        subfolders, breadth first, and last the job's other folders.
+        """
         folders = self._folders_of_job(root)
         near = dict.fromkeys(filter(self._is_near, folders))
         for folder in near:

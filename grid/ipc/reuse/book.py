@@ -1,12 +1,16 @@
 """Defines `Book`, the index of an earlier job's calls and results for `grid submit --reuse`.
 
-The submitting peer writes the book, and it travels with the job as one of its files. The script's
-process reads it to decide which calls are unchanged (`grid.api.reuse`), and sends the job's leader
-a `Verdict` before each page of calls. The leader reads it to find the results
-(`grid.scheduler.reuse`).
+With `--reuse`, a call that is unchanged since an earlier job takes that job's result instead of
+running. For example, if a script maps a pure function over 120 values of which the earlier job had
+100, only 20 tasks need to run. The peer never unpickles anything, so the work is divided:
 
-A segment holds the pickled arguments or results of consecutive tasks. Ended jobs store `Earlier` on
-disk, so fields may only be added at the end, with a default.
+1. The submitting peer writes the book, which travels with the job as one of its files.
+2. The script's process compares its calls with the book (`grid.api.reuse`). It sends the job's
+   leader a `Verdict` before each *page*, which is a message with the arguments of new tasks.
+3. The leader looks up the results of the unchanged calls in the book (`grid.scheduler.reuse`).
+
+A *segment* holds the pickled arguments or results of consecutive tasks. Ended jobs store `Earlier`
+on disk, so fields may only be added at the end, with a default.
 """
 
 from __future__ import annotations
@@ -133,9 +137,11 @@ class Book(_Row, frozen=True):
     kept: tuple[str, ...] = ()
     """The values of `--keep-results-of`."""
     changed: str = ""
-    """The reason why no call is unchanged, or ""."""
+    """The reason why all calls count as changed, such as `PACKAGES`, or ""."""
     inputs: str = ""
-    """The reason why calls that don't merely compute have changed, or ""."""
+    """The reason why calls that may read more than their function and their arguments count as
+    changed, such as `FILES`, or "".
+    """
     sources: dict[str, bytes | None] = {}
     """The earlier text of each Python file that was edited, added or removed, by its path from the
     working folder. An added file has None.

@@ -46,7 +46,9 @@ except ImportError:
 
 raise SystemExit(main())
 """
-"""The job's script. A peer of release 0.10.0 leads it only if the recipe serves just a warning."""
+"""The job's script. Release 0.10.0 lacks this module, and runs the submitted plan instead. Such a
+peer may lead the job only if `Recipe.is_needed` is false, so at most a warning is lost.
+"""
 
 
 class Recipe(NamedTuple):

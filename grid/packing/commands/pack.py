@@ -9,6 +9,12 @@ A batch job has two kinds of input:
   the machine that runs the command fetches them (see `grid.api.commands.task`).
 
 As for a script, absolute paths are never sent, and a dotfile needs `--file`.
+
+For example, in `--each 'in/*.fq' -- ./align.sh ref.fa {}`, each match of the pattern is an *item*.
+align.sh and ref.fa are shared, and in/a.fq is an own file of one command.
+
+*Packs* are blobs with input files (see `grid.packing.staging`). The *plan* is a file that lists
+every command with its own files. The job's script is generated, and only runs the plan.
 """
 
 from __future__ import annotations
@@ -118,6 +124,7 @@ def pack_command(
         misplaced = [word for word in program.words if word in option_names]
         checks.check_misplaced(misplaced, code, notes)
 
+    # Divide the shared files between the tarball and the packs (`linked` and `copied`).
     sent = [*command.sent]
     in_tarball, large = _choose(collector, specs, code, sent, notes, template.own_paths)
     # A single command gets real copies of its large files, in place of read-only links.
@@ -129,6 +136,7 @@ def pack_command(
     project = add_project(collector, in_tarball, [*large, *bulky], submission)
     in_tarball += project
     checks.check_outside(collector, sizes | project, notes)
+    # Build each item's command, and find its own files.
     own = _OwnFiles({*in_tarball, *linked}, collector.hidden)
     calls = [*calls_of(command, lambda call, words: own.call(call, [*words, *copied]))]
     if "after" in merged:
@@ -148,6 +156,7 @@ def pack_command(
     generated = write_plan(command, calls, submission, staging)
     notes += _about_absolute(own.absolute, program.words[1:])
 
+    # List the files that are not sent, and write the tarball.
     snapshot = _snapshot(collector, found, own, in_tarball, "after" in merged)
     linked += copies.into_tarball(snapshot)
     apart = [*linked, *map(os.path.abspath, own.files), *copies.superseded]
@@ -166,6 +175,7 @@ def pack_command(
         snapshot.hide_header_urls(collector.script, staging)
     snapshot.write(staging / TARBALL)
 
+    # Copy all other inputs into packs.
     names = {plan.input_name(path): os.path.abspath(path) for path in own.files}
     names |= generated
     names |= {patterns.manifest_name(f"../{snapshot.name(Path(path))}"): path for path in linked}
@@ -179,9 +189,10 @@ def pack_command(
 def write_plan(
     command: Command, calls: list[plan.Call], submission: Submission, staging: Path
 ) -> InputPaths:
-    """Write the plan, its recipe and the script, and take the commands' stdin out of the options.
+    """Write the plan and the job's script, and take the commands' stdin out of the options.
 
-    Return those files by their names in the manifest.
+    A job with `--after` may also get a recipe for rebuilding its plan (see `late.py`). Return the
+    paths of the plan, the recipe and the stdin by their names in the manifest.
     """
     has_items, files = command.items is not None, {plan.PLAN: str(staging / "plan")}
     options = submission.options
@@ -285,7 +296,8 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     wanted = Wanted(Path(os.path.relpath(script)), header, options, found)
     if "as-is" in options and not program.is_python:
         wanted.whole_environment = True
-        # These imports decide if the user works in no environment.
+        # If the user works in no environment, the packages are instead chosen from the imports of
+        # the Python scripts that the command names.
         mentions = FileCollector(cwd, script)
         _collect(command, mentions, lambda word: False)
         wanted.imports = python_files.foreign_imports(mentions.groups)

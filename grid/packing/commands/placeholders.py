@@ -1,8 +1,14 @@
 """Puts an item into the words of a command, with GNU parallel's placeholders.
 
-Six of them are always known. `{1}` and `{name}` are known only if the items have columns, because
-other commands may need such text. With columns, an unknown name is most likely mistyped, so it is
-refused, and doubled braces stand for the text itself.
+A batch job runs its command once for each *item*, such as a file of `--each` or a table row of
+`--each-row`. If the third item is `in/a.txt`, the placeholders have these values:
+
+    {}    in/a.txt      {/}    a.txt      {//}   in
+    {.}   in/a          {/.}   a          {#}    3
+
+If the items have columns, `{1}` and `{name}` select one. An unknown name is then refused as a
+likely typo, and `{{name}}` gives the literal text `{name}`. Without columns, such text is left as
+it is, because the command may need it.
 
 Each word stays one argument, and is filled in one pass. An item may therefore contain spaces,
 quotes and even placeholders. The exception is the script in `sh -c SCRIPT`, which a shell parses.

@@ -1,6 +1,8 @@
-"""Makes a job of the file of `--commands`, which has one shell command on each line.
+"""Builds the batch job for `grid submit --commands FILE`, where each line is a shell command.
 
-Each line is an item, and is the script of a `bash -c`. It has no placeholders.
+Each line runs as `bash -c LINE`, and placeholders such as `{}` are not replaced. The words of the
+lines decide which files are sent. With the lines `./fit a.csv` and `./fit b.csv`, for example, both
+commands get `fit`, and each gets its own CSV file.
 """
 
 from __future__ import annotations

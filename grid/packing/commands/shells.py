@@ -1,11 +1,14 @@
 """Finds the words of a command that a shell would run as code, as in `sh -c SCRIPT`.
 
+This prevents shell injection. In `sh -c 'wc {}'`, a file named `a; rm b` would become part of the
+script. `placeholders.py` refuses to put such a value into any word that this module finds.
+
 A shell may stand anywhere in a command, as after `env`, `timeout` or `busybox`, so each word that
 names one counts. Its options end at the first word that is neither an option nor an option's value.
 
 Shells disagree on details, and `sh` may be any of several. For example, `-oc errexit` has the
-option `-c` in bash, but not in zsh. We therefore take the longest reading, and count all words up
-to its end as code. A word too many only refuses an odd name, while a word too few would run it.
+option `-c` in bash, but not in zsh. In doubt, we count a word as code. That can at worst refuse an
+unusual file name, whereas the opposite mistake would execute the name.
 """
 
 from __future__ import annotations
@@ -69,7 +72,8 @@ def _options(words: Words, values: re.Pattern[str]) -> Words:
         if not expected and (word == "--" or not is_option):
             return words[: at + is_option]
         expected = max(0, expected - 1)
-        # A long option is no cluster, so only a match of its whole name counts.
+        # Short options can be combined, as in `-eo`, so each letter may take a value. A long option
+        # takes one only if its whole name matches.
         if is_option and (values.fullmatch(word) or not word.startswith("--")):
             expected += len(values.findall(word))
     return words

@@ -1,7 +1,8 @@
 """Packs a job that works in the user's own folder, which the machines share (`--in-place`).
 
-None of the user's files is searched for or sent. The job carries only its packages, its models, its
-stdin and, for a batch job, the plan. Its tarball has only the files that the grid generates.
+The folder may be on NFS, for example, so none of the user's files is sent. The job carries only its
+packages, its Hugging Face models, its stdin and, for a batch job, the list of commands (the
+*plan*). Its tarball has only the files that the grid generates.
 
 A Slurm script is the exception. sbatch runs the text that was submitted, and users count on that
 when they rewrite one file for each job, so such a script is sent with the job.

@@ -1,5 +1,10 @@
 """Chooses the source of a job's packages.
 
+Users declare packages in many places, or nowhere. The aim is that a job gets the versions with
+which its script runs locally. A script's *header* is its `# /// script` comment (PEP 723). The
+*named* packages are those of the header, `--with` and `-r`. An imported module is *absent* while no
+chosen package provides it.
+
 1. A script with a header gets the packages in its header, and those of `--with` and `-r`.
 2. A script without a header gets those of `--with` and `-r`, at the versions that its project pins.
    If they provide all that it imports, it gets nothing else. A plain script thus stays light, even
@@ -138,7 +143,7 @@ class _Chooser:
 
     @property
     def _specified(self) -> set[str]:
-        """The names of the requirements that say more than a name."""
+        """The names of the packages for which the user has given a version or a URL."""
         return {name_of(text) for text in self._declared if re.search(r"[<>=~@]", text)}
 
     def choose(self) -> Choice:
@@ -195,6 +200,12 @@ class _Chooser:
         return Choice(resolver, found, notes)
 
     def _without_conda(self) -> Choice:
+        """Apply the numbered rules in the module's docstring. Raises PackError.
+
+        The named packages are resolved first. If modules are still absent, the project and the
+        user's environment are searched. A module that the job may never import only causes a note.
+        One that is certainly missing is returned in `Choice.absent`.
+        """
         wanted, resolver = self._wanted, self._resolver
         header = wanted.header
         where = f"in the header of {wanted.script}"
@@ -270,7 +281,13 @@ class _Chooser:
     # ---- packages that the user has named ----
 
     def _pins(self) -> Packages:
-        """Return the versions that the named packages should have, if they allow them."""
+        """Return the versions that the named packages should have, if they allow them.
+
+        For a script with a header, they come from the script's own lock file. Otherwise the first
+        of the project's files that lists a package decides, unless the user has installed a private
+        package of that name. The resolver then also gets the project's `[tool.uv.sources]` for the
+        named packages that have no pin.
+        """
         if self._wanted.header.exists:
             return sources.of_script(self._script, self._resolver)
         names = {*map(name_of, self._named)}
@@ -371,10 +388,10 @@ class _Chooser:
         return [*chosen, *(each for each in pins if keep_all and each.name not in names)]
 
     def _absent_from_named(self, packages: Sequence[Package]) -> tuple[ImportSites, bool]:
-        """Return the imports that the named packages lack, and whether that is an error.
+        """Return the imports that the named packages seem to lack, and whether that is certain.
 
-        It is none if a named package matches no import. Such a package may provide the module in a
-        way that not even its files show.
+        It is uncertain if a named package matches no import. Such a package may provide the module
+        in a way that not even its files show.
         """
         imported = self._imports.foreign
         declared = {*map(name_of, self._declared)}
@@ -419,6 +436,11 @@ class _Chooser:
         return []
 
     def _search_surroundings(self, absent: ImportSites) -> Packages:
+        """Return the packages of the first project file that provides all `absent` modules.
+
+        If none does, take them from the user's environment, or return []. This also chooses the
+        job's Python and adds notes, which the caller undoes if nothing is found. Raises PackError.
+        """
         environment = self._environment(absent)
         self._choose_python(environment)
         imported = set().union(*map(provided.candidates, absent))

@@ -273,6 +273,11 @@ class Resolver:
         return self._compile_once(request, variables, "--no-universal")
 
     def _compile_once(self, request: Request, variables: Variables, platforms: str) -> Packages:
+        """Run `uv pip compile` in a temporary project, and return the packages with their indexes.
+
+        `platforms` is "--universal" or "--no-universal". If some files are not on PyPI, uv runs a
+        second time to name their indexes. Raises PackError.
+        """
         # uv applies `[tool.uv.sources]` only to a project's dependencies, which must have names.
         named = [text for text in request.requirements if name_of(text)]
         with self.scratch_project(named) as folder:
@@ -410,7 +415,7 @@ def _origins(text: str) -> dict[str, str]:
     """Map each package in the output of `--emit-index-annotation` to the URL of its index."""
     found: dict[str, str] = {}
     for name, url in re.findall(r"(?m)^([\w.-]+)==.*\n\s+# from (.+)$", text):
-        # Different platforms may get a package from different indexes. None then stands for all.
+        # If platforms get a package from different indexes, its index is recorded as "".
         found[name] = url if found.get(name, url) == url else ""
     return found
 

@@ -1,5 +1,8 @@
 """Applies a script's `#SBATCH` lines to its command and to the job's options.
 
+For example, `#SBATCH --array=1-10 --mem=4G` gives ten commands and the option `--memory 4G`. Each
+command also gets a `Batch`, which holds its `SLURM_*` variables, its folder and its log files.
+
 An option on the command line, or in a Python script's header, wins over the lines. An array from
 the lines leaves the script's arguments as they are. `--array` on the command line also passes the
 index as an argument, as it does for any command.
@@ -117,7 +120,7 @@ def as_batch(
 
 
 def _logs(batch: Batch) -> str:
-    """Return the value of `Command.logs`."""
+    """Return a regular expression for the script's log paths, for any job id, index or node."""
     varying = {"SLURM_JOB_ID": INDEX, "SLURM_ARRAY_TASK_ID": INDEX, "SLURMD_NODENAME": UNKNOWN}
     names = (
         formats.file_name(each, batch.variables | varying) for each in (batch.output, batch.error)

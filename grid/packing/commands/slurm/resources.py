@@ -45,6 +45,7 @@ def request(
             "to use more machines, divide the work with --array",
         )
 
+    # Add up the GPUs, cores and memory of one run.
     name = _last(asked, "gres", "gpus", "gpus-per-node", "gpus-per-socket", "gpus-per-task")
     gpus = given.get("gpus", asked.get(name, 0) * (tasks if name == "gpus-per-task" else 1))
     per_task = asked.get("cpus-per-task")
@@ -54,6 +55,7 @@ def request(
     size = _last(asked, "mem", "mem-per-cpu", "mem-per-gpu")
     mebibytes = int(asked.get(size, 0) * {"mem-per-cpu": cpus, "mem-per-gpu": gpus}.get(size, 1))
 
+    # Drop a request for GPUs or memory that no machine can meet. Too many cores only get a warning.
     if able := [each for each in machines if len(each.gpus or ()) >= gpus]:
         machines = able
     elif machines and "gpus" not in given:
@@ -82,6 +84,7 @@ def request(
             f"takes a whole machine. To tell the script so, add --cpus {most}",
         )
 
+    # Express the result as the grid's options, and as the variables that Slurm would set.
     options = {"cpus": min(cpus, CPUS_MAX) if cpus > 1 else 0, "memory": memory, "gpus": gpus}
     options["task-timeout"] = float(asked.get("time", 0))
     variables = {
