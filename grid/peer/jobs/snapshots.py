@@ -78,4 +78,6 @@ async def send_all(call: Call, queries: JobQueries, job: JobId) -> None:
     if shown.leader:
         await for_each(ask, await ask(shown.leader))
     else:
-        await call.note("the job has no leader at the moment, so no files can be fetched")
+        await call.note(
+            "the job has no leader at the moment, so no files can be fetched: try again later"
+        )
