@@ -1,8 +1,9 @@
 """The labels by which all commands, errors and `grid ui` call the grid's owners.
 
-A certificate names its owner by the id of that person's first machine. The label is the name of the
-user who runs the peer there, such as "ada", even for a laptop on which she has another user name.
-If several owners have the same user name, the start of the id is added: "ada/3f2a9c01".
+An *owner* is a person with one or more machines in the grid. A machine's certificate names its
+owner by the id of that person's first machine. The label is the name of the user who runs the peer
+there, such as "ada", even for a laptop on which she has another user name. If several owners have
+the same user name, the start of the id is added: "ada/3f2a9c01".
 
 Machines report their own users, so a label is only for display and never decides anything.
 """
@@ -31,7 +32,7 @@ class Owners:
         self.users = {owner: str(name) for owner, name in saved.items()}
 
     def label(self, owner: str, account: str, machine: str = "") -> str:
-        """Return the label of the owner with this id, and learn from the other arguments.
+        """Return the label of the owner with this id, and remember the owner's user name.
 
         `account` is the "user@host" of one of the owner's machines or jobs, or "". If `machine` is
         the id of the owner's first machine, its user replaces any that was known.

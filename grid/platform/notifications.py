@@ -18,9 +18,10 @@ from grid.platform.features import c_function, read_kernel_file
 READ, MODIFY, ATTRIB, CLOSE_WRITE, MOVED, CREATE, DELETE = 0x1, 0x2, 0x4, 0x8, 0xC0, 0x100, 0x200
 CLOSE_UNWRITTEN, OPEN, OVERFLOW, WATCH_ENDED, IS_FOLDER = 0x10, 0x20, 0x4000, 0x8000, 0x40000000
 WALK_MARKERS: Final = ".measuring", ".counting"
-"""The files, beside a job's copies of its folder, by which the peer announces a walk that measures
-their size or counts the output. inotify doesn't say which process has listed a folder. The peer
-therefore locks and touches a marker before its walk, and closes it afterwards.
+"""The names of two marker files beside the copies of a job's folder. The peer walks those copies to
+measure their size or to count the output. inotify doesn't say which process has listed a folder, so
+a worker could mistake such a walk for its task's own. The peer therefore locks and touches a marker
+before its walk, and closes it afterwards.
 """
 MEASURING, COUNTING = WALK_MARKERS
 _EXCL_UNLINK: Final = 0x4000000
@@ -32,7 +33,7 @@ _READ_BYTES: Final = 64 << 10
 
 
 def spare_instances() -> int:
-    """Return the number of queues that a job's workers may take, which is half of the user's."""
+    """Return how many inotify instances a job's workers may use: half of the user's limit."""
     limits = "fs/inotify/max_user_instances", "user/max_inotify_instances"
     return min(int(read_kernel_file(f"/proc/sys/{name}") or 128) for name in limits) // 2
 

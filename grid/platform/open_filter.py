@@ -6,9 +6,10 @@ calls without which data would be wrong or lost, and never a mere lookup such as
 
 - After `echo done >> log.txt` in a task, the line must be added to the lines from other tasks.
   After `echo done > log.txt`, it must replace them. Both commands leave the same file and cause the
-  same inotify events, and only the flags of the call differ. A worker's filter therefore matches
-  each `open` that writes to a file and keeps its content. It also matches the two calls that change
-  the meaning of a later write: `link`, and another program's `unlink`.
+  same inotify events, and only the flags of the call differ. A worker's initial filter, the
+  *narrow* one, therefore matches each `open` that writes to a file and keeps its content. It also
+  matches the two calls that change the meaning of a later write: `link`, and another program's
+  `unlink`.
 - A stub, the placeholder for a file that was not downloaded yet, must be filled before anything
   reads it (see `grid.platform.stubs`). The *wide* filter also matches every call that reaches a
   file's content by its path. A process gets it only with its first stub. The script's process has
@@ -96,10 +97,14 @@ class Watched(NamedTuple):
     stubs: str = ""
     """The folder of the job's `stubs.Table`, or "" if this machine has no stubs."""
     copy_bytes_max: int = 0
-    """The size of the inputs that a task reads from copies of its own, before it shares them."""
+    """A task gets private copies of the input files that it reads, up to this total size. Beyond
+    that, it may get the machine's shared, read-only files instead.
+    """
     is_worker: bool = True
     share_bytes: int = 0
-    """The lower size that applies to readers which don't care about a file's identity."""
+    """A lower limit that replaces `copy_bytes_max` for calls without O_NOFOLLOW. See
+    `_should_share` in `open_monitor.py`.
+    """
     is_overlay: bool = False
 
 

@@ -1,5 +1,9 @@
 """The format of the log that says how a process and its programs have used the job's files.
 
+A file's final content doesn't show how to merge it with other versions. For example, a line that a
+task has appended to log.txt must be added to the other tasks' lines, whereas an overwritten log.txt
+replaces them. The log records such differences.
+
 Each process of a job has one such log, in a file beside its copy of the job's folder. The fork
 server writes what only the kernel can report (see `grid.platform.open_monitor`). A worker reads and
 deletes its log after each task, so a new log file means a new task. The log of the script's process
@@ -24,7 +28,8 @@ ABSENT: Final = -1
 BY_LIBRARY: Final = 1
 """The number of a `SOUGHT` entry if a library looked for the path, and not the job's own code.
 
-Libraries look at their targets in any case, so the job's result doesn't depend on the answer.
+Libraries routinely test whether a path exists before they write to it, so the job's result doesn't
+depend on the answer.
 """
 
 APPENDED: Final = "a"
@@ -40,7 +45,7 @@ REPLACED: Final = "w"
 REMOVED: Final = "d"
 """The file or folder was missing when the job tried to remove it, so no earlier version counts."""
 READ: Final = "r"
-"""The file was opened for reading, in a process that has stubs."""
+"""The file was opened for reading, in a process that has stubs (see `stubs.py`)."""
 STALE: Final = "s"
 """The file was opened for writing while a reader still had the machine's shared version open."""
 SOUGHT: Final = "m"

@@ -114,7 +114,11 @@ class OpenMonitor:
         self._answer(*self._waiting.pop(number))
 
     def _take(self, call: PausedCall, process: _Process) -> None:
-        """Answer a call that has just been received."""
+        """Answer a call that has just been received, and note any gap in the calls' numbers.
+
+        An `open` with `CHECK_FLAGS` is the query of `open_filter.was_interrupted`. Its answer is
+        ECANCELED for yes and ENOENT for no.
+        """
         process.was_interrupted |= process.next_id not in (None, call.id)
         process.next_id = call.id + 1
         if call.flags & CHECK_FLAGS != CHECK_FLAGS:
@@ -221,7 +225,11 @@ class _Process:
         return ""
 
     def _rename_or_link(self, call: PausedCall) -> None:
-        """Answer such a call of a worker that has an overlay."""
+        """Answer a rename or a link in a worker whose folder is an overlay mount.
+
+        A source in the lower layer is first copied up. The kernel refuses calls that cross the
+        mount's boundary, so those within the workspace are carried out here for the caller.
+        """
         assert self._overlays is not None
         root, is_link = self.watched.root, call.purpose == LINK
         source, target = paths = [*call.both_paths()]
@@ -279,7 +287,10 @@ class _Process:
         return True
 
     def _open(self, call: PausedCall, file: int, path: str) -> str:
-        """Do what `answer` does, for a call that reaches the existing `file` at `path`."""
+        """Answer a call that needs the content of the existing `file` at `path`, and return "".
+
+        If the peer must fill a stub first, leave the call paused and return that stub's path.
+        """
         assert self._table is not None
         inputs, own = self.watched.inputs, f"/proc/self/fd/{file}"
         is_shared = bool(inputs) and path.startswith(f"{inputs}/")

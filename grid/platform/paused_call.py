@@ -106,7 +106,9 @@ class PausedCall:
         self.options = self._arguments[4] & _FLAG_BITS if has_options else 0
         """The flags of a rename or a link."""
         self.outdates = ""
-        """The shared input whose readers would miss this call's write. The receiver sets it."""
+        """If this call writes to an input file that was earlier read from the machine's shared
+        copy, the path of that copy. `open_monitor.py` sets it, and redirects the readers.
+        """
         self.flags = 0
         """The flags of `open`, or 0 for another call."""
         if self.purpose == OPEN:
@@ -158,7 +160,10 @@ class PausedCall:
             os.close(here)
 
     def both_paths(self) -> Iterator[str]:
-        """Yield the real paths of the source and the target of a rename or a link, only once."""
+        """Yield the real paths of the source and the target of a rename or a link.
+
+        This consumes the call's arguments, so it can be used only once.
+        """
         for _ in range(2):
             self.read_path()
             file, missing = self.find()

@@ -33,7 +33,10 @@ def waits(
     what: str = "",
     processes: int = PROCESSES_MAX,
 ) -> Iterator[float]:
-    """Yield the seconds of one wait after another, until the process `pid` counts as stuck.
+    """Yield timeouts in seconds, until the process `pid` counts as stuck.
+
+    The caller waits up to each timeout for the process to be ready, and stops iterating once it is.
+    If the iterator ends first, the start has failed.
 
     `tell` gets one line for the user if `what` is slow to start. At most `processes` processes
     count: `pid` itself, then its children, and so on.

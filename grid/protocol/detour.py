@@ -1,9 +1,10 @@
 """Keeps the messages between two peers in order while some of them take a detour through a hub.
 
-A *hub* is a third peer that passes messages on (see `grid.peer.jobs.hubs`). It may die, and it may
-drop, delay or repeat what it carries. The two ends also have a direct connection, which does none
-of these. Together they give the same guarantee as that connection alone: while it lasts, each
-message is handled once, and in the order of sending.
+A leader with many helpers (the peers that run its tasks) would have to receive many small messages.
+A *hub* is a helper that combines the messages of other helpers and passes them on (see
+`grid.peer.jobs.hubs`). It may die, and it may drop, delay or repeat what it carries. The two ends
+also have a direct connection, which does none of these. Together they give the same guarantee as
+that connection alone: while it lasts, each message is handled once, and in the order of sending.
 
 - Each end numbers its messages. The receiver drops those that it has handled, and keeps an early
   one until its predecessors have come.
@@ -44,10 +45,12 @@ class Detour:
     def __init__(self, session: int, key: bytes, is_leader: bool) -> None:
         self.session, self.key, self.is_leader = session, key, is_leader
         self.offered_s = -math.inf
+        """The time at which the latest `UseHub` was sent or received."""
         self.hub = b""
         """The hub to use, if any. The helper decides, and the leader follows its letters."""
         self.sent = self.received = 0
         self.owes_receipt = False
+        """True if messages have arrived that this end has not acknowledged yet."""
         self._cipher = AESGCM(key)
         self._unacknowledged: deque[tuple[Ordered, int, float]] = deque()
         """The latest messages, each with its size and the time at which it went to a hub."""

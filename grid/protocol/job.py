@@ -114,8 +114,9 @@ class Placement(msgspec.Struct, array_like=True, frozen=True):
     """The machines to which a detached job may move before it starts."""
 
     on: bytes = b""
-    """The id of the only such machine, or b"" for any that has the following."""
+    """The id of the only such machine, or b"" for any that has all of `shares` and `tags`."""
     shares: tuple[str, ...] = ()
+    """The folders that the machine must share with jobs, each as "PATH" or "PATH:rw"."""
     tags: tuple[str, ...] = ()
 
 
@@ -223,7 +224,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     x86_64". Empty means any machine. Where a peer ignores this field, the code fails to load.
     """
     reuse: BlobRef | None = None
-    """The book that describes the earlier job of `--reuse`. See `grid.ipc.reuse.book`."""
+    """The file that lists the earlier job's results for `--reuse`. See `grid.ipc.reuse.book`."""
     in_place: InPlace | None = None
     """The folder in which the job works on every machine. See `grid.worker.in_place`."""
     after: Steps = ()
@@ -239,7 +240,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     placement: Placement | None = None
     """See `grid.peer.queue.placement`. A leader that ignores this starts the script itself."""
     arguments: str = ""
-    """The arguments as lists show them. The `argv` of a batch job has only its programs."""
+    """The arguments, for display in job lists. The `argv` of a batch job has only its programs."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

@@ -36,10 +36,12 @@ class Role(Enum):
     """The part that this peer plays for a job."""
 
     DORMANT = auto()
+    """The job is waiting, and its replica here is closed (see `grid.replication.dormant`)."""
     OPENING = auto()
     FOLLOWER = auto()
     LEADER = auto()
     CLOSING = auto()
+    """The replica is being closed in order to become dormant."""
     ARCHIVED = auto()
 
 
@@ -69,7 +71,9 @@ BEGUN: Final = Phase.RUNNING, Phase.INTERRUPTED, Phase.FINISHING
 """Announcements and the JSON key `state` call these phases running, and earlier ones pending."""
 _LIVE: Final = *WAITING, Phase.STARTING, *BEGUN
 _OPEN: Final = Role.FOLLOWER, Role.LEADER
+"""The roles in which this peer's replica takes part in Raft."""
 
+# For each event, these tables map the old phase or role to the new one.
 PHASES: Final[dict[Event, dict[Phase, Phase]]] = {
     Event.DEPENDENCY_PENDING: {Phase.STARTING: Phase.AWAITING_DEPENDENCIES},
     Event.DEPENDENCIES_ENDED: {Phase.AWAITING_DEPENDENCIES: Phase.STARTING},

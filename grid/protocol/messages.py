@@ -125,7 +125,9 @@ class PolicyChanged(Message, tag=95, frozen=True):
 
 
 class Resting(Message, tag=97, frozen=True):
-    """Tells a connected peer that the sender has begun or ceased to rest (see `grid.peer.rest`).
+    """Tells a connected peer that the sender has stopped or resumed running tasks.
+
+    A machine *rests* while it is paused, for example (see `grid.peer.rest`).
 
     It is sent only to peers with the feature `REST`.
     """
@@ -149,7 +151,10 @@ class Described(Message, tag=67, frozen=True):
 
 
 class SharesWanted(Message, tag=167, frozen=True):
-    """A request that only peers with the feature `SILENT_SHARES` understand."""
+    """Asks which of the receiver's shared folders are on file servers that don't answer.
+
+    The reply is `SilentShares`. Only peers with the feature `SILENT_SHARES` understand this.
+    """
 
 
 class SilentShares(Message, tag=168, frozen=True):
@@ -187,9 +192,13 @@ class Offer(Message, tag=170, frozen=True):
     free_memory_bytes: Amount = 0
     free_gpus: Gpus = 0.0
     shares: tuple[str, ...] = ()
+    """The folders that the machine shares with jobs, each as "PATH" or "PATH:rw"."""
     pending: ReservedJobs = ()
+    """The jobs whose reservations wait for their turn."""
     granted: ReservedJobs = ()
+    """The jobs for which resources are set aside."""
     used: ReservedJobs = ()
+    """The jobs whose reservations have passed to their tasks."""
 
     @property
     def total(self) -> Resources:
@@ -480,7 +489,7 @@ class Relay(Message, tag=30, frozen=True):
     segment: bytes = b""
     """From a helper, the name of the segment with the arguments of the task that makes a call."""
     has_actors: bool = False
-    """From the leader, true if the job has actors, on whose answers the message may rest."""
+    """From the leader, true if the job has actors, on whose answers the message may depend."""
 
 
 class RelayClosed(Message, tag=31, frozen=True):
@@ -564,7 +573,10 @@ Ordered: TypeAlias = (
 
 
 class UseHub(Message, tag=100, frozen=True):
-    """A leader's offer to a helper to exchange their messages through the peer `hub`."""
+    """A leader's offer to a helper to exchange their messages through the peer `hub`.
+
+    A hub combines the messages of several helpers, so that the leader receives fewer.
+    """
 
     session: int
     key: codec.Bytes32
@@ -980,7 +992,10 @@ class Wheels(Message, tag=121, frozen=True):
 
 
 class TraceWanted(Message, tag=130, frozen=True):
-    """A request for lanes of a job's trace. The reply is `TracePart`."""
+    """A request for lanes of a job's trace. The reply is `TracePart`.
+
+    A trace is the timeline of a job, and a *lane* is one machine's part of it.
+    """
 
     job: codec.Bytes32
     known: Annotated[list[tuple[LaneKey, int]], msgspec.Meta(max_length=LANES_MAX)]
@@ -1031,7 +1046,11 @@ _Hashes: TypeAlias = Annotated[tuple[bytes, ...], msgspec.Meta(max_length=PARTS_
 
 
 class PartsWanted(Message, tag=160, frozen=True):
-    """Asks which of these pairs of a job and a part the receiver has. The reply is `Parts`."""
+    """Asks which of these pairs of a job and a part the receiver has. The reply is `Parts`.
+
+    A *part* of an ended job is either a blob with output files, named by its hash, or the job's
+    *record* (mainly its outcome and printed output), named by the job's id.
+    """
 
     parts: Annotated[tuple[tuple[bytes, bytes], ...], msgspec.Meta(max_length=PARTS_ASKED_MAX)]
 

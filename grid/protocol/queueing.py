@@ -1,5 +1,9 @@
 """Says which jobs wait in the admission queue, and what a job's log records about its wait.
 
+A batch job, or a detached script with a `Placement`, waits until a machine reserves resources for
+it (see `grid.peer.queue`). The log records why it waits and how much of its `--timeout` it has
+used, so that both survive a change of leader.
+
 The record is a note (a key and a value in the log), which earlier releases store without reading
 it.
 """
@@ -57,7 +61,10 @@ def read_note(notes: Notes) -> QueueNote:
 
 
 def queues(spec: JobSpec) -> bool:
-    """Return True if the job needs a reservation to start, as long as it has made no call."""
+    """Return True if the job needs a reservation to start.
+
+    The caller must exempt a job that has already submitted tasks.
+    """
     return spec.placement is not None or kind_of(spec) is JobKind.COMMANDS
 
 
@@ -92,6 +99,10 @@ def noted_event(spec: JobSpec, notes: Notes) -> Event:
 
 
 def was_left_to_others(spec: JobSpec, notes: Notes, me: bytes) -> bool:
-    """Return True if `me` has submitted a job without calls that another machine may start."""
+    """Return True if `me` has submitted this waiting job, and another machine may start it.
+
+    The job may then have run while `me` was offline (see `grid.replication.returning`). Call this
+    only for a job whose log has no tasks.
+    """
     waits = queues(spec) or noted_event(spec, notes) is Event.DEPENDENCY_PENDING
     return waits and first_leader(spec) == me and read_note(notes).machine != me

@@ -1,12 +1,16 @@
 """Keeps a job from waiting for a voter whose absence has a known, harmless reason.
 
 A silent voter may be cut off rather than dead, and may be running the job on its own. A leader
-without a majority therefore steps down, and a branch holds its output back (see `recovery.py`). In
-a group of two, each voter would thus delay the job for minutes. Two kinds of voter are excused:
+without a majority therefore steps down, and the survivors continue in a new Raft group, a *branch*.
+A branch holds the job's output back until it is *confirmed*, by most of the old voters joining it
+or by a timeout (see `recovery.py`). In a group of two, the loss of either voter would thus delay
+the job for minutes. Two kinds of voter are *excused*, which means that nobody waits for them:
 
-- A voter whose disk refuses writes says so in a survey. It can't lead, vote or open a branch.
-- The machine on which the user has detached from the job is expected to be switched off. The log
-  names it in the note `DETACHED`. A job with the option `strict` never has that note.
+- A voter whose disk refuses writes says so when it is asked about its log. It can't lead, vote or
+  open a branch.
+- The *detached machine*, on which the user has left the job to run in the background (as with `grid
+  submit -d`), is expected to be switched off. The log names it in the note `DETACHED`. A job with
+  the option `strict` never has that note.
 
 If the detached machine falls silent in a group of two, the leader makes it a learner before its own
 lease ends. A configuration takes effect when it is appended, so the leader commits this change

@@ -17,15 +17,17 @@ peer's copy of one history). The module adds these safeguards to the ranking:
 - Another branch may lack entries of a replica that may have been committed (see
   `recovery.may_lack`). The replica neither joins such a branch nor yields to it, because a user may
   have seen those entries' output.
-- A replica without a leader does not yield to an unconfirmed branch. It keeps its log until that
-  branch is confirmed, or has sent this peer a copy of its own log.
+- A replica without a leader does not yield to an unconfirmed branch, which is one that still holds
+  its output back from users. It keeps its log until that branch is confirmed, or has sent this peer
+  a copy of its own log.
 - An announcement can outlive its sender. Before a replica yields, it therefore asks the leader of
   the winning history whether that history still exists.
 
-An announcement may say that the job has already ended in a branch. The first three safeguards
-then don't keep a replica from yielding to that branch. The ranking alone decides. A minority
-failure is the exception, and stops no replica here. A replica without a leader takes it over by
-itself if it has nothing that the failed history lacks (see `recovery.py`).
+An announcement may say that the job has already ended in a branch. The first three safeguards then
+don't keep a replica from yielding to that branch. The ranking alone decides. A failure in a
+minority partition (see `minority.py`) is the exception, and this module stops no replica for it. A
+replica without a leader accepts such a failure as the job's outcome only if it has no entries that
+the failed history lacks (see `recovery.py`).
 
 The invariant: if this peer has two replicas of one job, one of them is stopped as soon as both have
 data.

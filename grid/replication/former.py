@@ -3,8 +3,9 @@
 When a job's Raft group loses its majority, the survivors continue in a new group, called a *branch*
 (see `recovery.py`). A branch is confirmed when most of the old voters have joined it. That keeps
 all committed output only because a voter refuses a branch that lacks its entries. A voter that has
-given way to another history has no entries, however, until that history enlists it. If a third
-history reached it first, the voter would help to confirm that one, whatever it lacks.
+*given way* (deleted its replica because another branch has won) has no entries, however, until the
+winner *enlists* it (gives it a new replica). If a third history reached it first, the voter would
+help to confirm that one, whatever it lacks.
 
 For example, A and B have committed a line of output, and A, B and C are then each cut off and open
 a branch. A meets B and gives way. Before B has enlisted A, A meets C, and the two are a majority
@@ -26,7 +27,9 @@ from grid.storage.disk import write_file
 JOBS_MAX: Final = 256
 """The number of jobs that are remembered. Another history usually enlists this peer in seconds."""
 Former: TypeAlias = tuple[Branch, tuple[int, int]]
-"""A replica's `standing_branch` and `final_end`."""
+"""A deleted replica's branch, and the term and index of its last entry that may have been
+committed. See `Replica.standing_branch` and `Replica.final_end`.
+"""
 
 
 class FormerReplicas:

@@ -1,5 +1,8 @@
 """Keeps track of whether a job's history runs with or without the majority of its machines.
 
+After a network partition, each side may continue a job in a Raft group of its own. Each such
+version of the job's log is a *history*, or branch (see `recovery.py`).
+
 A machine that is cut off from the other replicas often lacks the rest of the network too. Its tasks
 then fail for a reason that says nothing about the job, while the other side may be running it well.
 A failure that was reached without the majority must therefore never end another history.
@@ -15,6 +18,10 @@ leaders and branches inherit them. This has two consequences (see `ReplicatedRun
 - Tasks that have failed by the time that another machine joins are in doubt, because that machine
   may have given up a healthy history for this one. If the job is about to fail later on, they first
   run once more.
+
+For example, C is cut off from A and B, and continues alone, so the group {A, B, C} is unmet. A task
+on C fails because it can't reach a database. If that ends the job on C, A and B still go on. If
+instead B joins C first, the group is met, and the task runs again before it can fail the job.
 
 Earlier releases write no such note, so their histories count as having the majority. This module
 does no I/O.

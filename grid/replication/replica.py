@@ -201,7 +201,9 @@ class Replica:
         self.resigned_term = 0
         """The latest term in which `resign` was called."""
         self.planned_term = 1
-        """The leaders up to this term are no takeovers: they founded the group, or woke it."""
+        """The term in which the group was founded or woken from dormancy. Only a leader of a later
+        term counts as a takeover.
+        """
         self._takeovers = 0
         """The number of takeovers since the job last made progress."""
         self._futile_takeovers = 0
@@ -305,7 +307,7 @@ class Replica:
 
     @property
     def is_ending(self) -> bool:
-        """True if a leader would only cancel the job, as also after its submitter's revocation."""
+        """True if the job must be cancelled, on request or because its submitter was revoked."""
         return self.is_cancelled or peer_id(self.spec.submitter) in self.revoked()
 
     @property
@@ -344,10 +346,11 @@ class Replica:
 
     @property
     def position(self) -> Position:
-        """The part of the job's history that a minority failure must include in order to count
-        here.
+        """The branch, term and index up to which this replica knows the job's history.
 
-        A branch that was resumed has nothing of its own as long as it is provisional.
+        This replica accepts a failure in a minority partition as the job's outcome only if the
+        failed history includes this position. A branch that was opened after a restart or a
+        suspension reports its parent's position (`resumed_at`) until it is confirmed.
         """
         if self.resumed_at is not None and self.job_state.provisional is not None:
             return self.resumed_at

@@ -62,8 +62,8 @@ REQUESTS_PER_S: Final = 20.0
 PROGRESS_REQUESTS_PER_S: Final = 2.0
 """The lower rate for a waiting job's progress line, which stays on a screen for hours."""
 CRAWL_AGE_S: Final = 60.0
-"""The time for which a crawl is used. It finds the members that the routing table has no room for,
-which happens only in a grid of hundreds.
+"""The time for which the result of a crawl (a search of the whole DHT) is reused. A crawl finds the
+members that the routing table has no room for, which happens only in a grid of hundreds.
 """
 SURVEY_S: Final = 1.5
 """The time that a command waits for the machines' occupancies. It is below the time limits of
@@ -97,7 +97,9 @@ class Inventory:
         """The members that the last crawl found, but that are not in the routing table."""
         self._crawls: Poll[bool] = Poll(self._crawl, self.nursery)
         self._occupancies: Poll[Occupancy] = Poll(self._connect_and_ask, self.nursery)
+        """The answers for `survey`, which connects to each machine."""
         self._counts: Poll[Occupancy] = Poll(self._ask, self.nursery)
+        """The answers for `count_slots`, which asks unconnected machines over the DHT."""
 
     def declare(self, wiring: Wiring) -> None:
         """Answer other peers' questions about this machine."""
@@ -180,8 +182,9 @@ class Inventory:
     async def count_slots(self) -> tuple[int, str]:
         """Return the number of slots in the grid, and a warning if the number may be too low.
 
-        Machines that rest are not counted, and neither are others that run only their own jobs. The
-        number is at least 1. A machine that is slow to answer counts as it did the last time.
+        The count leaves out machines that rest (run no tasks for now, as after `grid pause`), and
+        other machines that run only their own jobs. The number is at least 1. A machine that is
+        slow to answer counts as it did the last time.
         """
         asked = self._members()
         await self._refresh(self._counts, REQUESTS_PER_S, COUNT_S)

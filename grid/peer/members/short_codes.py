@@ -1,8 +1,13 @@
 """The peer's handler for `grid invite --short`, which offers a code until a machine has used it.
 
-`grid.transport.codes` explains the codes. The real invite is made only after a right guess, so a
-code that ends unused leaves nothing behind. The invite admits one machine. If that machine doesn't
-join, or the user ends the command first, the invite is withdrawn.
+An invite is too long to type, so the user types a code of a few words on the new machine instead.
+The code is the password of a password-authenticated key exchange, through which that machine
+receives the real invite (see `grid.transport.codes`). An attempt at the exchange is called a
+*guess*, and one wrong guess ends the code.
+
+The real invite is made only after a right guess, so a code that ends unused leaves nothing behind.
+The invite admits one machine. If that machine doesn't join, or the user ends the command first, the
+invite is withdrawn.
 """
 
 from __future__ import annotations
@@ -90,6 +95,11 @@ class ShortCodes:
                 self._withdraw_if_unused(grant)
 
     async def _wait_for_right_guess(self, call: Call, opened: OpenCode, lifetime_s: float) -> None:
+        """Show the code to the user, and wait until a machine proves that it knows the code.
+
+        If discovery is on, the code's number is announced on the local network meanwhile. Raises
+        ControlError if the code expires or the guess is wrong.
+        """
         host, port = self.profile.listening
         hosts = [
             each
@@ -117,7 +127,10 @@ class ShortCodes:
             )
 
     async def _joined(self, grant: Grant, host: str) -> Joined:
-        """Wait until a machine has joined with the invite, and return its id and name."""
+        """Wait until a machine has joined with the invite, and return its id and name.
+
+        `grant` holds the invite's terms. Raises ControlError after `JOIN_S`.
+        """
         with trio.move_on_after(JOIN_S):
             while not self.admission.uses(grant):  # noqa: ASYNC110
                 await trio.sleep(LOOK_S)

@@ -1,8 +1,7 @@
 """The migration step that converts the data of the early 0.1.0 (format 1) to format 2.
 
-Releases are named by their commits. Much of a peer's home (data folder) is the same in both
-formats. That includes the peer's identity, membership and contacts, its blobs, and the output of
-jobs. These things differ:
+Much of a peer's home (data folder) is the same in both formats. That includes the peer's identity,
+membership and contacts, its blobs, and the output of jobs. These things differ:
 
 - A job's spec (its description) has different options. The spec is signed, and the job's id is the
   spec's hash, so the spec is never rewritten. `JobSpec.from_earlier_layout` reads the old form

@@ -10,8 +10,10 @@ member is running:
 - Other members keep reporting it (see `dht.kademlia.indirect_reports`). This takes longest, but
   works even if no neighbour is connected to it, or if either runs an older release.
 
-A background task tests only the members that give cause for doubt, so asking for a verdict costs no
-traffic and no time. This module affects only what users read, and never what the peer decides.
+An unconnected member is *doubtful* if a dial to it has failed, or if it is neither a contact in the
+DHT nor connected to a known relay. A background task dials only the doubtful members. `unreachable`
+and `obstacles` read its stored results, so they cause no traffic and never wait. This module
+affects only what users read, and never what the peer decides.
 """
 
 from __future__ import annotations
@@ -220,6 +222,7 @@ class Links:
         await for_each(self._test, [peer for peer in peers if peer != self.mesh.id])
 
     async def _test(self, peer: PeerId) -> None:
+        """Dial `peer`. If that fails, record the error and any evidence that it is running."""
         began_s, failure = trio.current_time(), None
         try:
             await self.mesh.connect(peer)

@@ -1,6 +1,6 @@
 """Chooses this peer's relays: the members through which others reach it when they can't dial it.
 
-A peer can't know who will fail to dial it, so it goes by two signs:
+A peer can't know who will fail to dial it, so it keeps connections to relays in two cases:
 
 - It can dial a member outside its own subnets, which is called a *far* member. There may be a NAT
   in between, and a far member that accepts connections is likely to accept those of others too.
@@ -74,6 +74,12 @@ class Relays:
             self._mesh.network_changed([host for host in before if host not in self._hosts])
 
     def _choose(self) -> None:
+        """Choose up to `RELAYS` of the members that this peer has dialled and that offer to relay.
+
+        Far members come first, and ties favour the current relays. Members in this machine's own
+        subnets qualify only while it has no incoming connection. Disconnected relays fill any
+        remaining places, so that the mesh keeps dialling them.
+        """
         channels = {peer: link.channel for peer, link in self._mesh.paths.routes.links.items()}
         is_dialled = any(channel.path.way is Way.ACCEPTED for channel in channels.values())
         is_near = {

@@ -1,4 +1,10 @@
-"""Lets the DHT send its datagrams over the mesh, this peer's TCP connections to other peers."""
+"""Lets the DHT send its datagrams over the mesh, this peer's TCP connections to other peers.
+
+The DHT normally uses UDP, which a firewall or a NAT may block. It then falls back on this tunnel
+(see `dht.kademlia.tunnel`). A *route* to a peer is a connection to it, or to a member that forwards
+datagrams to it. If the DHT needs a peer to which there is no route, the tunnel waits briefly for
+one to appear, and then dials the peer.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +20,11 @@ from grid.transport.errors import PeerUnreachable
 from grid.transport.mesh import Mesh
 
 ROUTE_S: Final = 2.0
-"""The time for which a peer that has not answered may get a route by itself, before it is dialled.
+"""The time to wait for a route to a peer that doesn't answer by UDP, before dialling that peer.
 
 A machine that starts behind a NAT hears of all members by UDP a moment before it is connected to
-its relays. If it dialled them at once, each pair of machines would end up with a circuit.
+its relays. If it dialled them at once, each pair of machines would end up with a relayed connection
+of its own.
 """
 WAITING_MAX: Final = 256
 """The maximum number of peers that wait for a route. Others get their turn when they fail again."""

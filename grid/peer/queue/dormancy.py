@@ -9,6 +9,10 @@ them are therefore *dormant*: their replicas exist only on disk (see `grid.repli
   is found by comparing the group's members with the connected peers, so no event can be missed.
 
 A job with `--strict` stays awake, because its group must shrink while a member is leaving.
+
+A *check* is such a brief waking. Only a few run at once (`CHECKS_MAX`), so the loss of one machine
+doesn't open thousands of replicas. In this package, `held` is this peer's record of a job of which
+it has a replica, open or dormant.
 """
 
 from __future__ import annotations
@@ -65,7 +69,12 @@ class Dormancy:
         return group.leader if group.leader in present else min(present, default=None)
 
     def may_be_behind(self, held: HostedJob) -> bool:
-        """Return True if a dormant job may have gone on while this peer was out of touch."""
+        """Return True if a dormant replica may have missed entries of its job's log.
+
+        That is assumed if a connection was made after the replica closed. On the peer in whose
+        queue the job is, a connection to any member of the group counts. On other members, only the
+        connection to that peer counts.
+        """
         if held.dormant is None:
             return False
         responsible = self.queued_on(held)
@@ -76,7 +85,11 @@ class Dormancy:
         )
 
     def has_news_of_dependencies(self, held: HostedJob) -> bool:
-        """Return True if a job that `held` still waits for has ended, or any was removed."""
+        """Return True if a job that waits for its dependencies needs a leader to look at them.
+
+        It does if one has ended or was removed, or if none is known to be pending. It also does
+        after `UNSEEN_S` of dormancy if a dependency is neither stored here nor announced.
+        """
         jobs = self.hosted.jobs
         if any(jobs.archived.was_removed(JobId(dependency.job)) for dependency in held.spec.after):
             return True
@@ -94,7 +107,10 @@ class Dormancy:
             self.hosted.nursery.start_soon(self.hosted.replicas.wake, held.job)
 
     def keep_awake(self, held: HostedJob) -> None:
-        """Wake a job at the front of the queue. It may stay there for days, so it isn't counted."""
+        """Wake a job at the front of the queue.
+
+        It may stay there for days, so it doesn't count towards `CHECKS_MAX`.
+        """
         self._checks.pop(held.job, None)
         self.wake(held)
 
@@ -114,7 +130,7 @@ class Dormancy:
             self.wake(held)
 
     def put_to_sleep(self, run: ReplicatedRun) -> None:
-        """Close the group of a waiting job, once it is whole and has the job's files."""
+        """Close a waiting job's group, if it needs no repair and its replicas have the files."""
         spec, life = run.spec, run.output.life
         is_new = trio.current_time() < life.since_s + SETTLE_S
         if is_new or life.phase not in WAITING or spec.options.strict or run.is_ending:

@@ -1,8 +1,13 @@
 """This peer's admission queue, in which scripts and batch jobs wait for resources.
 
-The queue stores nothing: its order follows from the jobs' specs, so a job keeps its place when its
-leader changes. Whenever a job or a machine's offer (its free resources) changes, a scheduling
-*round* runs:
+A job starts once a machine has granted it a *reservation*, which sets aside the resources of one of
+its tasks. A job far back in the queue is put to sleep, or *dormant*: its Raft replicas are closed
+(see `dormancy.py`). One peer is *responsible* for each waiting job, and requests its reservation.
+That is normally the job's current or last leader.
+
+The queue stores nothing on disk: its order follows from the jobs' specs, so a job keeps its place
+when its leader changes. Whenever a job or a machine's offer (its free resources) changes, a
+scheduling *round* runs:
 
 1. It finds out for which waiting jobs this peer is responsible, and which machines fit them.
 2. It starts the jobs whose reservations were granted, and requests the next ones.
@@ -77,6 +82,7 @@ class JobQueue:
         self._near: dict[JobId, None] = {}
         """The jobs for which every round plans. Some may have left the queue."""
         self._matches: dict[JobId, _Match] = {}
+        """A cache of the machines that fit each job."""
         self._unswept: list[JobId] = []
         """The dormant jobs that have yet to be looked at, with the first of the queue last."""
         self._swept_s = self._sorted_s = self._widened_s = self._planned_s = -math.inf
@@ -113,7 +119,7 @@ class JobQueue:
 
     @contextmanager
     def detaching(self, job: JobId) -> Iterator[None]:
-        """Keep a job from moving and from sleeping during a `with` block. It may start here."""
+        """Keep a job awake and led here while `grid submit -d` waits for it. It may start here."""
         self.starts.detaching.append(job)
         try:
             yield
@@ -154,7 +160,8 @@ class JobQueue:
         if trio.current_time() < self._swept_s:
             return []
         self._swept_s = next_tick_s(limits.HEARTBEAT_S)
-        # With other machines, other jobs may be in this queue, and the first must come first.
+        # When machines come or go, this peer may become responsible for other jobs. The sweep then
+        # begins again, so that those jobs enter the queue in the order of their ranks.
         if not self._unswept or self._sorted_s <= self._offers.resized_s:
             self._sorted_s = trio.current_time()
             self._unswept = [job for job, held in hosted.items() if held.dormant is not None]
@@ -182,7 +189,9 @@ class JobQueue:
         self._matches.pop(job, None)
 
     def _start_arrival(self, held: HostedJob) -> bool:
-        """Start a job that has moved to its reservation here, or return False for any other.
+        """Start a job that another peer has moved here because its reservation is on this machine.
+
+        Return False for any other job.
 
         No other machine is asked, or each would soon be sending its offers to all the rest.
         """
@@ -197,6 +206,7 @@ class JobQueue:
         return True
 
     def _is_responsible(self, held: HostedJob) -> bool:
+        """Return True if the job is waiting, and belongs in this peer's queue."""
         if waiter := self.starts.waiters.get(held.job):
             return not waiter.run.is_ending
         if held.life.phase not in WAITING or self._replicas.awaits_other_replicas(held.job):
@@ -237,9 +247,10 @@ class JobQueue:
             self._decide(held, Phase.QUEUED if fitting else Phase.AWAITING_MACHINE)
 
     def _may_still_run(self, held: HostedJob) -> bool:
-        """Return True while the connected machine on which the job has started is slow to offer.
+        """Return True if the job's script may have survived an election on another machine.
 
-        Only its offer tells whether it still has the job's script.
+        The job must then not be placed again yet. That machine's offer will show whether it still
+        has the job's reservation, and is awaited for up to `LEASE_S`.
         """
         if held.life.phase not in BEGUN or trio.current_time() > held.life.since_s + LEASE_S:
             return False
@@ -305,7 +316,11 @@ class JobQueue:
         return [self._entries[job] for job in jobs if job in self._entries]
 
     def _decide(self, held: HostedJob, phase: Phase) -> None:
-        """Record why a job waits, and end it if it has waited too long for a machine."""
+        """Record why a job waits, and end it if it has waited too long for a machine.
+
+        Only the job's leader can write to its log or end it. A dormant job is woken for that only
+        if it has a `--timeout`.
+        """
         if trio.current_time() > self._widened_s + WIDEN_S:
             self._widened_s = trio.current_time()
             self._dormancy.hosted.nursery.start_soon(self._placer.candidates.connect_widely)
@@ -327,7 +342,11 @@ class JobQueue:
                 run.replica.propose([_note(note, phase, machine)])
 
     def _sole_machine(self, run: ReplicatedRun, note: QueueNote) -> bytes:
-        """Return the job's submitter if no other machine could run the job, and otherwise b""."""
+        """Return the job's submitter if no other machine could run the job, and otherwise b"".
+
+        A submitter that has been offline then knows that the job can't have run elsewhere meanwhile
+        (see `queueing.was_left_to_others`).
+        """
         needs, submitter = queueing.needs_of(run.spec), first_leader(run.spec)
         offers = self._offers.latest
         others = (offer for peer, offer in offers.items() if peer != submitter)

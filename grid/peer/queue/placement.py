@@ -1,8 +1,11 @@
 """Says which machines could hold a job's reservation, and in which order they are preferred.
 
-A command may run on any machine that accepts its job. A script runs on the job's leader, and moving
-it must neither change its result nor weaken trust. The submitter therefore writes a `Placement`
-into the spec of each detached job. A script without one doesn't queue, and starts at once.
+A reservation sets aside the resources of one task for a queued job. The commands of a batch job may
+run on any machine that accepts the job. A script runs on the job's leader, and moving it must
+neither change its result nor weaken trust. The submitter therefore writes a `Placement` into the
+spec of each detached job (`grid submit -d`), which limits the machines to which the job may move.
+For example, if the submitter shares /data with its jobs, the script by default moves only to
+machines that share /data too. A script without a placement doesn't queue, and starts at once.
 """
 
 from __future__ import annotations
@@ -50,8 +53,9 @@ class Placer:
     async def place(self, spec: JobSpec, script_on: str) -> JobSpec:
         """Return a new detached job's spec with its placement, given the value of `--script-on`.
 
-        A script that no machine could ever hold gets none. That is decided only here, or a whole
-        queue would start on the wrong machine whenever the right one restarts.
+        A script that no machine could ever hold gets none, and so skips the queue. That is decided
+        once, at submission. If it were decided again later, a whole queue would start on the wrong
+        machine whenever the right one restarts.
         """
         if kind_of(spec) not in (JobKind.SCRIPT, JobKind.COMMANDS):
             return spec
@@ -124,7 +128,8 @@ class Placer:
         submitter, key, now_s = first_leader(spec), trial_key(spec), trio.current_time()
 
         def order(peer: PeerId) -> tuple[int, ...]:
-            # A detached job avoids its submitter, which may be closed. Others start soonest here.
+            # A detached job avoids its submitter, whose user may switch it off. Any other job
+            # prefers this machine, where it starts soonest.
             is_avoided = peer == submitter if spec.placement else peer != self.services.me
             return (
                 not self.offers.takes_reservations(peer),

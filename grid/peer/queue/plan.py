@@ -2,10 +2,11 @@
 
 A job for which some machine has room is requested there alone. For the others it is not known which
 machine will be free first, so the next job of each owner is requested on all of them, and the first
-grant wins. Sparrow calls this late binding. Jobs that lack different resources wait side by side,
-so one that waits for a GPU doesn't keep a later one from its turn for a core.
+grant wins. The Sparrow scheduler calls this late binding. Jobs that lack different resources wait
+side by side, so one that waits for a GPU doesn't keep a later one from its turn for a core.
 
-The plan is made afresh from the machines' latest offers, and nothing of it is remembered.
+The plan is made afresh from the machines' latest offers (their free resources and their
+reservations), and nothing of it is remembered.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ from grid.protocol.messages import Offer
 from grid.protocol.resources import Resources
 
 REQUESTS_MAX: Final = 32
-"""The most waiting jobs for which one machine is asked. An owner needs at most three of them."""
+"""The most waiting jobs for which one machine is asked. On a full machine, an owner has at most
+three requests: one each for a job that lacks cores, memory or GPUs.
+"""
 
 
 class Entry(NamedTuple):
@@ -70,6 +73,8 @@ def make_plan(queue: Iterable[Entry], offers: Mapping[PeerId, Offer], starts_max
 
 
 class _Planner:
+    """Builds a plan job by job, and tracks the resources that each machine would have left."""
+
     def __init__(self, offers: Mapping[PeerId, Offer]) -> None:
         self.plan = Plan()
         self._offers = offers
@@ -79,14 +84,23 @@ class _Planner:
         self._known = {job for each in offers.values() for job in (*each.pending, *each.granted)}
 
     def keep(self, entry: Entry) -> None:
-        """Repeat a job's requests. A machine would otherwise forget how often it was overtaken."""
+        """Repeat a job's existing requests, and add no new ones.
+
+        A machine counts how often later jobs have overtaken a request, to keep large jobs from
+        starving. Dropping the request would reset that count.
+        """
         for peer in entry.machines if entry.job in self._known else ():
             offer = self._offers.get(peer)
             if offer is not None and entry.job in (*offer.pending, *offer.granted):
                 self.plan.requests[peer].append(entry.job)
 
     def request(self, entry: Entry) -> bool:
-        """Add the requests for one job. Return False if earlier jobs leave it nothing to ask."""
+        """Add the requests for one job, and return False if it is requested on no machine.
+
+        The job is placed on the first of its machines that has room and is expected to grant it.
+        Failing that, it is requested on the full machines, except where an earlier job of its owner
+        already waits for the same resource.
+        """
         full: dict[PeerId, Hashable] = {}
         is_requested = False
         for peer in entry.machines:
@@ -109,7 +123,8 @@ class _Planner:
                     return True
         peers = [peer for peer, awaited in full.items() if awaited not in self._awaited]
         if entry.needs.cpus > 1:
-            # A machine holds free slots back for such a job, which one machine is enough to do.
+            # A machine keeps slots idle until enough are free for such a job. Only one machine is
+            # asked, so that slots don't stand idle on all of them.
             peers.sort(key=lambda peer: entry.job not in self._offers[peer].pending)
             del peers[1:]
         for peer in peers:

@@ -1,9 +1,13 @@
 """Reserves this machine's resources for the jobs in other peers' queues, and in its own.
 
-A request lists all that its sender wants here, and replaces the previous one. A reservation lasts
-for as long as any peer lists its job, so it survives the job's move to another leader. Each peer
-that has asked gets this machine's `Offer` again when that changes: at once if the change matters
-to its jobs, and otherwise with the next heartbeat.
+A *reservation* sets aside the resources of one task, so that a queued job can start here. This
+module handles the messages, and the machine's `Slots` decide which reservation is granted next.
+
+A request (`Reserve`) lists all jobs for which its sender wants a reservation here, and replaces
+that sender's previous request. A reservation lasts for as long as any peer lists its job, so it
+survives the job's move to another leader. Each peer that has asked gets this machine's `Offer` (its
+free resources and its reservations) again when that changes: at once if the change matters to its
+jobs, and otherwise with the next heartbeat.
 """
 
 from __future__ import annotations

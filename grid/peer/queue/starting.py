@@ -1,9 +1,13 @@
 """Takes a job from the grant of its reservation to its start.
 
-1. The job is woken, and this peer becomes its leader.
+A machine has set resources aside for a queued job (a *reservation*), but the job's Raft group may
+be closed, or led by another machine. These steps remain:
+
+1. The job's replicas are opened, and this peer becomes its leader.
 2. The machine that has granted the reservation shows that it can start the job.
-3. A detached job moves to that machine, whose own queue finds the reservation and starts the job.
-   Any other job starts here, and that machine steals its first task.
+3. The leadership of a detached job (`grid submit -d`) moves to that machine, whose own queue finds
+   the reservation and starts the job. Any other job starts here, and that machine steals its first
+   task.
 4. The reservation is kept until the job's tasks have taken its place, or the job has ended. It
    outlasts a change of leader if the script does (see `grid.peer.takeover.kept_scripts`).
 
@@ -40,7 +44,9 @@ STARTING_MAX: Final = 8
 STARTING_S: Final = 10.0
 """A start that takes longer, as an installation of packages does, no longer delays others."""
 ELECTION_S: Final = 30.0
-"""A reservation waits this long for its job's next leader, who may have to open a branch."""
+"""A reservation waits this long for its job's next leader, who may first have to form a new Raft
+group without the old majority (see `grid.replication.recovery`).
+"""
 UNUSED_S: Final = 300.0
 """A batch job loses a reservation that none of its commands has used within this time."""
 UNRESERVED: Final = (
@@ -179,7 +185,8 @@ class Starts:
         if machine != self.placer.services.me:
             request = Prepare(run.job, run.key)
             return await try_request(run.candidates.mesh, machine, request, ANSWER_S, Prepared)
-        # Here the start itself is the trial, unless one has failed.
+        # This machine needs no trial (see `grid.peer.takeover.readiness`), because the real start
+        # tests the same things. After a failed start, a trial must succeed first.
         is_in_doubt = run.readiness.is_in_doubt(run.job)
         return run.readiness.check(run.job, run.spec, run.key) if is_in_doubt else READY
 
@@ -210,7 +217,12 @@ class Starts:
                 await pause()
 
     async def _keep_reservation(self, run: ReplicatedRun, machine: PeerId | None) -> None:
-        """Return when the job no longer needs its reservation."""
+        """Return when the job no longer needs its reservation.
+
+        That is normally when its script has submitted tasks, when one of its commands has a slot,
+        or when it ends. The reservation is also given up if the machine can't run the job. A script
+        that has not used the grid yet (`is_independent`) keeps it through an election.
+        """
         pause, is_script = _pauses(), kind_of(run.spec) is not JobKind.COMMANDS
         while run.search is None and not _has_slot(run):
             # After an election, a new run on this peer may have adopted the same process.

@@ -3,6 +3,10 @@
 A peer's hello says whether it is a workstation or borrowed (joined with `--until`), which does not
 change while it runs. The message `Resting` follows each change of its state. A peer of an earlier
 release sends neither, and counts as a machine that always works.
+
+From these facts, `reluctance` ranks the machines as places for a job's script. From best to worst,
+they are: an ordinary machine, a workstation (joined with `--when-idle` or `--hours`), a borrowed
+machine, one that rests, and one that is about to leave.
 """
 
 from __future__ import annotations
@@ -69,8 +73,9 @@ class Neighbours:
     def reluctance(self, peer: PeerId, spec: JobSpec) -> int:
         """Return a number that is lower for a machine that is better suited to run a job's script.
 
-        It is 0 for a machine that has no objection. A workstation has none to the scripts of its
-        own owner, even while it rests, and no machine has any to a script that it has submitted.
+        The best value is 0. The job's submitter gets it even while it rests, and so do the other
+        machines of the job's owner, unless they are borrowed. A machine that is leaving or is not
+        connected always gets the worst value.
         """
         state = self.states.get(peer, WORKING)
         if peer == self.mesh.id:

@@ -3,8 +3,8 @@
 Raft elects a job's leader without regard to workstations (see `grid.peer.takeover.replicated_run`).
 A leader that should not run scripts, such as a workstation or a paused machine, therefore passes
 the job on. It tries right after its election, before the script starts, and again for as long as it
-rests. A workstation that is working keeps a script that it has begun, because each change of leader
-restarts the script.
+rests (runs no tasks). A workstation that is working keeps a script that it has begun, because each
+change of leader restarts the script.
 
 - The leader resigns only in favour of a voter that has shown that it can start the job. Without
   such a voter it keeps the job, so the job is never left without a leader.
@@ -44,14 +44,18 @@ class Scripts:
     """The jobs for which `offer` has a search running."""
 
     async def elected(self, run: ReplicatedRun) -> None:
-        """Try briefly to pass a job on. The run is abandoned, which cancels this, if that works."""
+        """Try for up to `ELECTED_S` to hand over a job that this peer has just begun to lead.
+
+        A successful handover ends the run, which cancels this call.
+        """
         if self._has_better_voter(run):
             with trio.move_on_after(ELECTED_S):
                 await self._pass_on(run)
 
     def offer(self, run: ReplicatedRun) -> None:
         """Start to look for a successor, unless a search is running or none could succeed."""
-        # Tasks with nested calls would end with the leadership, so those that may finish go first.
+        # A handover would end the running tasks that have made grid calls of their own. It
+        # therefore waits until this machine has none of the job's tasks left.
         is_busy = run.place is not None and run.place.runner.assigned_tasks
         if run.job not in self._offered and not is_busy and self._has_better_voter(run):
             self._offered[run.job] = None

@@ -1,9 +1,10 @@
 """Compares the files and packages that two jobs were submitted with.
 
-Files are compared by their path from the working folder, their content and whether they are
-executable. A copy of a project in another folder, or on another machine, thus counts as the same.
-In a job with dependencies, a file's time counts too, because it decides whether a dependency's file
-replaces it. The functions block, so use a thread.
+`--reuse` needs the differences to decide which of the earlier job's results are still valid. Files
+are compared by their path from the working folder, their content and whether they are executable. A
+copy of a project in another folder, or on another machine, thus counts as the same. In a job with
+dependencies, a file's time counts too, because it decides whether a dependency's file replaces it.
+The functions block, so use a thread.
 """
 
 from __future__ import annotations
@@ -21,9 +22,14 @@ def in_tarballs(
 ) -> tuple[bool, dict[str, bytes | None], bool]:
     """Compare two tarballs of code.
 
-    Return whether a file other than Python's was edited or removed, `Book.sources`, and
-    `Book.has_more_files`. The earlier script counts as the earlier text of the new one, whatever
-    its name. Raises OSError or tarfile.TarError.
+    Return three values:
+
+    1. True if a file other than a Python source was edited or removed.
+    2. The earlier text of each Python source that differs, or None for a new one (`Book.sources`).
+    3. True if anything differs apart from edits of Python sources (`Book.has_more_files`).
+
+    The earlier script counts as the earlier text of the new one, whatever its name. Raises OSError
+    or tarfile.TarError.
     """
     before, after = _files(old, old_spec), _files(new, new_spec)
     scripts = _name(old_spec.script, old_spec), _name(new_spec.script, new_spec)

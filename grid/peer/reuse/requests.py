@@ -1,9 +1,16 @@
 """Prepares a job that is submitted with `--reuse`, and answers other machines that do so.
 
+With `--reuse`, a job takes the results of unchanged calls from an ended job instead of computing
+them again. For example, a user fixes a typo in a script's last line, and keeps the results of the
+`grid.map` before it.
+
 The submitting peer asks the earlier job's replicas for what they have kept (`archive/keeping.py`).
 It compares the two jobs, and writes which results can be reused into a file, the *book*
 (`grid.ipc.reuse.book`). The book is one of the new job's files, so any of the new job's leaders can
 read it.
+
+An ended job's *holders* are the machines that still store it. The parameter `pins` is the name
+under which blobs are protected from eviction until the caller releases them.
 """
 
 from __future__ import annotations
@@ -55,7 +62,11 @@ class _Answer(NamedTuple):
 
 
 class Kept(NamedTuple):
-    """An ended job, as the machines in `holders` keep it."""
+    """An ended job, as the machines in `holders` keep it.
+
+    `earlier` lists its stages and results. The values of its `--env` variables are not kept, so
+    they are compared by `env_digest`, their hash under the key `env_key`.
+    """
 
     job: JobId
     holders: Sequence[PeerId]
@@ -116,6 +127,7 @@ class ReuseRequests:
         _check_verified(job, old, spec)
         if (submission.get("options") or {}).get("seed") is None:
             spec = replace(spec, seed=old.seed)
+        # Look for a difference that affects every call.
         changed = ""
         if old.python != spec.python or not set(old.wheels) <= set(spec.wheels):
             changed = book.PACKAGES
@@ -125,6 +137,8 @@ class ReuseRequests:
             changed = book.SEED
         elif old.after != spec.after:
             changed = book.FILES
+        # `kept` names the functions whose results are reused despite changes. It comes from
+        # `--keep-results-of`, or is derived here for `grid retry`.
         is_same = not changed and (old.code, old.inputs) == (spec.code, spec.inputs)
         if submission.get("retry") and (is_same or kept):
             # A Python script's calls are judged one by one, unless the user vouches for them all.
@@ -151,9 +165,9 @@ class ReuseRequests:
         return await self._ask(job, await self._holders(job), pins)
 
     async def with_results(self, found: Kept, pins: str) -> Kept:
-        """Go back to the job that `found` has reused, if it has ended before its first result.
+        """Return `found`, or if it has no results, the nearest job with results that it reused.
 
-        That happens after a second typo, or if a dependency has failed.
+        For example, B reuses A but fails at once with a typo. Reusing B then gives A's results.
         """
         for _ in range(STEPS_BACK_MAX):
             reused = found.earlier.reused or found.spec.reuses
@@ -217,7 +231,11 @@ class ReuseRequests:
         return await self.fetcher.fetch(BlobId(ref.id), ref.size, others, owner=pins)
 
     async def _compare(self, known: book.Book, old: JobSpec, new: JobSpec, pins: str) -> book.Book:
-        """Return the book with the differences between the two jobs' files and arguments."""
+        """Return the book with the differences between the two jobs' files and arguments.
+
+        A difference that affects every call goes into `Book.changed`. One that affects only calls
+        which do more than compute, such as reading a file, goes into `Book.inputs`.
+        """
         holders = [PeerId(peer) for peer in known.holders]
 
         async def compare(how: Callable[[Path | None, Path | None], T], *refs: BlobRef | None) -> T:

@@ -1,7 +1,8 @@
 """Merges the output files of a job's dependencies with the files that were sent with the job.
 
-The job should see what it would see if all dependencies had run in the user's folders, one after
-another:
+A dependency is an earlier job that `grid submit --after` names. A *sent* file is one that was
+uploaded from the user's machine at submission. The job should see what it would see if all
+dependencies had run in the user's folders, one after another:
 
 - A dependency's file replaces the sent file of that path, which is probably left from an earlier
   run. The exception is a file that the user has changed since the dependency ended.
@@ -166,11 +167,11 @@ class Inheritance:
         return json.dumps(rows).encode()
 
     def layout(self) -> bytes:
-        """Return the content of `Inherited.layout`."""
+        """Return the paths to remove and the folders to create, as `Inherited.layout` has them."""
         return json.dumps([sorted(self._removed), [*self._folders]]).encode()
 
     def _behind(self, link: str) -> Iterator[tuple[str, InputFile]]:
-        """Yield the file or the files to which a link leads, each after its path through it."""
+        """Yield (path through the link, file) for a link's target, or for each file below it."""
         target = link
         for _ in range(LINKS_MAX):
             if target in self._links:
@@ -185,8 +186,9 @@ class Inheritance:
     def _find_stale_outputs(self) -> None:
         """Note the sent files that look like output of an earlier run of the dependencies.
 
-        A dependency can't remove a file that it was not sent, although `rm -rf parts` would
-        locally.
+        For example, a dependency runs `rm -rf parts` and writes parts/1.csv. An old parts/2.csv on
+        the user's machine was never sent to it, so it survives and may be sent with this job. A
+        sent file is suspect if a dependency wrote one with the same subfolder and extension.
         """
         kinds = {_kind(path) for path in self._writers}
         for path in self._files:
@@ -206,7 +208,7 @@ class Inheritance:
 
 
 def _in_tarball(spec: JobSpec, tarball: Path) -> Iterator[tuple[str, InputFile]]:
-    """Yield each file in the job's tarball, after its path. The tarball serves as their pack."""
+    """Yield (path, file) for each file in the job's tarball, as a byte range of that blob."""
     for _, each in members(tarball):
         if each.isreg():
             place = each.size, BlobId(spec.code.id), each.offset_data

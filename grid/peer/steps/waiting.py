@@ -1,10 +1,14 @@
 """Holds a job on its leader until its dependencies have ended, and then gets their files ready.
 
+A dependency is an earlier job that `grid submit --after` names. The waiting job *inherits* the
+dependencies' output files as further inputs (see `inheritance.py`).
+
 - The job fails as soon as a dependency that must succeed has failed or was cancelled, or if a
   dependency has been removed. It never fails because a machine can't be reached. It then waits, and
   says for what.
-- A minority failure may still be withdrawn (see `grid.replication.minority`). It counts only
-  against a job that lacks its majority too, so that the job's own failure is withdrawn with it.
+- A dependency that has failed in a minority partition may still be running on the other side (see
+  `grid.replication.minority`). The job then keeps waiting, unless it is in a minority partition
+  too. In that case it may fail, because its own failure can be withdrawn in the same way.
 - Every machine keeps the dependencies of an unfinished job from expiring (see
   `JobRegistry.awaited`).
 - The result of the wait is noted in the job's log, and the inherited blobs get copies like the
@@ -77,7 +81,7 @@ def _fail_if_removed(dependency: Step, error: Exception) -> None:
 
 
 class _Start(NamedTuple):
-    """The end of a job's wait."""
+    """The Unix time at which a job's wait ended, and its inherited files (None if in place)."""
 
     time_s: float
     inherited: Inherited | None
@@ -129,7 +133,10 @@ class _Wait:
         self._job_list = dependencies.job_list
 
     async def run(self) -> None:
-        """Raises DependencyFailed, or OSError or StoreFull if this machine's disk fails."""
+        """Wait for the dependencies and log the result, unless an earlier leader has done so.
+
+        Raises DependencyFailed, or OSError or StoreFull if this machine's disk fails.
+        """
         run = self._run
         if (start := await self._noted_start()) is None:
             try:
@@ -205,7 +212,11 @@ class _Wait:
             await trio.sleep(AGAIN_S)
 
     async def _final_outcome(self, dependency: Step) -> tuple[Description, Outcome] | None:
-        """Return a dependency's outcome if the job can use it. Raises as `_outcome` expects."""
+        """Return a dependency's outcome, or None if it is running or its failure may be withdrawn.
+
+        Raises DependencyFailed if the job must fail, and ControlError or CodecError if the
+        dependency's state can't be obtained.
+        """
         run, job = self._run, JobId(dependency.job)
         is_over = (await self._queries.show(job)).state in FINAL
         run.held_up = ""
@@ -313,6 +324,7 @@ class _Wait:
         return payloads.read(body)
 
     async def _path(self, ref: BlobRef) -> Path:
+        """Return a blob's local path. Reading its first byte makes this peer download it."""
         while True:
             await self._read(Stored(ref.id, ref.size, 0, 1))
             if path := await self._copies.store.path(BlobId(ref.id)):

@@ -1,15 +1,21 @@
 """Takes over the folder of a job with `--in-place`, before a new leader starts the job's script.
 
-The log says which tasks are done, but their files are not in the log. A recorded result may
+Such a job works directly in a folder that its machines share, for example over NFS. They coordinate
+through the job's *marker* in that folder, where each machine at work keeps renewing a lease (see
+`grid.worker.in_place`).
+
+The job's log says which tasks are done, but their files are not in the log. A recorded result may
 therefore be used only if the task's files are sure to be still in the folder:
 
 - A Python script runs again from its first line, and may begin by clearing its output folder. It
-  never gets recorded results. All machines stop, the record is dropped, and all tasks run again.
-- The script of a batch job touches no file, so finished commands stay finished, and running
-  ones go on. The exception is a folder in which another branch of the job has worked since. That
-  branch may have begun a command again that is finished in this one. Each run therefore writes a
-  random name both to the folder and to its log, and the record is dropped if the two differ.
-  The folder's own records then say which commands have finished (`grid.api.commands.records`).
+  never gets recorded results. All machines stop, the recorded results are dropped, and all tasks
+  run again.
+- The script of a batch job touches no file, so finished commands stay finished, and running ones go
+  on. The exception is a folder in which another branch of the job (its history on the other side of
+  a network partition) has worked since. That branch may have begun a command again that is finished
+  in this one. Each run therefore writes a random name both to the folder and to its log, and the
+  log's results are dropped if the two differ. The folder's own records then say which commands have
+  finished (`grid.api.commands.records`).
 
 After a network split, two leaders may both reach the folder. One that lacks the job's majority
 leaves the folder to any leader that is at work there, and one that has the majority takes it.
@@ -80,7 +86,8 @@ async def take_folder(
 ) -> None:
     """Return once the script may start, and guard its tasks from then on. Raises FolderError.
 
-    If the record has to be dropped, this peer begins a new term without it, which cancels the call.
+    If the log's results have to be dropped, this peer logs that and resigns, which cancels the
+    call. The script then starts in the next term.
     """
     fence, recorder = Fence(scheduler, lease), scheduler.recorder
     starts_afresh = always_starts_afresh(replica.spec)

@@ -24,6 +24,9 @@ leader has given it up, all replicas are reachable, and no other machine can sta
 For example, a laptop starts a job and is then switched off. A server without the job's Python wins
 the election and waits. When the laptop is back and reports that it is ready, the server resigns in
 its favour.
+
+A *note* is a key and a value in the job's log. A run is *abandoned* when this peer loses the
+leadership, which cancels whatever the run is awaiting.
 """
 
 from __future__ import annotations
@@ -98,8 +101,8 @@ CLAIMS_S: Final = 5.0
 copies of them are forbidden. It may have been deposed only because it is slow.
 """
 REJOIN_S: Final = 20.0
-"""The time that connected voters get to join a failing history. A peer that has refused to join is
-asked again after ten seconds.
+"""Before a job fails in a minority partition, the former voters that are connected again get this
+long to rejoin its group. A peer that has refused to join is asked again after ten seconds.
 """
 FAILED_ALONE: Final = (
     "the job has failed here without most of the machines that keep it. If it is still running on "
@@ -438,8 +441,9 @@ class ReplicatedRun(JobRun):
             script.driver.kill("ended")
 
     def _may_keep(self, script: Script) -> bool:
-        """Return True if the script may go on without a run. With `--strict` it never may, because
-        the majority could start it elsewhere meanwhile.
+        """Return True if the script's process may keep running after this leadership ends.
+
+        With `--strict` it never may, because the majority could start it elsewhere meanwhile.
         """
         replica = self.replica
         if self.spec.options.strict or replica.resigned_term == self.epoch:

@@ -1,5 +1,8 @@
 """Exchanges ledgers with other machines, and adds them up for `grid usage`.
 
+A *ledger* is one machine's record of the core-seconds and GPU-seconds that it has spent on each
+owner's jobs.
+
 A machine may be off when somebody asks, or gone for good like a node of a Slurm allocation. Each
 machine therefore sends its ledger, whenever that has changed, to its *holders*, the few connected
 machines that are most likely to stay. The command asks all members for their own ledgers and for
@@ -46,7 +49,7 @@ if TYPE_CHECKING:
 SAVE_S: Final = 60.0
 """The interval at which the own ledger is saved and sent. A kill loses at most this much of it."""
 COPIES_SAVE_TURNS: Final = 10
-"""The copies are larger and exist elsewhere too, so they are saved only at every tenth turn."""
+"""The copies are larger and exist elsewhere too, so they are saved only in every tenth interval."""
 HOLDERS: Final = 3
 """The number of machines to which this machine sends its ledger."""
 ASK_S: Final = 5.0

@@ -1,8 +1,12 @@
 """Keeps this machine's ledger, and its copies of other machines' ledgers, in memory and on disk.
 
-The two are separate files, because the own ledger is small and is saved often. Both hold the grid's
-id and a list of ledgers. A machine that joins another grid thus starts again at zero. If it takes a
-new identity in the same grid, its former ledger becomes a copy like any other, and counts once.
+A *ledger* records the core-seconds and GPU-seconds that one machine has spent on each owner's jobs.
+The copies let `grid usage` count machines that are switched off.
+
+This machine's ledger and the copies are in separate files, because the former is small and is saved
+often. Both hold the grid's id and a list of ledgers. A machine that joins another grid thus starts
+again at zero. If it takes a new identity in the same grid, its former ledger becomes a copy like
+any other, and counts once.
 """
 
 from __future__ import annotations

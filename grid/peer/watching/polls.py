@@ -1,7 +1,8 @@
 """Answers the requests that `grid top` and an open page of `grid ui` repeat every second or two.
 
-These requests change nothing, and their cost hardly grows with the size of the grid, the number of
-its jobs, or the length of a job's output.
+A *pulse* returns the machines' loads and the rows of the jobs that may have changed. A *tail*
+returns the end of a job's output. These requests change nothing, and their cost hardly grows with
+the size of the grid, the number of its jobs, or the length of a job's output.
 """
 
 from __future__ import annotations
@@ -91,7 +92,11 @@ class Polls:
         return Pulse(loads, changes, rows, self.is_paused(), sorted(gone))
 
     def _due(self, unfinished: list[str], newest_s: float) -> dict[PeerId, list[JobId]]:
-        """Choose the jobs of one pulse, by the peer to ask. Dormant jobs are left out."""
+        """Choose the jobs whose rows one pulse refreshes, grouped by the peer to ask.
+
+        Up to `JOBS_MAX` are new to the client or have just ended. Up to as many more are its
+        unfinished jobs, stalest first. Queued jobs that no leader is announcing are not refreshed.
+        """
         turns = {job: turn for turn, job in enumerate(unfinished)}
         changed, active = [], []
         for job, entry in self.jobs.board.entries():
@@ -141,8 +146,8 @@ class Polls:
 async def length_of(read: Callable[[int], Awaitable[bytes]], guess: int) -> int:
     """Return the length of a stream, which is probably `guess` or a little more.
 
-    No release tells the length, but each answers `read` with up to `CHUNK_BYTES_MAX` bytes from an
-    offset. An exponential search finds the end of a gigabyte in about 25 reads.
+    The protocol has no request for the length. `read` only returns up to `CHUNK_BYTES_MAX` bytes
+    from an offset. An exponential search finds the end of a gigabyte in about 25 reads.
     """
     first = at = max(guess - 1, 0)
     low, high = 0, 1 << 62

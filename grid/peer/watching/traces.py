@@ -1,7 +1,8 @@
 """Collects jobs' traces from the machines that record them, and keeps them on the jobs' replicas.
 
-Each machine records its own part of a trace, a *lane* (see `grid.protocol.reports.trace`). Lanes
-are only ever pulled, with one request that says which versions the asker already has:
+A trace is the timeline of what each machine did for a job. Each machine records its own part of a
+trace, a *lane* (see `grid.protocol.reports.trace`). Lanes are only ever pulled, with one request
+that says which versions the asker already has:
 
 - A job's leader pulls from the machines that run its tasks.
 - The other replicas pull from the leader, so that the leader's own lane survives its death.
@@ -9,9 +10,9 @@ are only ever pulled, with one request that says which versions the asker alread
 - If the leader doesn't answer, or its release has no traces, the asker pulls from the job's other
   machines itself.
 
-Nothing waits for any of this, and a pull that fails is covered by the next. Only machines
-that are connected already are asked. Pulls become rarer as a job gets older or its trace larger.
-After the job's end, each replica pulls a last time and stores the trace beside the job's results.
+Nothing waits for any of this, and a pull that fails is covered by the next. Only machines that are
+connected already are asked. Pulls become rarer as a job gets older or its trace larger. After the
+job's end, each replica pulls a last time and stores the trace beside the job's results.
 """
 
 from __future__ import annotations
@@ -177,7 +178,10 @@ class Traces:
         return _Sources.of(known.describe())
 
     async def _refresh(self, job: JobId, sources: _Sources, is_watched: bool) -> None:
-        """Pull the lanes that have changed, and store the trace if it is time for that."""
+        """Pull the lanes that have changed, and store the trace if it is time for that.
+
+        `is_watched` is true if a user's command has caused the pull.
+        """
         loaded = self._load(job)
         trace = loaded.trace
         async with loaded.lock:
@@ -195,7 +199,11 @@ class Traces:
             trace.is_final = is_final
 
     async def _pull_all(self, job: JobId, loaded: _Loaded, sources: _Sources, fresh: bool) -> bool:
-        """Pull from the leader, or else from all other sources. Return True if that was final."""
+        """Pull from the leader, or else from all other sources.
+
+        Return True if the job has ended and its trace needs no further pull. With `fresh`, the
+        leader is asked to pull from the other machines before it answers.
+        """
         if sources.leader is not None and self._can_ask(sources.leader):
             part = await self._pull(job, loaded, sources.leader, keeps_job=True, fresh=fresh)
             if part is not None and (part.is_final or not sources.has_ended):

@@ -118,7 +118,10 @@ class Borrower:
     rng: random.Random
 
     async def try_index(self, install: Callable[[Variables], Awaitable[object]]) -> bool:
-        """See `Members.try_index`."""
+        """Run `install` against this machine's index without retries. Return True if it succeeds.
+
+        The attempt is skipped if the index was recently unreachable.
+        """
         if not self.supplier.index.is_suspect:
             with suppress(IndexFailed), self.supplier.index.watched():
                 await install(IMPATIENT)
@@ -128,7 +131,11 @@ class Borrower:
     async def obtain(
         self, pins: list[Pin], from_index: FromIndex, python: str, folder: Path
     ) -> list[Pin]:
-        """See `Members.obtain`."""
+        """Install `pins` from the index, or else collect their wheels in `folder`.
+
+        Return the pins whose wheels are in `folder`, which the caller must still install. Raises
+        EnvironmentFailed if neither the index nor a member supplies a package.
+        """
         index = self.supplier.index
         was_suspect = index.is_suspect
         if await self.try_index(partial(from_index, pins)):
@@ -163,7 +170,7 @@ class Borrower:
         return found
 
     async def unpack_own_package(self, python: str, site: Path) -> None:
-        """See `Members.unpack_own_package`."""
+        """Unpack a msgspec that fits `python` into `site`. Raises EnvironmentFailed."""
         me, submitter = self.services.me, first_leader(self.spec)
         if self.services.sandbox is None:
             wanted, members = own_package.wanted(me), []
@@ -323,7 +330,8 @@ class Borrower:
             return
         del search.missing[wanted.key]
         if not is_mine:
-            # The submitter's word also holds for its later jobs, and another's only for this one.
+            # A wheel without a hash in the lock may be reused for the submitter's later jobs if the
+            # submitter has supplied it. From any other member, it is valid only for this job.
             voucher = member if member == first_leader(self.spec) else self.job
             self.supplier.cache.add(StoredWheel(wheel, sha256, voucher if wanted.vouchers else b""))
             self.supplier.last_good = member

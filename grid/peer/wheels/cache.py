@@ -1,9 +1,13 @@
 """Remembers which blobs in this peer's store are wheels.
 
-A lock names a wheel by its SHA-256 hash, but the store names a blob by its BLAKE3 hash. The wheel
-cache maps one to the other, so that later jobs and other members reuse a wheel. It pins nothing: if
-the store evicts a wheel, that wheel is simply fetched again. The list survives a restart, and a
-damaged list counts as empty.
+A job's lock (its list of pinned packages) names a wheel by its SHA-256 hash, but the store names a
+blob by its BLAKE3 hash. The wheel cache maps one to the other, so that later jobs and other members
+reuse a wheel. It pins nothing: if the store evicts a wheel, that wheel is simply fetched again. The
+list survives a restart, and a damaged list counts as empty.
+
+A wheel is normally trusted because the lock has its hash. Jobs also need msgspec, which the lock
+need not list (see `own_package.py`). Such a wheel is trusted by its origin instead, which is
+recorded as its *voucher*.
 """
 
 from __future__ import annotations
@@ -62,8 +66,9 @@ class StoredWheel(codec.Struct, frozen=True):
     wheel: WheelRef
     sha256: str
     voucher: bytes = b""
-    """The id of the peer or job on whose word the wheel may be used without a lock, or b"". For a
-    wheel from this machine's own index, it is this peer's id.
+    """The id that says which jobs may use the wheel without a hash in their lock. This peer's id
+    allows all jobs, a submitter's id allows that peer's jobs, a job's id allows that job, and b""
+    allows none.
     """
 
 
@@ -110,7 +115,7 @@ class Wanted:
         return not self.vouchers and sha256 not in self.hashes
 
     def accepts(self, record: StoredWheel) -> bool:
-        """Return whether the lock or an accepted voucher stands for a wheel's content."""
+        """Return whether the wheel's hash is in the lock, or its voucher is an accepted one."""
         return record.sha256 in self.hashes or record.voucher in self.vouchers
 
 

@@ -1,4 +1,8 @@
-"""Records one machine's lane of a job's trace, within a fixed size. See `trace.py` for the terms.
+"""Records one machine's lane of a job's trace, within a fixed size.
+
+A trace is a job's timeline, and a *lane* is one machine's part of it (see `trace.py`). A *span* is
+a period of one activity. A *track* is a series of spans of one kind that don't overlap, such as the
+tasks of one worker (a *row*), or the downloads from one peer.
 
 Each span is kept as it comes until the lane has `SPANS_MAX` of them. The lane then chooses a
 *resolution*, and merges neighbouring spans of a track for as long as the merged span is no longer
@@ -140,7 +144,7 @@ class LaneRecorder:
         return self._numbers.get(name, -1)
 
     def _append(self, spans: list[Span], span: Span) -> int:
-        """Add a span to its track, and return the number of spans that the track has gained."""
+        """Append a span to its track and return 1, or merge it into the last span and return 0."""
         if not spans or span.end_us - spans[-1].start_us > self._resolution_us:
             spans.append(span)
             return 1
@@ -158,6 +162,7 @@ class LaneRecorder:
         return 0
 
     def _coarsen(self) -> None:
+        """Double the resolution and merge spans, until the lane is at most three quarters full."""
         # The loop ends, since a resolution beyond the lane's age leaves one span for each track,
         # and the limits on rows and peers keep the tracks fewer than the target.
         while self._spans > SPANS_MAX * 3 // 4:
