@@ -148,4 +148,8 @@ class ShortCodes:
             if self.admission.is_open(grant):
                 self.admission.withdraw(grant)
         except (MembershipError, OSError) as error:
-            log.warning("the invite of a short code can't be revoked: %s", error)
+            log.warning(
+                "the invite of a short code can't be revoked: %s. "
+                "If grid invite --list shows it, type: grid invite --revoke ID",
+                error,
+            )
