@@ -1,9 +1,10 @@
 """Prevents a submitter that has been offline from rerunning its queued jobs by itself.
 
 While a laptop is off or asleep, other machines run its queued jobs, and users cancel some. If it
-comes back out of their reach, each of its replicas would open a branch and start its job again. A
-job that this peer had left to others therefore opens no branch after such an absence, until another
-of its replicas has been heard from, or the user insists.
+comes back out of their reach, its replica of each job's log finds no majority. The replica would
+then open a *branch*, a new Raft group of only the reachable machines (see `survey.py`), and start
+the job again. A job that this peer had left to others therefore opens no branch after such an
+absence, until another of its replicas has been heard from, or the user types `grid start`.
 
 A machine that has stayed on can't tell a lost network from the loss of the others, and continues.
 """

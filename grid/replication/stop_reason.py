@@ -1,4 +1,8 @@
-"""Names the reasons for which a replica stops."""
+"""Names the reasons for which a replica, this peer's member of a job's Raft group, stops.
+
+A *branch* is a separate history of the job, which survivors open when their group has lost its
+majority (see `survey.py`).
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ class StopReason(StrEnum):
     SUPERSEDED = auto()
     """Another branch of the job has won."""
     FINAL = auto()
-    """The job has ended without it."""
+    """The job has ended, and the replica has learnt that from outside its own log."""
     OVER = auto()
     """Its own log has the job's outcome."""
     REMOVED = auto()

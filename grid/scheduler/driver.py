@@ -110,6 +110,8 @@ async def serve_driver(
     is_clean = False
     try:
         async for message, data in driver.frames:
+            # A script that has made no call may outlive this run (see `script.py`). Its requests
+            # are served in the workspace's nursery, so that the run's end doesn't cancel them.
             if script is not None and script.is_independent:
                 if isinstance(message, WORKSPACE_REQUESTS):
                     script.tenancy.nursery.start_soon(place.data.serve, post, message, data)

@@ -88,10 +88,11 @@ OUTCOME_COPIES_S = 120.0
 """The replicas get this long to copy the script's files, plus a time that grows with their size."""
 REPLICATED_BYTES_MAX = 64 << 20
 """If the files that the script's own machine stores at the end total at most this much, they go to
-all replicas. Otherwise they are spread like the tasks' large files.
+all replicas. Otherwise they are *spread* like the tasks' large files: each blob goes to only two
+machines.
 """
 RECOUNT_S = 1.0
-"""The interval at which that wait checks which replicas can still get a copy."""
+"""The interval at which `_copy_files` checks which replicas can still get a copy."""
 RESULT_COPIES_S = 2.0
 """A job that has failed waits this long for the pending copies of its results, so that a later job
 finds them even if this machine is gone.
@@ -159,12 +160,15 @@ class Execution:
     scheduler: Scheduler | None = None
     place: Workspace | None = None
     written: DriverOutput | None = None
+    """The recorder of the script's stdout and stderr."""
     extensions: Sequence[Extension] = ()
     lost_blobs: LostBlobs | None = None
     helpers: Helpers | None = None
     tenancy: Tenancy | None = None
+    """The owner of the workspace `place`, which can keep it open after this leader's term."""
     script: Script | None = None
     kept: KeptOutput | None = None
+    """The script's output files, once they are stored."""
     spread: dict[bytes, None] = field(default_factory=dict)
     """The blobs of `kept` that go to two machines, and not to all replicas."""
 
@@ -198,7 +202,7 @@ class JobRun:
         self.epoch = epoch
         self.replica = replica
         self.needs = spec.needs
-        """The needs in the job's spec, and those that this run has recorded."""
+        """The protocol features that the job requires, by its spec or by `record_need`."""
         self.copies: CopyManager
         """The object that keeps copies of the job's blobs on other peers. The peer sets this
         attribute before it calls `run`.
@@ -407,7 +411,10 @@ class JobRun:
                     await self.ended.wait()
 
     async def _weigh_failure(self, recorder: EventRecorder) -> Branch | None:
-        """Return the value of `Outcome.alone_in` for a job with a log that is about to fail."""
+        """Return the log's branch if the job is failing in a minority partition, or else None.
+
+        The value becomes `Outcome.alone_in`. The subclass for replicated jobs makes the decision.
+        """
         return None
 
     async def _secure_files(

@@ -228,6 +228,10 @@ class Producer(StageOwner):
             self._begin(message, None)
 
     def _begin(self, message: wire.Stage, first: First) -> StageState:
+        """Open a stage in the scheduler. In a replay, it continues a matching recorded stage.
+
+        `first` is the number of tasks and the hash of its first segment, if it has one.
+        """
         function = self._functions[message.fn]._replace(key=message.key)
         parent = (message.parent_stage, message.parent_index) if self._nested else None
         options = merged(
@@ -261,6 +265,7 @@ class Producer(StageOwner):
         return stage
 
     def _page(self, message: wire.Page, body: Payload) -> None:
+        """Check a page and declare its tasks. A replay or `--reuse` may supply their results."""
         if len(message.counts) != len(message.lengths) or sum(message.lengths) != payloads.size_of(
             body
         ):

@@ -471,6 +471,8 @@ class EventRecorder(Recorder):
         def event(where: Where) -> RangeDone:
             return RangeDone(index, lo, hi, first, where, peer, elapsed_us, blobs=blobs)
 
+        # A pure task's result is cheap if computing it again is faster than copying it. Beyond the
+        # first `CHEAP_BYTES_MAX`, such a result is logged as done, but without its bytes.
         saved_s = self._saved_s + COPY_S + size / COPY_BYTES_PER_S - made_s
         is_cheap = stage.options.pure and saved_s > 0
         if is_cheap and self._cheap_bytes + size <= CHEAP_BYTES_MAX:

@@ -1,8 +1,12 @@
-"""The process of a job's script, with all that a later run needs in order to adopt it.
+"""Holds the process of a job's script, so that it can survive the end of a leader's term.
 
-A script is *independent* for as long as it has asked only for what its workspace answers by itself.
-Nothing in the job's log then concerns it, apart from its output, so it can outlive its run (see
-`grid.peer.takeover.kept_scripts`). A call, a checkpoint or a request to `grid://` ends that.
+A *run* (`JobRun`) leads a job for one term, and the next run normally restarts the script. A script
+that computes by itself for hours would lose all that work in an election. A later run on the same
+machine may therefore adopt the process (see `grid.peer.takeover.kept_scripts`).
+
+That is possible only while the script is *independent*: it has made only requests that leave no
+trace in the job's log, such as opening an input file. Submitting a task, saving a checkpoint or
+using `grid://` ends its independence.
 """
 
 from __future__ import annotations
@@ -64,6 +68,7 @@ class Script:
             self._stored = trio.Event()
             self.tenancy.nursery.start_soon(run, self._stored)
         await self._stored.wait()
-        # If the workspace has failed, its tenant is cancelled and must not take this for an answer.
+        # If the workspace has failed, the calling run is cancelled. Raise that cancellation here,
+        # or the run would report its files as lost.
         await trio.lowlevel.checkpoint()
         return self._kept

@@ -161,6 +161,7 @@ class TaskCheckpoints(Extension):
     # ---- resuming ----
 
     def _resume(self, peer: PeerId, request: TaskResume, post: Post) -> None:
+        """Tell a task the digest for its key, and where its latest checkpoint is if it has one."""
         scheduler, stage = self._scheduler, request.stage
         known = scheduler.runner.store.stages.get(stage)
         if known is None or known.segments.at(request.index) is None:
@@ -258,6 +259,10 @@ class TaskCheckpoints(Extension):
     # ---- saving ----
 
     def _offered(self, peer: PeerId, offer: TaskCheckpoint, post: Post) -> None:
+        """Begin to save a checkpoint if it comes from the writer and is newer than the last.
+
+        An offer that arrives while a checkpoint is being copied gets no answer.
+        """
         key = self._key(peer, offer, offer.call)
         is_over = self._scheduler.is_over(key.stage, key.task)
         entry = None if is_over else self._entry(peer, key)
@@ -288,6 +293,10 @@ class TaskCheckpoints(Extension):
         return peer != self._scheduler.me and blob in self._data.store.pinned_by(self._data.owner)
 
     async def _save(self, entry: _Entry, saved: Saved, offer: TaskCheckpoint, post: Post) -> None:
+        """Copy and log a checkpoint, delete its predecessor, and answer the offer.
+
+        If the copy fails or is cancelled, the new checkpoint is deleted instead.
+        """
         assert entry.copying is not None, f"{saved.key} has no checkpoint to copy"
         warning = ""
         with entry.copying[1] as scope:
@@ -296,7 +305,8 @@ class TaskCheckpoints(Extension):
         answer = TaskSaved(offer.job, offer.id, warning=warning)
         if not scope.cancel_called and not warning:
             if entry.has_new_run:
-                # The log must have a run before its checkpoints, or a later run has its number.
+                # Log that this attempt has begun before logging its checkpoint. A new leader could
+                # otherwise give the next attempt the same number (see `tasks/reruns.py`).
                 self._scheduler.reruns.sweep()
             obsolete, entry.saved, entry.has_new_run = entry.saved, saved, False
             entry.note = entry.note or self._free_note()

@@ -1,7 +1,8 @@
-"""Records in a job's trace what only its leader knows.
+"""Records the parts of a job's trace (its timeline) that only the leader knows.
 
-That is the time in which the script ran alone, and whether a failed task ran again. The leader
-knows both for all machines, including those whose release records no trace.
+These are the periods in which the script ran *alone*, with no unfinished task anywhere, and whether
+each failed task was retried. The leader knows both for all machines, including those whose release
+records no trace. It writes them to its *lane*, which is one machine's part of the trace.
 """
 
 from __future__ import annotations

@@ -215,7 +215,8 @@ def _waits_for(
 
     The code says what the leader itself lacks, whatever the other machines have. Cores are never
     lacking: a task that asks for more than a machine has takes all of them. `is_too_long` means
-    that the leader is borrowed, and would leave before such a task ends.
+    that the leader's machine is in the grid only for a limited time, and would leave before such a
+    task ends.
     """
     if lack := slots.offer.lacks(needs):
         what = f"a machine with {in_words(needs)}"

@@ -8,6 +8,12 @@ Such a blob may hold the job's code, an input or a batch of results. There are t
 - `CopyHolder` runs on every peer. It downloads the requested blobs and answers with a `Have`
   message.
 
+A *holder* is any peer that has a blob, whereas the job's *replicas* are the peers that store its
+Raft log. There are three kinds of blob. A *result* can be computed again, and gets one or two
+copies. A *vital* blob, such as the code or a checkpoint, can't, and is copied first. A *spread*
+blob holds input or output files, which together may not fit on one disk, so each such blob goes to
+its own choice of two peers besides the submitter.
+
 A holder confirms a copy only after the blob is verified and flushed to its disk. It limits the
 bytes that it keeps for others. The caller must check that a `Keep` comes from the job's leader.
 
@@ -499,7 +505,7 @@ class CopyManager:
             self._notify()
 
     def set_congested(self, is_congested: bool) -> None:
-        """Record whether results may have to wait for the network, so that their copies yield."""
+        """Record whether the network is congested. If so, few results are copied at a time."""
         if is_congested != self._plan.is_congested:
             self._plan.is_congested = is_congested
             self._wake.unpark_all()
@@ -644,9 +650,10 @@ class CopyManager:
         return False
 
     def entrust_to_replicas(self, blobs: Iterable[bytes]) -> bool:
-        """Ask for copies on all connected replicas, and return True once no other is needed.
+        """Ask all connected replicas to keep `blobs`. Return True once no other peer is needed.
 
-        A spread blob stays where it is, so its holders must happen to be replicas.
+        A spread blob is not moved. It passes only if no copy of it is pending and all of its
+        holders are replicas.
         """
         plan, is_done = self._plan, self.has_all_inputs.is_set()
         for blob in filter(plan.__contains__, blobs):

@@ -18,8 +18,9 @@ is a *result*. Vital blobs are copied first.
   still has the blob then confirms it.
 - The number and size of unanswered requests are limited. A peer that refuses a request or does not
   answer is not asked again for a while.
-- On a slow or busy network, copies of results yield to the results. One large copy, or a few
-  small ones, is still under way at any time.
+- On a slow or busy network, backup copies of results are throttled, so that they don't delay the
+  results that the script is waiting for. One large copy, or a few small ones, is still under way at
+  any time.
 
 The vital blobs that hold input or output files may be larger than any one disk, so they are
 *spread*. Each gets `FILE_COPIES` copies on peers that may run the job. The submitter's copy does
@@ -190,6 +191,7 @@ class _Blob:
 
     @property
     def missing(self) -> int:
+        """The number of copies that are neither confirmed nor requested. It may be negative."""
         uncounted = sum(peer in self.holders or peer in self.asked for peer in self.uncounted)
         return self.copies - len(self.holders) - len(self.asked) + uncounted
 
@@ -588,7 +590,11 @@ class CopyPlan:
     # ---- choosing ----
 
     def _request_copies(self, name: bytes, asks: dict[PeerId, list[bytes]], now_s: float) -> None:
-        """Add requests for a blob's missing copies to `asks`, as far as the limits allow."""
+        """Add requests for a blob's missing copies to `asks`, as far as the limits allow.
+
+        A blob that still lacks copies stays queued if a limit was in the way. Otherwise no peer can
+        be asked at present, and the blob moves to `_blocked`.
+        """
         blob = self._blobs[name]
         sourced = bool(self._sources(blob))
         missing = blob.missing

@@ -10,6 +10,12 @@ its calls:
 The table holds only the recent part of both. The leader moves the rest into immutable blobs, called
 volumes, of which the table keeps a short summary (see `grid.scheduler.actors.volume_store`).
 
+A call thus has two indexes. Its *number* counts the calls that its actor has received, and its
+*position* counts the calls that its caller has made to all actors. If the only caller calls A, B
+and A, the two calls to A have consecutive numbers, but their positions are two apart. Arguments,
+answers and snapshots are stored as *parcels*: pickled values with a list of the blobs that they
+need.
+
 Every replica applies the committed events to an `ActorTable`. The leader also keeps a copy, to
 which it applies each event at once. Invalid events are ignored. This module does no I/O.
 """
@@ -53,6 +59,7 @@ TASK_BYTES: Final = 6
 Answer: TypeAlias = tuple[bytes, int, Parcel]
 """A caller's identity, the position of a call among that caller's calls, and the call's answer."""
 NextTurn: TypeAlias = Callable[[int], int]
+"""Reserves this many turns (see `Made.turn`), and returns the first."""
 
 
 class Made(msgspec.Struct, array_like=True, gc=False):
@@ -171,7 +178,7 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
 
 
 class Received(msgspec.Struct, array_like=True, gc=False):
-    """A call, as its actor sees it. `owner` is that of the caller's `Origin`."""
+    """A call, as its actor sees it. `owner` is the actor whose method has caused it, or b""."""
 
     caller: bytes
     position: int
@@ -232,9 +239,9 @@ class Volume(msgspec.Struct, array_like=True, gc=False):
     script: Range | None = None
     roots: Range | None = None
     owners: dict[bytes, int] = {}
-    """These three fields show when the volume is obsolete. They are a range with the positions of
-    the script's calls, one with the tasks' `Origin.root`, and the last call of each actor whose
-    rebuild needs the volume.
+    """These three fields show when the volume is obsolete. `script` spans the positions of the
+    script's calls in it, and `roots` spans the `Origin.root` of its tasks. `owners` maps each actor
+    whose rebuild needs the volume to the last call for which it does.
     """
     arguments: tuple[bytes, ...] = ()
     """The blobs that hold the arguments in the volume's lists. Nothing else refers to them."""
@@ -317,6 +324,7 @@ class ActorTable(msgspec.Struct, array_like=True):
         return answers
 
     def _called(self, actor: Actor, event: ActorCalled) -> list[Answer]:
+        """Add calls to their caller and their actor. Return the answers of any that are refused."""
         identity, owner = event.origin.identity, event.origin.owner
         caller = self.callers.get(identity)
         if caller is None:
@@ -364,6 +372,7 @@ class ActorTable(msgspec.Struct, array_like=True):
         actor.base, actor.archived, actor.snapshot = count, 0, snapshot
 
     def _compacted(self, event: ActorsArchived) -> None:
+        """Drop the calls that a new volume holds, and keep a summary of them."""
         volume = self.volumes.setdefault(
             event.blob, Volume(event.size, event.spans, event.first_turn)
         )
@@ -408,6 +417,7 @@ class ActorTable(msgspec.Struct, array_like=True):
         }
 
     def _trim(self, event: ActorsTrimmed) -> None:
+        """Drop the answers that the event lists, and the callers and volumes that are obsolete."""
         for stage, root, tasks in event.tasks:
             before = self.trimmed.get(stage, (root, []))[1]
             valid = [(lo, hi) for lo, hi in tasks if 0 <= lo < hi <= limits.TASKS_MAX]

@@ -8,8 +8,11 @@ of the job's processes there, because a task may cache what it has read for late
 machine and flag, a note in the log holds the lowest stage that has a result with that flag. The
 note precedes that result, and a job writes only a few notes however many tasks it has.
 
-A leader of an earlier release writes no such notes. Every other leader therefore leaves a note that
-says that it does.
+For example, if a machine's first result with a flag belongs to stage 3, all its results from stage
+3 on count as exposed.
+
+A leader of an earlier release writes no such notes, so their absence alone proves nothing. A leader
+that does write them therefore logs a marker with the number of its term (its epoch).
 """
 
 from __future__ import annotations
@@ -54,7 +57,8 @@ def is_recorded(notes: Notes) -> bool:
 def is_complete(notes: Notes, epochs: Iterable[int]) -> bool:
     """Return True if no note can be missing. `epochs` are those in which the job had a leader.
 
-    The first leader doesn't count. If its release is too early, its stages have no keys anyway.
+    The first leader doesn't count. A release that writes no notes also logs no `StageOpened.key`,
+    so its stages count as changed anyway.
     """
     reported = all(f"{_LEADER}{epoch}" in notes for epoch in epochs if epoch > 1)
     return reported and len(notes) < TOLD_MAX

@@ -46,7 +46,7 @@ TOLD_MAX: Final = 10_000
 TASK_CHECKPOINT_NOTE: Final = "task-checkpoint:"
 """The start of the keys of the notes that name the checkpoints of tasks."""
 GROUPS_MAX: Final = 16
-"""The number of different groups of voters whose return a history keeps track of."""
+"""The most former Raft groups that a branch remembers (see `Provisional.groups`)."""
 Groups: TypeAlias = tuple[tuple[bytes, ...], ...]
 
 
@@ -224,6 +224,7 @@ class JobState:
         self.next_stage = max(self.next_stage, event.stage + 1)
 
     def _cut(self, event: events.SegmentsCut) -> None:
+        """Declare the tasks of new segments, in place of any earlier tasks with their numbers."""
         stage = self.stages.get(event.stage)
         if stage is None or not event.pieces or not _sane(event.arguments):
             return
@@ -318,6 +319,7 @@ class JobState:
     # ---- tasks ----
 
     def _done(self, event: events.RangeDone) -> None:
+        """Record a result for those of the event's tasks that have no outcome yet."""
         stage = self.stages.get(event.stage)
         lo, hi, result = event.lo, event.hi, event.result
         if (
@@ -450,6 +452,7 @@ class JobState:
                 stage.cancelled_ranges.add(a, b)
 
     def _redo(self, event: events.Redo) -> None:
+        """Reopen tasks so that they run again. `stage.lost` keeps the turns of their results."""
         stage = self.stages.get(event.stage)
         if stage is None or not 0 <= event.lo < event.hi <= limits.TASKS_MAX:
             return
@@ -493,6 +496,7 @@ class JobState:
         self._drop(gone)
 
     def _compacted(self, event: events.Sealed) -> None:
+        """Remove the finished work that has moved to a volume on disk (see `history.py`)."""
         listed = [*event.parts, *((index, 0, limits.TASKS_MAX) for index in event.finished)]
         parts = sorted(
             (index, self.root_of(self.stages[index]), lo, hi)
@@ -536,6 +540,7 @@ class JobState:
         self.inline_bytes = sum(stage.weight for stage in self.stages.values())
 
     def _restored(self, event: events.Unsealed) -> None:
+        """Stop counting the outcomes of compacted tasks that a replay is about to declare again."""
         dropped = Counter(dict(self.dropped.tallies))
         gone = dropped & Counter(dict(event.tallies))
         self.tallies = dict(Counter(self.tallies) - gone)

@@ -5,8 +5,9 @@ can't serve for that, since a task that runs again opens new stages. A caller's 
 the hash of its path from the script: "task 7 of the second stage of task 3 of the script's first
 stage". A path may also start at an actor: "call 41 of this actor".
 
-Volumes sort callers by the path itself (`Origin.path`), which is written as a series of numbers of
-`TASK_BYTES` each. Callers that run one after another are then neighbours. This module does no I/O.
+Volumes, the blobs that hold old calls, sort callers by the path itself (`Origin.path`), which is
+written as a series of numbers of `TASK_BYTES` each. Callers that run one after another are then
+neighbours. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class Link:
     held: list[int] = field(default_factory=list)
     """The positions of the answers that are held back until the next sweep."""
     spare: Range = (0, 0)
-    """The latest `wire.ActorCalls.spare`."""
+    """The positions of answers that the caller has read and can spare (`wire.ActorCalls.spare`)."""
     is_superseded: bool = False
     """True if a later attempt at the caller's task has made calls."""
     serves: bytes = b""

@@ -3,6 +3,9 @@
 A lost result can be computed again, but a call that an actor has received can't be made again. An
 event about an actor therefore enters the log only when its blobs would outlive the leader. The
 recorder holds back all later events meanwhile. The actor and its callers don't wait.
+
+`ActorKeeping` also supplies the functions that store and fetch *volumes*, the blobs into which old
+calls are moved (see `volumes.py`).
 """
 
 from __future__ import annotations
@@ -117,7 +120,10 @@ async def _fetch(
 
 
 async def _keep_or_restart(run: Run, blobs: BlobSizes) -> None:
-    """Get `blobs` onto the replicas, or else go back to what the log has."""
+    """Get `blobs` onto the replicas, or resign as leader if one of them can't be fetched.
+
+    The next leader continues from the log, which doesn't have the event that needs the blob.
+    """
     if run.replica is None or await _keep(run.copies, run.replica, blobs):
         return
     if run.epoch >= EPOCHS_MAX:

@@ -1,13 +1,17 @@
 """Logs the events about actors, and keeps their table small.
 
+The table (`ActorTable`) holds the calls to a job's actors and their answers. A caller that runs
+again gets its answers from there, so that no call takes effect twice.
+
 An answer is needed for as long as its caller may run again, and a job may make millions of calls.
 Whenever the table has grown by `VOLUME_BYTES`, the leader therefore moves its answered calls into a
 volume on disk (see `volumes.py`).
 
 No answer that a rerun could need is ever dropped. If the disk fills up, the run ends with an error.
 
-The actors get no new calls and no credit for their answers while the log, the volumes or the
-callers lag behind. Their callers then wait too.
+The record also applies backpressure. It is *backlogged* while committing events, writing volumes or
+delivering answers to other peers has fallen too far behind. The actors then get no new calls, and
+may send only `hosts.CREDIT_BYTES` of further answers. Their callers wait too.
 """
 
 from __future__ import annotations
@@ -95,9 +99,11 @@ class ActorRecord:
         self._is_compacting = False
         self._steps = 0.0
         self._size = 0
-        """`_steps` counts the blobs' growth. `_size` is the table's size after the last volume."""
+        """`_steps` is the blobs' growth since the last cleanup, in units of `_step_bytes`. `_size`
+        is the table's size after the last volume.
+        """
         self._lag_steps = 0.0
-        """The size of the events that may not be committed yet."""
+        """The size of the uncommitted events and their blobs, as a share of the allowed lag."""
         self._is_flushing = False
 
     def begin(
@@ -172,6 +178,7 @@ class ActorRecord:
         )
 
     async def _flush(self) -> None:
+        """Wait for the log and the callers until at most half of the allowed lag is left."""
         with contextlib.suppress(NotLeadingError):
             while (steps := self._lag_steps) > 0.5:
                 await self._scheduler.recorder.flushed()

@@ -2,9 +2,10 @@
 
 After a change of leader, the script runs again and repeats its calls to actors. Each answer has a
 *turn*, which is its position among all results that the script received (see
-`grid.scheduler.replay.order`). At the start of a replay, the order knows the turns of the answers
-in the table, but only the lowest turn of each volume. It learns the others when the script reaches
-the volume.
+`grid.scheduler.replay.order`). An `Order` holds each result back until its turn. Recent answers are
+in memory, and older ones are in blobs called *volumes*. At the start of a replay, the order knows
+the turns of the recent answers, but only the lowest turn of each volume. It learns the others when
+the script reaches the volume.
 
 A script that waits for every answer would need a round trip for each, and its replay would take
 almost as long as its first run. Answers whose turns come next are therefore sent ahead of their

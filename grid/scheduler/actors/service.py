@@ -1,7 +1,12 @@
 """Takes the calls of the script and of tasks to actors, and sends them the answers.
 
 A caller that runs again is recognised by its identity (`callers.py`). It must then repeat all its
-earlier calls, and gets their recorded answers. Anything else fails the job.
+earlier calls, and gets their recorded answers. Anything else fails the job. For example, a task
+calls `counter.add(1)`, gets 5, and loses its machine. Its retry makes the same call and gets 5
+again, without reaching the actor. A retry that called `counter.add(2)` would fail the job.
+
+A call's *position* is its index among its caller's calls. A `Link` is the connection to the process
+in which a caller runs. *Volumes* are the blobs into which old calls are moved.
 
 Every change is an event. It is applied to the leader's own `ActorTable` and given to the recorder
 before control returns to the event loop. Whatever a process does with an answer therefore enters
@@ -121,7 +126,8 @@ class Actors:
     def opened(self, stage: StageState) -> None:
         """Keep a stage's tasks from being run twice on purpose, if the job has actors.
 
-        A handle can reach a task in many ways, so any task of such a job may be about to call.
+        An actor's handle can reach a task in many ways, so any task of such a job may call one.
+        Marking the stage as impure rules out speculative copies and the checks of `--verify`.
         """
         if self.exist:
             stage.options = msgspec.structs.replace(stage.options, pure=False)
@@ -196,6 +202,7 @@ class Actors:
                 positions = range(message.first, message.first + len(message.calls))
                 repeated = list(itertools.takewhile(link.page.__contains__, positions))
             link.queued.popleft()
+            # If only the first calls are in the loaded records, the rest go back into the queue.
             if 0 < (count := len(repeated)) < len(message.calls):
                 rest = {"first": message.first + count, "calls": message.calls[count:]}
                 link.queued.appendleft(msgspec.structs.replace(message, **rest))
@@ -243,6 +250,8 @@ class Actors:
     # ---- reading volumes ----
 
     def _drain_after(self, link: Link, read: Callable[[], Awaitable[object]]) -> None:
+        """Run `read` in the background, and then continue with the link's queued calls."""
+
         async def resume() -> None:
             await self._delivered()
             await read()
@@ -289,7 +298,12 @@ class Actors:
     # ---- callers ----
 
     def _admit(self, link: Link, caller: wire.Caller, position: int) -> bool:
-        """Return whether to listen to this attempt of a caller. If not, its worker is ended."""
+        """Return whether to listen to this attempt of a caller. If not, its worker is ended.
+
+        An attempt is refused if its task already has an outcome, if it is an actor's worker that
+        has been replaced, or if a later attempt has taken over. Admitting a new attempt supersedes
+        the others of the same task.
+        """
         ledger = self._scheduler.ledger
         if (link is self.script) != (caller[0] < 0):
             raise RefusedError("an actor was called outside the script and its tasks")
@@ -401,6 +415,7 @@ class Actors:
         return self._shortfall(caller, self._scheduler.me, (-1, -1, -1)) if caller else ""
 
     def _shortfall(self, caller: Caller, peer: bytes, who: wire.Caller) -> str:
+        """Return the job's error if the caller's run made fewer calls than are recorded, or ""."""
         if (reached := _take_reached(caller, peer, who[0])) >= caller.end:
             return ""
         return (

@@ -133,9 +133,11 @@ class Forecast:
         return self._quotas
 
     def _compute(self, tasks: int, now_s: float) -> dict[PeerId, int]:
+        """Return the quota of each slow machine, and set the time at which the quotas end."""
         usual: list[Speed] = []
         # This has the best speed that each machine may have, and its number of samples.
         at_best: dict[PeerId, tuple[Speed, int]] = {}
+        # This is the lower bound on each quota, which lets a machine be measured (again).
         least: dict[PeerId, int] = {}
         unevenness = 1.0
         for peer, since_s in self._unmeasured.items():

@@ -144,7 +144,7 @@ class Helpers:
         self.installing: dict[PeerId, None] = {}
         """The peers that are installing the job's packages."""
         self.resting: dict[PeerId, None] = {}
-        """The peers that were seen to rest, and have not asked for the job's tasks since."""
+        """The peers that were seen to rest (run no tasks), and have not asked for tasks since."""
         self.handlers: dict[type, MessageHandler] = {}
         """The handlers of the further messages that the job's extensions declare, by type."""
         self._policy = policy
@@ -475,7 +475,11 @@ class Helpers:
                 raise RefusedError(f"a leader does not accept {type(message).__name__} messages")
 
     def _own_claims(self, message: Claims) -> None:
-        """Handle the heartbeat of this machine's retired workspaces, which need no proof."""
+        """Handle a heartbeat that this machine sends to itself.
+
+        It lists the tasks that are still running here from an earlier term, in a *retired*
+        workspace. Unlike a helper's claims, these need no proof of a grant.
+        """
         self._check_epoch(message.epoch)
         scheduler = self.scheduler
         scheduler.reruns.running(message.running)
@@ -484,7 +488,11 @@ class Helpers:
             self._outgoing.post(scheduler.me, Drop(scheduler.job, self.epoch, over))
 
     def _claims(self, peer: PeerId, message: Claims) -> None:
-        """Handle a helper's heartbeat."""
+        """Handle a helper's heartbeat.
+
+        Record which tasks the helper holds and runs, and queue those that it has returned. Tell it
+        to drop the tasks that are finished, or for which it can prove no grant.
+        """
         self._check_epoch(message.epoch)
         if self._policy.lacks_feature(peer):
             self.take_back(peer, message.held)
@@ -579,8 +587,9 @@ class Helpers:
         """Find late tasks, and offer duplicates of them to this machine and the waiting peers."""
         arrivals = self._completions.sweep()
         if self._copies is not None:
-            # A copy can't be called back, so copies also yield in advance, unless the network is
-            # known to be fast.
+            # Backup copies of blobs compete with results for the network, and a requested copy
+            # can't be cancelled. They are therefore throttled even before results are delayed,
+            # unless the network is known to be fast.
             is_slow = (self._data.bytes_per_s or 0) < SLOW_BYTES_PER_S
             is_behind = any(each.after_s > limits.HEARTBEAT_S for each in arrivals)
             self._copies.set_congested(is_slow or is_behind)
@@ -664,6 +673,7 @@ class Helpers:
                 on_free.remove(look)
 
     async def _sweep(self) -> None:
+        """Once per heartbeat, requeue lost tasks, duplicate late ones, and wake idle peers."""
         while True:
             await next_tick(limits.HEARTBEAT_S)
             now_s = trio.current_time()

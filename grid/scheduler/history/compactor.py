@@ -39,7 +39,9 @@ COMPACT_EVENTS: Final = 8_000
 MERGED_BYTES_MAX: Final = 16 << 20
 """Volumes are merged only if they take at most this much together."""
 OPEN_FAILURES_MAX: Final = 1_000
-"""A history that lacks its majority leaves this many of the latest failures in memory."""
+"""Tasks that fail in a minority partition may run again when the majority is back (see
+`grid.replication.minority`). Up to this many of the latest are therefore not compacted.
+"""
 POLL_S: Final = 0.5
 """The interval at which the leader checks whether a volume is due."""
 

@@ -7,6 +7,10 @@ produced is then not recorded a second time (`grid.scheduler.replay.output`).
 Both `copy` and `drain` read the pipes. Neither yields to other coroutines between reading bytes and
 passing them to the stream's `ReplayedOutput`, or between taking bytes from there and passing them
 to the `EventRecorder`, which writes the log. The two therefore can't reorder the output.
+
+A script's process may also outlive its leader's term, and be adopted by the next `JobRun` on this
+machine (see `grid.scheduler.script`). That run's log may lack its latest output. The uncommitted
+end of each stream is therefore kept in a `_Tail`, from which the next run records it again.
 """
 
 from __future__ import annotations
@@ -168,8 +172,9 @@ class DriverOutput(Extension):
             await self._compare(fd, self._read_pipe(fd))
             await self._record(fd, replayed.flush())
         self._tell_difference()
-        # A script may never repeat the rest, such as another machine's warning. Except on a stdout
-        # that is the same so far, it therefore counts as behind only while it is repeating lines.
+        # The script is behind if its stdout is a proper prefix of the earlier one. Other earlier
+        # output, such as another machine's warning, may never be repeated. It counts only if the
+        # script has repeated something on that stream since the last call.
         self.behind = self._replayed[1].is_repeating or any(
             replayed.may_repeat and replayed.repetitions > self._repetitions[fd]
             for fd, replayed in self._replayed.items()

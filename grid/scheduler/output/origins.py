@@ -7,7 +7,11 @@ Two things can't be seen from a file's name, size and time when the script has e
   sent, the download must not replace it. Only the user's machine knows that, so the output file is
   marked (see `grid.protocol.job.APPENDED_UNSEEN`).
 
-The log of the script's process has the facts for both (see `grid.platform.open_log`).
+For example, a script appends a line to `results.csv`, which was not sent with the job. The output
+file has only that line, and would overwrite all earlier lines on the user's machine.
+
+The script's process keeps a log of when it began and how it opened files, which serves both checks
+(see `grid.platform.open_log`). That is a local file, not the job's replicated log.
 """
 
 from __future__ import annotations
@@ -40,7 +44,7 @@ class Origins:
     """The log of the script's process, whose copy of the job's folder is `root`."""
 
     def __init__(self, place: Workspace, root: Path) -> None:
-        """Read the log, which blocks. A process that has ended before its script has none."""
+        """Read the log, which blocks. A missing log counts as empty."""
         self._place = place
         data = b""
         log = Path(open_log.path_for(str(root))).relative_to(place.folder)

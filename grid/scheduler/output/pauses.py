@@ -65,6 +65,7 @@ class Pauses(Extension):
     ) -> None:
         self._run, self._helpers, self._place, self._root = run, helpers, place, root
         self._arrived: deque[tuple[str, bytes]] = deque(maxlen=ARRIVALS_MAX)
+        """The name and blob of each large file that a task has delivered to the script's folder."""
         self._is_script_running = True
         self.tasks = (self._watch,)
         self.requests = {wire.Arrived: self._note}
@@ -81,6 +82,7 @@ class Pauses(Extension):
             known.paused = WHY
 
     async def _watch(self) -> None:
+        """Free removed files while a machine lacks room, and tell the user if the job pauses."""
         helpers, room = self._helpers, self._place.runner.room
         is_told, quiet_until_s, pause_s = False, 0.0, 0.0
         while True:
@@ -109,11 +111,12 @@ class Pauses(Extension):
         # The tasks that wrote a checkpoint's files have left the log, and can't run again.
         saved = (blob for each in replica.job_state.checkpoints.values() for blob, _ in each.blobs)
         needed = {*present.values(), *saved, *copies.inputs}
-        # An ordinary file may be the same one, after the script has opened it.
+        # A task's file arrives as a stub (a placeholder for its blob), and becomes an ordinary
+        # file, b"" in `present`, when the script opens it. Such a file doesn't count as gone.
         gone = {each for each in arrived if each[1] not in needed and present.get(each[0]) != b""}
         blobs = [each[1] for each in self._arrived if each in gone]
         self._arrived = deque((each for each in self._arrived if each not in gone), ARRIVALS_MAX)
-        # Several tasks may have written the same bytes, so each arrival undoes one of them.
+        # Several tasks may have written the same bytes, so each file drops only one reference.
         freed = {blob: tasks for blob in blobs if (tasks := data.counts.discard(blob)) is not None}
         self._helpers.discard({blob: copies.remove(blob) for blob in freed})
         data.delete(data.discarded(freed))

@@ -58,6 +58,7 @@ async def take(
     Raises OSError, StoreFull or `trees.TooDeepError`.
     """
     files, left_out = await _take(place, script_root, store)
+    # Tasks from an earlier term may still be running in workspaces of their own.
     for retired in [each for each in place.family if each is not place]:
         more, count = await _take(retired, None, store)
         files, left_out = files + more, left_out + count
@@ -67,6 +68,7 @@ async def take(
 async def _take(
     place: Workspace, script_root: Path | None, store: BlobStore
 ) -> tuple[list[OutputFile], int]:
+    """Replace the snapshot of one workspace, reusing the blobs of unchanged files."""
     roots = _running_tasks(place)
     if script_root is not None:
         roots = {script_root: 0, **roots}
@@ -132,8 +134,9 @@ def _written(place: Workspace, top: int, root: Path, since_ns: int) -> list[Foun
         folder, name = os.path.split(file[0])
         with suppress(OSError), trees.opened(top, folder) as inner:
             status = os.stat(name, dir_fd=inner, follow_symlinks=False)
-            # The caller's files may arrive in the same tick, but their times are then set. Some
-            # are hard links, whose inodes other workers change.
+            # Files that the task received from its caller must not count as written. They may
+            # arrive in the clock tick in which it began, but their mtime is set explicitly, and so
+            # differs from their ctime. Others are hard links, whose ctime other workers change.
             is_plain_write = status.st_mtime_ns == status.st_ctime_ns
             is_recent = status.st_ctime_ns >= since_ns - (TICK_NS if is_plain_write else 0)
             if stat.S_ISREG(file[1]) and is_recent and status.st_nlink == 1:

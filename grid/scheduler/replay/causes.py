@@ -1,4 +1,10 @@
-"""Tells the user why a restarted script could not use some of its recorded results."""
+"""Tells the user why a restarted script could not use some of its recorded results.
+
+After a change of leader, the script runs again, and each call that is in the job's log (the record)
+gets its earlier result. A script that passes `time.time()` to its tasks makes different calls the
+second time, so those tasks run again. The `Replayer` notes here which value or file differed first,
+and shows the notice when the script ends.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +28,7 @@ class Causes:
     """The first differences that one replay has found between its run and the record."""
 
     first_parts: dict[str, dict[str, int]]
-    """The `KeyTail.parts` of the record, by the name of their function."""
+    """For each recorded function, a checksum of each thing that it depends on. Keys are names."""
     not_kept: int = 0
     """The number of finished tasks that ran again because no machine had their results."""
     lacks_arguments: bool = False
@@ -32,7 +38,7 @@ class Causes:
     _outdated: int = field(default=0, init=False)
 
     def unmatched(self, function: str, parts: dict[str, int]) -> None:
-        """Note a stage that continues no recorded one. `parts` is from its `KeyTail`."""
+        """Note a stage that matches no recorded one. `parts` has its function's new checksums."""
         before = self.first_parts.get(function)
         if before is not None and parts:
             differing = (

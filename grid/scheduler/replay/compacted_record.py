@@ -7,6 +7,13 @@ A script usually repeats its calls in order, but it need not: it may skip stages
 several threads, or diverge. The fragments are therefore copied into a temporary SQLite database,
 which serves one replay. The database is filled in a thread. Afterwards each lookup is a read of a
 few pages, and happens on the peer's thread.
+
+`JobRecord` documents the queries. The database has three tables:
+
+- `fragments` has each fragment, without the tasks that were recorded again later.
+- `stages` has a row for each stage. A stage is *free* until it is paired with a stage of the new
+  run, and *spent* once none of its results may be used any more.
+- `turns` has the positions of unordered results in the order of delivery (see `order.py`).
 """
 
 from __future__ import annotations
@@ -59,7 +66,7 @@ _SCHEMA: Final = """
     CREATE TABLE turns (lo INTEGER, hi INTEGER, PRIMARY KEY (lo, hi)) WITHOUT ROWID;
     BEGIN;
 """
-# The newest place comes first, so its `total` and its first segment stay.
+# Records are added newest first, so a stage keeps its newest `total` and first segment.
 _ADD_STAGE: Final = """
     INSERT INTO stages (stage, kind, first, total, usable) VALUES (?, ?, ?, ?, ?)
     ON CONFLICT (stage) DO UPDATE

@@ -145,6 +145,8 @@ class RecordMatcher:
         for index in sorted(stored, reverse=True):
             for task, blobs in stored[index].items():
                 self._inherit((index, task), blobs)
+        # Collect the turns for which delivery must wait: those of recorded outcomes, of lost
+        # results, and of the actors' answers to the script.
         turns = RangeSet()
         for stage in record.live.values():
             for entry in entries(stage) if stage.queues else ():
@@ -204,9 +206,10 @@ class RecordMatcher:
         return index
 
     def open_alike(self, loose: bytes, ordered: bool, first: First) -> int | None:
-        """Do what `open` does for one of the script's stages, by its loose identity.
+        """Do what `open` does for one of the script's stages, but ignore the script's files.
 
-        Calls of actors are recorded by their callers' places, so such a job must match exactly.
+        `loose` is the function's identity without those files (see `changed_files.py`). A job with
+        actors gets no such match, because calls to actors are recorded by their callers' places.
         """
         if self._has_actors:
             return None
@@ -231,8 +234,8 @@ class RecordMatcher:
     def forget(self, stage: int, is_cancelled: bool) -> None:
         """Note that a stage has ended in this run, and free what the matcher knows about it.
 
-        That is kept for the few stages from the job's state, and for submitted calls that the
-        script may still make elsewhere.
+        Nothing is freed for the few stages that were in the job's state, or for a stage with unused
+        results of submitted calls, which the script may still make at another position.
         """
         if is_cancelled:
             self._cancelled.add(stage)

@@ -1,4 +1,9 @@
-"""Reads what earlier leaders have recorded, before a new leader starts the job's script."""
+"""Reads what earlier leaders have recorded, before a new leader starts the job's script.
+
+The new leader *replays* the script: it runs it again, and answers its calls with the results in the
+job's log. Recent results are in the job's state in memory. A long job has moved older ones into
+blobs called *volumes*, which are fetched and indexed here.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +66,7 @@ async def read_record(
 
 
 async def _index(job_state: JobState, copies: CopyManager, path: Path) -> JobRecord:
+    """Fetch and index the volumes, newest first. Those that are lost or damaged are skipped."""
     # Most peers never need SQLite.
     from grid.scheduler.replay.compacted_record import CompactedRecord
 

@@ -1,7 +1,13 @@
 """A copy of what earlier leaders have recorded about a job's stages, for one replay.
 
-`JobRecord` serves a job whose stages are all in its state. `compacted_record.py` extends it for
-jobs that have moved finished work to disk. This module does no I/O.
+In a replay, a new leader runs the script again, and `matching.py` pairs each stage that it opens
+with a recorded one of the same `Kind`. A recorded stage is *free* until `take` has paired it. A
+function is identified by a hash that also covers the files which the script has written. Its
+*loose* identity leaves those files out (see `changed_files.py`).
+
+`JobRecord` serves a job whose stages are all in its state in memory, so its methods for compacted
+history do nothing. `compacted_record.py` extends it for jobs that have moved finished work to disk.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -49,7 +55,7 @@ class JobRecord:
 
     def __init__(self, job_state: JobState) -> None:
         self.live = {index: stage.copy() for index, stage in sorted(job_state.stages.items())}
-        """The stages, as far as they were in the job's state."""
+        """The stages that were in the job's state, without their tasks that have moved to disk."""
         self.usable_total = sum(map(self._usable_live, self.live))
         """The sum of `usable` over all stages."""
         self.arguments: list[Stored] = []
@@ -59,7 +65,7 @@ class JobRecord:
         self.alike: dict[bytes, dict[bytes, int]] = {}
         """The functions with each loose identity, each with the number of its first stage."""
         self.first_parts: dict[str, dict[str, int]] = {}
-        """The `KeyTail.parts` of each function, by its name."""
+        """The checksums of what each function depends on (`KeyTail.parts`), by its name."""
         self._alike_count = 0
         self._siblings: dict[Kind, list[int]] = {}
         for index, stage in self.live.items():
@@ -70,6 +76,7 @@ class JobRecord:
         self._free = {kind: [*stages] for kind, stages in self._siblings.items()}
 
     def _read_key(self, opened: StageOpened) -> None:
+        """Add a stage's function to `first_parts` and `alike`."""
         tail = KeyTail.of(opened.key)
         if tail.parts:
             self.first_parts.setdefault(opened.name, tail.parts)

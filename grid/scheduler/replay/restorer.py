@@ -1,5 +1,9 @@
 """Declares compacted tasks in the log again, when a replay must change what is recorded about them.
 
+Compacted tasks have moved from the job's state into a *volume*, which is an immutable blob (see
+`grid.scheduler.history`). A restarted script may have to run such a task again, for example because
+its result is lost, and the new result must then be logged.
+
 A job's state ignores events about a stage or a task that it doesn't have. Such an event must
 therefore be preceded by the events that open the stage and declare the task. The volume keeps its
 version, which the newer one then hides. This module does no I/O of its own.

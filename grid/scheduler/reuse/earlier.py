@@ -1,5 +1,8 @@
 """Extracts from an ended job's state what a later job can reuse. This module does no I/O.
 
+`grid submit --reuse` answers a new job's unchanged calls with an earlier job's results. For that it
+needs an index of the earlier stages with their arguments and results, which `extract` builds.
+
 Only the stages that the script itself opened are listed. A task that made calls of its own is
 reused as a whole, so it inherits from those calls their blobs, their `pure=False`, and their access
 to data outside the job.
@@ -86,6 +89,7 @@ def restore_history(state: JobState, volumes: Iterable[tuple[Volume, bytes]]) ->
 def _stage(
     record: StageRecord, results: tuple[book.Results, ...], below: list[tuple[int, book.Stage]]
 ) -> book.Stage:
+    """Return a stage's entry. `below` has the stages that its tasks opened, as (task, entry)."""
     blobs = [(task, _part(one)) for task, stored in record.blobs.items() for one in stored]
     blobs += [(task, part) for task, child in below for _, part in child.blobs]
     nested = [(task, child.name) for task, child in below]

@@ -1,13 +1,18 @@
 """Settles a job's unchanged calls with an earlier job's results, on the job's leader.
 
-Before each page of calls, the script sends a verdict, which says which earlier tasks had the same
-function and arguments (see `grid.api.reuse.judge`). The leader adds what only it knows: the seeds,
-the options, and what became of the earlier tasks. It then fetches the results.
+This serves `grid submit --reuse`. If 990 of a map's 1,000 tasks succeeded in the earlier job, for
+example, only the other 10 need to run.
+
+The script sends its calls in batches called *pages*. Before each page, it sends a *verdict*, which
+says which earlier tasks had the same function and arguments (see `grid.api.reuse.judge`). The
+leader adds what only it knows: the seeds, the options, and what became of the earlier tasks. It
+then fetches the results.
 
 - A reused result enters the log like a computed one, and its blobs are copied like the job's own.
 - Each earlier result is used at most once. A result that can't be fetched is computed again.
-- After a takeover, the log answers first. The verdicts are the same as before, so the calls are
-  counted in the same way, and only those that the log lacks are taken from the earlier job.
+- After a change of leader, the script runs again, and results in this job's own log come first. The
+  verdicts are the same as before, so the calls are counted in the same way, and only those that the
+  log lacks are taken from the earlier job.
 """
 
 from __future__ import annotations
@@ -140,6 +145,11 @@ class Reuser:
         table: Table,
         data: bytes | None,
     ) -> list[TaskRange]:
+        """Log a page, begin to fetch its reusable results, and return the tasks that must run.
+
+        The page starts at task `lo`. `table` describes its segments, each of which holds the
+        pickled arguments of consecutive tasks. Raises RefusedError if the page has no verdict.
+        """
         if verdict is None or len(verdict.segments) != len(table):
             raise RefusedError(f"the page at task {lo} of stage {stage.index} has no verdict")
         works = [TaskRange(stage.index, lo, lo + sum(count for count, _, _ in table))]
@@ -189,7 +199,9 @@ class Reuser:
     ) -> list[_Match]:
         """Return the results for tasks [lo, hi), and count the reasons why the others run.
 
-        `is_safe` is True if it doesn't matter what the earlier tasks could reach outside the job.
+        Each item (first, end, start) of `equal` says that the tasks [first, end) have the same
+        arguments as the earlier tasks from `start` on. `is_safe` is True if it doesn't matter what
+        the earlier tasks could reach outside the job.
         """
         matches, compared, ended = [], RangeSet(), 0
         for first, end, start in equal:
@@ -263,6 +275,7 @@ class Reuser:
         return Stored(part.blob, part.blob_size, part.offset, part.size, self.known.holders)
 
     def _settle(self, stage: StageState, earlier: book.Stage, match: _Match, body: Payload) -> None:
+        """Log and deliver the earlier results in `body`, as if this job had computed them."""
         scheduler, (lo, hi, source, row) = self.scheduler, match
         if stage.index not in scheduler.ledger or stage.settled.covers(lo, hi):
             payloads.release(body)

@@ -4,11 +4,14 @@ An executor normally keeps to its limit by itself, because it sends a call only 
 ended. For trivial calls, that round trip costs far more than the call. The executor then sends some
 calls ahead (see `grid.api.executor`), and the leader's queue must not start too many of them.
 
-The oldest queued calls may leave the queue while fewer than `max_workers` others are older or
-outside it. Another machine gets only as many as the limit allows. A worker of this machine may get
-a whole bundle, because it runs those calls one after the other. The calls thus also end in an order
-that is possible without sending ahead. A replay relies on that, because it sends nothing ahead and
-gets its results in the recorded order.
+A queued call may start if fewer than `max_workers` unfinished calls are ahead of it. A call is
+ahead if it has left the queue, or was queued earlier. With `max_workers=4`, three running calls and
+ten queued ones, only the oldest queued call may start.
+
+Another machine gets only as many as the limit allows. A worker of this machine may get a whole
+batch of calls, because it runs them one after the other. The calls thus also end in an order that
+is possible without sending ahead. A replay relies on that, because it sends nothing ahead and gets
+its results in the recorded order.
 """
 
 from __future__ import annotations

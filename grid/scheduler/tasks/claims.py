@@ -70,7 +70,7 @@ class ClaimTable:
         return [peer for peer in self._heard_s if peer != self._me]
 
     def holders(self) -> list[PeerId]:
-        """Return `peers`, and the leader itself while it has a retired workspace."""
+        """Return `peers`, and the leader itself while it claims tasks from an earlier term."""
         return list(self._heard_s)
 
     def held(self, peer: PeerId, stage: int) -> RangeSet:

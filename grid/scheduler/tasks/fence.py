@@ -1,15 +1,18 @@
 """Keeps a job with `--in-place` from running a task, or its script, on two machines at once.
 
-`grid.worker.in_place` describes the folder leases that this relies on: a machine may write to the
-job's shared folder only while it holds one. The leader regularly checks on all lease holders, which
-is called a *roll call*. A roll call ends when each folder lease but its own belongs to a helper
-that has sent a heartbeat since the roll call began. The folder lease of a helper that stays silent
-is revoked, and so is that of any other leader. The roll call then lasts until the holder has
-removed the folder lease, or the folder lease has expired.
+Such a job writes straight into a shared folder. A machine that has lost contact with the leader may
+still be writing there, so its tasks can't simply be started elsewhere.
 
-After a roll call, every task that is running somewhere has therefore been claimed. Tasks are queued
-again only if they are unclaimed after two roll calls in a row, because a task may be moving between
-two helpers during one of them (see `claims.py`).
+A machine may write to the folder only while it holds a *folder lease* (see `grid.worker.in_place`).
+The leader regularly checks on all lease holders, which is called a *roll call*. A roll call ends
+when each folder lease but the leader's own belongs to a helper that has sent a heartbeat since the
+roll call began. The folder lease of a helper that stays silent is revoked, and so is that of any
+other leader. The roll call then lasts until the holder has removed the folder lease, or the folder
+lease has expired.
+
+After a roll call, every task that is running somewhere has therefore been *claimed*, which means
+listed in a heartbeat. Tasks are queued again only if they are unclaimed after two roll calls in a
+row, because a task may be moving between two helpers during one of them (see `claims.py`).
 """
 
 from __future__ import annotations

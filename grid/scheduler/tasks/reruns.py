@@ -74,6 +74,7 @@ class Reruns:
             self._note(is_urgent=True)
 
     def _add(self, runs: Iterable[Run]) -> None:
+        """Record runs that have begun. One that was presumed lost gets its attempt number back."""
         ledger = self._scheduler.ledger
         for run in runs:
             stage, task, attempt = run

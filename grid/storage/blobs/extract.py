@@ -1,7 +1,8 @@
 """Puts a job's input files into its input folder, as copies, links or stubs.
 
 A pack is a stored file that holds the contents of one or more input files, one after the other.
-Every function here blocks.
+A stub is a sparse placeholder of the right size, which `fill` gives its content when a process
+opens it (see `grid.platform.stubs`). Every function here blocks.
 
 - The job may be able to write to the folder. No symbolic link is followed on the way to a file, so
   the job cannot redirect a write to another place.

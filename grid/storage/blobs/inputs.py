@@ -7,9 +7,9 @@ first opens an input file, `InputTree` fetches the pack and extracts it into the
 - A file appears in the folder complete, and only after its pack has been verified. A later
   request for the file costs one `stat` call.
 - In a sandbox, a large file is a hard link to its pack, so the disk holds it once.
-- If the inputs are large and the system allows it, every file begins as a stub (see
-  `grid.platform.stubs`). When room runs short, the oldest files become stubs again, so a
-  machine can work through more data than its disk holds.
+- If the inputs are large and the system allows it, every file begins as a *stub*, a sparse
+  placeholder that is filled when it is opened (see `grid.platform.stubs`). When room runs short,
+  the oldest files become stubs again, so a machine can work through more data than its disk holds.
 - In a batch job, the files that belong to one command need no stubs, because a task asks for each
   one by its name. They are simply absent until then, and are deleted when room runs short. That
   spares the commands the system call filter that stubs need.
@@ -207,7 +207,8 @@ class InputTree:
                 if (oldest := next(filter(self._is_evictable, self._done), None)) is None:
                     break
                 await self._evict(oldest)
-            # Evictable packs exceed the room only while they are on their way.
+            # An evictable pack only has to fit by itself. The total may then exceed the room while
+            # several packs are being fetched, because those can't be evicted yet.
             if size + (0 if is_evictable else self._used_bytes) > self.room_bytes:
                 raise StoreFull(
                     self.folder,
