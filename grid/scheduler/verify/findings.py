@@ -150,7 +150,8 @@ class Findings:
         self._recorder.tell(
             key,
             f"task {task} of {function} failed on {name} but not on {self._names(used)}: {error}. "
-            f"Tasks that fail on {name} run again elsewhere, which slows the job",
+            f"Tasks that fail on {name} run again elsewhere, which slows the job. "
+            "Repair that machine, or type `grid pause` there",
         )
 
     def _differs(
