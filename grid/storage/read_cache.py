@@ -5,7 +5,8 @@ blob store. The blob stays there, so that the next read is local. The store's ow
 the free disk, which is far too much for that, above all on a machine that offers no storage. This
 module remembers such blobs, and deletes the least recently read ones when they exceed a limit.
 
-- The cache never counts as a copy of a file. A blob that becomes a copy leaves the cache.
+- A *copy* is a blob that this peer stores on behalf of `grid://`, so that the file is not lost. A
+  cached blob never counts as one, and leaves the cache if it becomes one.
 - A blob that is in use is not deleted, even if the cache then exceeds its limit.
 - Each cached blob has an empty file in the cache's folder, so that a restarted peer knows it.
 """

@@ -1,5 +1,7 @@
 """Counts references to a job's stored blobs, so that `grid.discard` frees only unused ones.
 
+A *stored* blob is one that the job's own code has saved, for example with `grid.put`.
+
 Two tasks that store the same bytes share one blob. The blob is freed when it has been discarded as
 often as it was stored. Once `BLOBS_MAX` blobs are being counted, further blobs are neither counted
 nor freed. The module does no I/O.

@@ -80,9 +80,11 @@ def open_file(folder: int, name: str) -> FileIO:
 
 @contextmanager
 def announced_walk(workspace: Path, marker: str) -> Iterator[None]:
-    """Let a running job know that its folders are listed by the peer, and not by its programs.
+    """Let a running job know that the peer, and not a task, lists its folders during this block.
 
-    `marker` is one of `notifications.WALK_MARKERS`. A job that obstructs it harms only itself.
+    A job's processes use inotify to see which folders they list, but inotify doesn't name the
+    process. The peer therefore locks and touches the file `marker`, which is one of
+    `notifications.WALK_MARKERS`. A job that tampers with that file harms only itself.
     """
     flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
     with ExitStack() as stack:

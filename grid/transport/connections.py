@@ -2,6 +2,8 @@
 
 `connector.py`, `acceptor.py` and `blob_reader.py` hand each new connection to `Connections`, which
 runs it as a `Link` until it ends.
+
+Two peers have one *control* connection, for messages and requests, and separate ones for blobs.
 """
 
 from __future__ import annotations
@@ -58,7 +60,11 @@ class Connections:
         return Traffic(own.sent_bytes + relayed, own.received_bytes + relayed)
 
     def adopt(self, remote: Remote, channel: SecureChannel, first: bytes | None = None) -> None:
-        """Make `channel` the control connection to `remote`, replacing any previous connection."""
+        """Make `channel` the control connection to `remote`, replacing any previous connection.
+
+        If this side has accepted the connection, `first` is the encoded `Verdict` that ends the
+        handshake. The link sends it before any frame.
+        """
         if remote.link is not None:
             self.lose(remote, remote.link, "replaced by a newer connection")
         if remote.dial is not None and not channel.initiator:

@@ -98,6 +98,10 @@ class Connector:
         return remote.dial
 
     async def _dial(self, remote: Remote, dial: Dial, addresses: Sequence[Address]) -> None:
+        """Make one attempt to connect, and then set `dial.done`.
+
+        If the peer is still not connected, record the reason and the time of the next attempt.
+        """
         why, protocol = "the attempt to connect did not finish", None
         self.counters["dials"] += 1
         try:
@@ -110,8 +114,10 @@ class Connector:
                 )
         except Refused as refused:
             why = refused.text
+            # The other peer claims that an older process is using our key.
             if refused.code == Code.TWIN:
                 self.duplicates.check_refusal(refused.proof)
+            # Both peers have dialled at once, and the other's connection has won. Wait for it.
             if refused.code == Code.DUPLICATE and remote.link is None:
                 with trio.move_on_after(HANDSHAKE_S):
                     await remote.up.park()

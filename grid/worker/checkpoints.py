@@ -1,5 +1,8 @@
 """Carries the checkpoints of this machine's tasks to the job's leader, and fetches them back.
 
+A long task calls `grid.resume` and then saves its state with `grid.checkpoint`. If the task fails
+or its machine is lost, its next run continues from that state, on any machine.
+
 A worker hands each checkpoint to its peer and continues at once. The peer stores the checkpoint as
 a blob and offers it to the leader. `grid.scheduler.task_checkpoints` is the leader's side.
 
@@ -137,7 +140,10 @@ class CheckpointCourier:
         run.wake.unpark_all()
 
     def discard(self) -> None:
-        """Drop the unsent checkpoints of disowned workers, and those of tasks that have stopped."""
+        """Drop the unsent checkpoints of stopped tasks, and of workers whose messages are ignored.
+
+        Call this if the tasks' state may depend on answers that a new leader doesn't have.
+        """
         for worker in [worker for worker in self._runs if worker.is_disowned]:
             self._forget(worker)
         for run in self._stopped:
@@ -167,6 +173,11 @@ class CheckpointCourier:
             self._asking.pop(number, None)
 
     async def _serve(self, worker: WorkerHandle, run: _Run, request: int) -> None:
+        """Serve one run of a task, from its `grid.resume` to its end.
+
+        Answer the worker's `request` with the saved checkpoint, and then send each new one to the
+        leader. If the task stops without a result, call `run.then` after the last of them.
+        """
         with run.scope:
             # An earlier run of the task on this machine may still be sending its last checkpoint.
             for earlier in [each for each in self._stopped if each.task == run.task]:

@@ -33,12 +33,12 @@ messages, which takes about this long on a fast machine. Smaller bundles would c
 they save. On a slower machine, the measured cost takes its place.
 """
 COST_STEP: Final = 1.2
-"""The factor by which each sample moves the estimate of that cost. Equal steps up and down lead to
-the median, so a worker's start or one stall changes little.
+"""The factor by which each sample moves the estimate of a bundle's fixed cost (`record_cost`).
+Equal steps up and down lead to the median, so a worker's start or one stall changes little.
 """
 NEW_SHARE_S_MIN: Final = 0.003
-"""The same limit for a function that no worker has yet. Each worker that takes part must load it
-first, and that time also counts towards the measured duration of its tasks.
+"""This replaces `SHARE_S_MIN` for a function that no worker has yet. Each worker that takes part
+must load it first, and that time also counts towards the measured duration of its tasks.
 """
 EXPECTED_S: Final = 0.005
 """The seconds of work in a bundle when only an earlier stage's estimate is available. If the tasks
@@ -80,8 +80,11 @@ class Pace:
     __slots__ = ("_cost_s", "_expected_s", "_seconds", "_share_s_min", "_tasks", "largest")
 
     def __init__(self, earlier: Pace | None = None, has_new_values: bool = False) -> None:
-        """Start without measurements. `earlier` is the `Pace` of an earlier stage with the same
-        code, if there is one. `has_new_values` means that no stage has had this very function.
+        """Start without measurements.
+
+        `earlier` is the `Pace` of an earlier stage with the same code, if there is one.
+        `has_new_values` means that the function's pickle is new all the same, as for a closure over
+        other values, so that workers must load it.
         """
         self._share_s_min = NEW_SHARE_S_MIN if has_new_values else SHARE_S_MIN
         self._cost_s: float = SHARE_S_MIN if earlier is None else earlier._cost_s
@@ -91,6 +94,7 @@ class Pace:
         self._seconds = 0.0
         self._tasks = 0.0
         self.largest = 0
+        """The most tasks that one measurement has covered (see `GROWTH`)."""
 
     def record(self, tasks: int, elapsed_s: float) -> None:
         """Record that one worker took `elapsed_s` seconds to run `tasks` tasks."""
@@ -126,7 +130,11 @@ class Pace:
     def grain(
         self, remaining: int, workers: int, is_repeatable: bool = False, is_alone: bool = False
     ) -> int:
-        """Return the size of the next bundle, when `workers` workers share `remaining` tasks."""
+        """Return the size of the next bundle, when `workers` workers share `remaining` tasks.
+
+        `is_repeatable` means that the tasks may safely run twice, and `is_alone` that no other job
+        uses this machine. Both allow longer bundles.
+        """
         assert remaining > 0, f"a bundle was requested, but {remaining} tasks remain"
         per_task_s = self.per_task_s
         known = per_task_s is not None

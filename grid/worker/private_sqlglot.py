@@ -1,5 +1,8 @@
 """Fetches the tested version of sqlglot if peergrid is installed beside another one.
 
+sqlglot is the SQL parser behind `grid.sql`. The user's other packages may require another version
+of it than peergrid was tested with, so queries then use a private copy.
+
 The copy is an environment of its own, so it is built like a job's: from this machine's index, with
 a checked hash, and by one process at a time. No environment of the user changes.
 

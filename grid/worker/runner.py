@@ -130,7 +130,10 @@ class TaskRunner:
             self.queue.push(work, first=True)
 
     def retire(self) -> None:
-        """Forget the waiting tasks and queue no more. The leader finds them unclaimed."""
+        """Forget the waiting tasks and queue no more, but let the workers finish theirs.
+
+        This peer's heartbeats stop listing the forgotten tasks, so the leader assigns them again.
+        """
         self.is_retired, self.queue = True, TaskQueue()
         for work in list(self.fetches):
             self.fetches.remove(*work)
@@ -174,8 +177,10 @@ class TaskRunner:
     def surrender(self) -> list[TaskRange]:
         """Remove and return the waiting tasks that this machine will not run.
 
-        These are all of them while it rests or has no slots. Otherwise they are those that it would
-        not finish or has no room for, and those that need something that it has stopped offering.
+        That is all of them if the machine has no slots or rests (runs no tasks, as when paused).
+        Otherwise it is the tasks that would not finish before the machine leaves, those whose
+        output would not fit on its disk, and those that need a resource that it has stopped
+        offering.
         """
         offer = self.slots.offer
         works = [
@@ -366,7 +371,7 @@ class TaskRunner:
     def feed(self, demand: Demand) -> bool:
         """Start a task of `demand`, or prepare for one. Return False if neither is possible.
 
-        If the task must wait for a new worker or for its arguments, `demand.promised` is raised.
+        If the task must wait for a new worker or for its arguments, `demand.promised` grows.
         Only `Slots` may call this method, and only if the resources for the task are free.
         """
         if self.openings <= demand.promised + len(self.supervisor.reruns):
@@ -387,7 +392,11 @@ class TaskRunner:
 
     @property
     def openings(self) -> int:
-        """The number of further tasks that memory and the sizes of the queued pools allow."""
+        """The number of further tasks that may start, however many slots are free.
+
+        Memory limits it (see `throttle.py`). So does the size of a script's process pool under
+        `--as-is`, which applies to each machine (see `StageOptions.per_machine`).
+        """
         pools = set()
         for stage in self.queue.stages():
             if (pool := self.store.stages[stage].options.per_machine) is None:
@@ -576,7 +585,7 @@ class TaskRunner:
         return index >= 0 and time.monotonic_ns() - started_ns > OUTLASTED_S * 1e9
 
     def would_outlast(self, stage: int) -> bool:
-        """Return True if the stage's tasks are known to take longer than this machine stays."""
+        """Return True if a task of this stage would end after this machine has left the grid."""
         if self.slots.closes_s == math.inf:
             return False
         pace = self.store.stages[stage].pace.per_task_s

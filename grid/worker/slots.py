@@ -4,6 +4,9 @@ A slot is a unit of capacity. A running task takes one slot, or as many as its `
 for. The peer has one `Slots` object, and each job registers its `TaskRunner` there. Any code that
 queues a task or frees a slot then calls `Slots.fill`.
 
+A `Party` is a job with its owner and priority. A `Demand` is those of its waiting tasks that need
+the same resources. The machine's *offer* is all that its owner lets tasks use.
+
 - `fill` decides which tasks start. It never blocks, and it may be called from within another call
   of `fill`. `sharing/turns.py` has the rule by which it chooses between owners and their jobs.
 - GPUs, memory and slots each have their own order of turns. The tasks that need a GPU compete for
@@ -135,7 +138,9 @@ class Slots:
         self.rests_because = ""
         """The reason why the machine rests, such as "paused", or "" if it doesn't. See `rest`."""
         self.closes_s = math.inf
-        """The time on trio's clock at which a borrowed machine ends its tasks and leaves."""
+        """The time on trio's clock at which this machine ends its tasks and leaves the grid. It is
+        finite only if the machine is borrowed for a limited time.
+        """
         self._lets_tasks_finish = False
         self._filling = False
         self._fill_again = False
@@ -268,7 +273,13 @@ class Slots:
             callback()
 
     def _share(self) -> None:
-        """Share out the free resources, then let busy workers queue their next batch of tasks."""
+        """Share out the free resources, then let busy workers queue their next batch of tasks.
+
+        1. Count what is in use, and collect the demands of queued tasks, reservations and bids.
+        2. While slots are free, let `_next` pick a demand. Start its task or grant its reservation.
+           If it is not ready, promise it the resources.
+        3. If only one demand still waits, let its job's workers queue ahead.
+        """
         self._promised, self._is_holding_back = {}, False
         queued: _Queued = {}
         in_use: dict[Party, Resources] = {}
@@ -456,7 +467,8 @@ class Slots:
             if now_s - idle_checked_s >= IDLE_CHECK_S:
                 idle_checked_s = now_s
                 self._end_idle_workers(now_s)
-                # A bid opens without notice. This enters it into the order of turns even while
+                # No event signals that a bid's pause has ended. This call lets such a bid compete
+                # even while only long tasks are running, and nothing else calls `fill`.
                 # only long tasks are running.
                 self.fill()
 

@@ -54,7 +54,9 @@ ServeRequest = Callable[
 """
 
 ASKED_MAX = 16
-"""A new leader gets this many of a task's requests for features again. Fewer features exist."""
+"""The most `wire.Need` requests of a worker that are kept, to be repeated to a new leader. Each
+asks for the use of one optional protocol feature.
+"""
 ON_PURPOSE = frozenset({"dropped", "idle"})
 """If a worker is killed for one of these reasons, its task is not to blame."""
 

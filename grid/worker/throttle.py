@@ -1,7 +1,11 @@
 """Runs fewer of a job's tasks at once if they don't fit into this machine's memory together.
 
+Suppose that eight tasks grow to 3 GB each on a machine that offers 16 GB. The youngest are stopped,
+and the job then runs five at a time. The *offer* is the memory that all workers may use together. A
+task is *large* if its peak exceeds one slot's share of the offer.
+
 Each `TaskRunner` has a `Throttle`, and `balance` updates them all after each measurement of the
-workers. `sharing/memory.py` has the rules. The pool itself fails a task that doesn't fit alone.
+workers. `sharing/memory.py` has the rules. `WorkerPool` kills a task that doesn't fit alone.
 
 - A job is not limited until memory has run short, and until then starting a task costs nothing.
 - Idle workers end before any task is stopped, so their memory counts as free.

@@ -1,5 +1,9 @@
 """Records in a job's trace what its workers on this machine do.
 
+A trace is the timeline of a job. Each machine records its own part, called a *lane*, in which each
+worker has a *row*. A `Span` is an interval on a row, such as the time that tasks 0 to 499 took
+together. A slow or failed task also gets a `Task` record of its own, with its arguments.
+
 Nothing here runs for each task. The sources are a worker's reports, which each cover many short
 tasks, the `wire.Slow` messages about single tasks, and the pool's regular measurements of memory.
 Workers run untrusted code, so their numbers are limited to what the trace can hold.
@@ -68,7 +72,10 @@ class WorkerTracer:
         """The tracers of all of the job's workspaces on this machine."""
 
     def open(self, lane: LaneRecorder, beside: WorkerTracer | None = None) -> None:
-        """Record to a lane that the peer keeps, until `close`. `beside` is already using it."""
+        """Record to `lane` until `close` is called.
+
+        `beside` is the tracer of another workspace of this job, if one is using the lane already.
+        """
         if beside is not None:
             self._sharing = beside._sharing
             self._sharing.append(self)

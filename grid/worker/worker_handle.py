@@ -105,7 +105,9 @@ class WorkerHandle:
         self.keeps_memory = False
         """True if the worker's memory stays reserved while it is blocked, as an actor's does."""
         self.gone = False
+        """True once the worker is being killed or has closed its channel."""
         self.is_disowned = False
+        """True if the worker's remaining messages are ignored (see `disown`)."""
         self.retired = False
         """True if the worker was killed because its process was unfit for further use. The death is
         then not counted as the failure of a task.
@@ -113,7 +115,9 @@ class WorkerHandle:
         self.has_nested_calls = False
         """True once one of the worker's tasks has made grid calls of its own."""
         self.only_asked: list[wire.Need] = []
-        """The current task's requests, if they are the only reason for `has_nested_calls`."""
+        """The current task's requests to use optional protocol features, if they are the only
+        reason for `has_nested_calls`. Unlike real calls, they can be repeated to a new leader.
+        """
         self.cpus = 1
         self.memory_bytes = 0
         """The memory limit of the current task. Zero means that the peer's default applies."""

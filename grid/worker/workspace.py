@@ -3,6 +3,9 @@
 A workspace consists of a folder with the job's code and input files, a Python environment with its
 packages, its sandboxed processes, and a `TaskRunner` that feeds them tasks. `workspace_builder.py`
 creates and removes it.
+
+A job usually has one workspace on a machine. After a change of leader, it may also have *retired*
+ones, which only finish their running tasks (see `stealing/helper.py`).
 """
 
 from __future__ import annotations
@@ -53,8 +56,8 @@ Shares are checked separately, but another path, such as a folder on PATH, may b
 that is down too. In that case the sandbox later fails to start, and the job reports that error.
 """
 LANES_KEPT_MAX = 64
-"""The number of jobs whose lane stays in memory after they have left this machine, so that their
-leaders can still collect it.
+"""The number of jobs whose lane (this machine's part of the job's trace) stays in memory after they
+have left this machine, so that their leaders can still collect it.
 """
 
 
@@ -116,7 +119,9 @@ class Services:
     open: dict[JobId, Workspace] = field(default_factory=dict)
     """The newest workspace of each job that runs here."""
     pin_users: list[str] = field(default_factory=list)
-    """The `JobData.owner` of each workspace. A job's last one releases its blobs."""
+    """For each workspace, the name under which it protects blobs from deletion (`JobData.owner`). A
+    job's workspaces share that name, so only the last one to close releases the blobs.
+    """
     _folder_numbers: Iterator[int] = field(default_factory=itertools.count)
     _stat_limiter: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
 
@@ -213,7 +218,7 @@ class Workspace:
     runner: TaskRunner
     setup: wire.Setup
     stubs: Table | None = None
-    """The job's stubs, if this machine can fetch files when they are opened."""
+    """The placeholders for files that are downloaded when opened, if this machine can do that."""
     lease: FolderLease | None = None
     """This machine's folder lease, if the job works in place."""
     family: list[Workspace] = field(default_factory=list, repr=False)

@@ -9,6 +9,8 @@ sandbox, installs the packages, places the files, starts the processes, and yiel
 - A job with `--in-place` works in the user's folder instead, and only while it has a folder lease.
 - The job's code never runs in the peer's own process.
 - Closing the workspace kills all of the job's processes on this machine.
+- Large input files may begin as *stubs*: placeholders that are downloaded (filled) when first
+  opened.
 """
 
 from __future__ import annotations
@@ -93,8 +95,8 @@ async def open_workspace(
 
     The job may open any file in its folder, so all its inputs are downloaded first, unless they can
     be fetched on demand. `leads` is True if the job's script runs here too. `key` decrypts the
-    job's secret variables. `inherited` names the files of a job with steps. An `epoch` of 0 means
-    that the workspace is only a trial, in which neither the script nor a task will run.
+    job's secret variables. `inherited` names the files that come from the job's dependencies.
+    `epoch` is the leader's term, or 0 for a trial, in which neither the script nor a task will run.
 
     Raises:
 
@@ -124,7 +126,8 @@ async def open_workspace(
             if caller
             else await _prepare_environment(spec, services, data, builder.folder)
         )
-        # Without a sandbox, a caller's workers find the copy that the caller fetches for a query.
+        # A process that has called `grid.connect` fetches sqlglot itself when it runs a query. Its
+        # workers find that copy, unless they are in a sandbox.
         if sandbox_spec or not caller:
             environment = await private_sqlglot.provide(environment, job, spec, services)
         # The sandbox hides places for private data, such as the user's home folder. It also hides

@@ -1,4 +1,8 @@
-"""The text of a short code: a public number that selects the machine, and three secret words."""
+"""The text of a short code: a public number that selects the machine, and three secret words.
+
+A user types a code such as "4821-apple-tiger-wagon" in place of a long invite. The words are the
+password for a key exchange, which allows a single guess (see `exchange.py`).
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """The messages and the cryptography with which a short code is exchanged for an invite.
 
+A code such as "4821-apple-tiger-wagon" is too weak to be a key. It serves as the password for
+SPAKE2, a key exchange that gives both sides the same strong key only if their passwords are equal.
+
 The exchange runs on the peer's own TCP port, in a `channel.PlainChannel`:
 
     joining machine                          inviting peer

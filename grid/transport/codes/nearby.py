@@ -1,5 +1,8 @@
 """Announces a code's number on the local network by multicast DNS, and finds the machine by it.
 
+A user who joins with a short code such as "4821-apple-tiger-wagon" types no address. The inviting
+peer therefore announces the public number 4821, and the joining machine searches for it.
+
 - An announcement holds the number, the peer's addresses and its port. Nothing in it depends on the
   code's words, on the grid or on the machine's name. It is withdrawn when the code ends.
 - Any machine can announce any address. As in `dht.discovery`, only addresses in private ranges or

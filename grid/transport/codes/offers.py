@@ -1,8 +1,13 @@
 """The inviting peer's side of short codes: it keeps the open codes, and answers their callers.
 
-`grid.transport.reception` passes callers here, under its limits for unfinished handshakes. A caller
-costs no cryptography unless it makes the code's one guess. Codes live only in memory, so a restart
-of the peer ends them.
+An invite is too long to type, so `grid invite --short` prints a code such as
+"4821-apple-tiger-wagon". The joining machine connects and names the number. Both sides then run a
+password-authenticated key exchange (see `exchange.py`), and this peer sends the real invite under
+the resulting key. A caller's attempt to finish the exchange is a *guess* of the words. The first
+guess ends the code, whether it is right or wrong, so nobody can try one password after another.
+
+`grid.transport.reception` passes callers here, under its limits for unfinished handshakes. Only a
+guess costs this peer any cryptography. Codes live only in memory, so a restart ends them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
 """The joining machine's side of short codes: it finds the inviting peer, and gets the invite.
 
-All candidate addresses are asked at once whether they offer the code's number, which costs no
-guess. The guess goes only to the first that does, and is never repeated (see `exchange.py`).
+The user types a code such as "4821-apple-tiger-wagon" in place of a long invite. Its number selects
+the inviting peer. Its words are the password for a key exchange (see `exchange.py`), which may be
+finished only once. That attempt is called the *guess*.
+
+All candidate addresses are asked at once whether they offer the number, which doesn't use up the
+code. The guess goes only to the first that does, and is never repeated.
 """
 
 from __future__ import annotations

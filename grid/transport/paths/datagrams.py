@@ -1,8 +1,11 @@
 """Carries the DHT's datagrams over control connections (see `dht.kademlia.tunnel`).
 
-A datagram goes over the link to its target if there is one, and otherwise through a neighbour that
-has such a link. It needs no circuit. The DHT pings every member now and then, so with circuits each
-pair of machines in a grid would be connected all the time.
+The DHT uses UDP, which a NAT or a firewall may block even though the peers have a TCP connection (a
+link). A datagram goes over the link to its target if there is one. Otherwise a directly connected
+member that has such a link forwards it.
+
+No relayed connection (a circuit) is opened for a datagram. The DHT pings every member now and then,
+so each pair of machines in a grid would otherwise be connected all the time.
 
 Datagrams are dropped instead of queued when a link is congested, just as a router would drop them.
 """

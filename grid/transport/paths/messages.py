@@ -1,5 +1,9 @@
 """The messages about relays and direct paths. Only peers with the feature "paths" get them.
 
+A *circuit* connects two members through a third, the relay. It consists of one TCP connection, or
+*leg*, between the relay and each of them. A *ticket* is a random value that matches a new
+connection with the request that has arranged it (see `tickets.py`).
+
 A `Request` travels in a `PATH_REQUEST` frame and is answered. A `Note` travels in a `PATH_NOTE`
 frame and is not. New fields must be added at the end, with a default.
 """

@@ -3,6 +3,10 @@
 `Mesh`, which manages this peer's connections, has one `Paths` object. That object combines the
 parts of this package, and answers other peers' messages about routes, relays and direct
 connections. The package's docstring follows one connection through all the steps.
+
+A *neighbour* is a member that has dialled this peer, or that this peer has dialled. A *circuit*
+connects two members through a common neighbour, the relay, and its two TCP connections are its
+*legs*. A `Meeting` waits for a connection that two peers have agreed to open.
 """
 
 from __future__ import annotations

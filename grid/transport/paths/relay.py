@@ -1,5 +1,8 @@
 """Circuits, in which a relay copies bytes between two members that can't dial each other.
 
+If A and B can both reach a third member R, each gets one more TCP connection with R, called a
+*leg*. The two legs form a *circuit*. R's *neighbours* are the members connected directly to it.
+
 `Relay` is the relay's side. `open_leg` is used by all three members, since a leg is dialled by
 whichever end also dialled their control connection. That direction is known to work.
 

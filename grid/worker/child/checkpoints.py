@@ -1,5 +1,9 @@
 """Saves and restores a task's checkpoints in a worker, with the task's files and printed text.
 
+A task calls `grid.resume` before its loop, and `grid.checkpoint` inside it. Suppose that it writes
+one file in each round, and its machine is lost after round 7. The next attempt continues with round
+8, so the files and text of the first seven rounds must come from the checkpoint.
+
 The next attempt runs the code before `grid.resume` again, which repeats that code's files and text.
 A checkpoint therefore holds only what has happened since `resume`. This also keeps out the files of
 earlier tasks that the worker has not collected yet.
@@ -43,7 +47,10 @@ from grid.worker.child.prints import Prints
 
 
 class WorkerAttempt(Attempt):
-    """An attempt whose checkpoints the peer keeps. With `is_kept` false, it only pretends to."""
+    """One run of a task, which gets its checkpoints from the peer and sends new ones there.
+
+    If `is_kept` is false, the task starts from its beginning, and no checkpoint is sent.
+    """
 
     def __init__(self, session: Session, prints: Prints, files: OpenFiles, is_kept: bool) -> None:
         super().__init__({})
@@ -127,7 +134,7 @@ class _LoopFiles:
         self._opened = files.of_task()
         self._emptied = [path for path, empties in self._opened.items() if empties]
         self._earlier = set(files.files)
-        """The streams that were opened before the loop, and so will be in the next attempt."""
+        """The streams that were opened before `grid.resume`. The next attempt opens them again."""
         self._before = self._changed()
         self._began_ns = changes.now_ns()
 
@@ -172,7 +179,12 @@ class _LoopFiles:
         return ""
 
     def save(self) -> tuple[list[Any], list[Any], dict[str, int]]:
-        """Return the arguments for `restore`."""
+        """Return the three arguments for `restore`:
+
+        1. The fields of a `_File` for each change in the worker's copy of the job's folder.
+        2. For each changed file outside it: the path, whether the task emptied it, and its bytes.
+        3. The position of each open stream, by path.
+        """
         streams, now, inside = self._streams(), self._changed(), []
         opens.complete()
         for name in sorted(now.keys() | self._before.keys()):

@@ -48,6 +48,7 @@ def main(sock: socket.socket) -> int:
     _renew_streams()
     ordered_wait.install()
     _attach(channel, setup)
+    # With `--as-is`, the script's standard process pools run on the grid.
     if wire.AS_IS in setup.env:
         as_is.script_pid = os.getpid()
     else:
@@ -87,7 +88,11 @@ def main(sock: socket.socket) -> int:
 
 
 def _fail_if_interrupted(script: int) -> None:
-    """Fail the job if a signal has interrupted a paused call of the process `script`."""
+    """Fail the job if a signal has interrupted a system call that the grid had intercepted.
+
+    The script may then have gone on without a file (see `grid.api.session.interruptions`). `script`
+    is the driver's process id. Its forks inherit this exit handler, and skip the check.
+    """
     if os.getpid() == script and open_filter.was_interrupted():
         tell(interruptions.SCRIPT_FAILED)
         shutdown.fail()
@@ -118,6 +123,7 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
         has_files = Private(setup, setup.sandbox).has_files if setup.sandbox else bool
         session.functions.describe = keys.Describer(bool(setup.reuse), has_files).describe
         session.functions.identities = Identities()
+    # The job reuses an earlier job's results, so its stages must be paired with that job's.
     if setup.reuse:
         from grid.api.reuse.judge import Judge
 

@@ -16,7 +16,8 @@ starts in the time of a fork and shares the fork server's memory. The peer's sid
 - When the peer closes the control socket, all children are killed. On Linux, that includes
   orphans that have left their group. If the fork server itself is killed, the kernel or the peer
   kills the children.
-- The peer may set a time at which all children are killed, even if it is frozen by then.
+- The peer may set a deadline at which all children are killed, even if the peer is frozen by then.
+  A job with `--in-place` needs this, because it must stop when its folder lease expires.
 - The fork server also watches which files its children open (see `grid.platform.open_monitor`). A
   child is paused until the fork server has answered, so the fork server must never block for long.
 """
@@ -47,7 +48,9 @@ from grid.worker.child import stacks
 API_MODULES = ("calls", "context", "errors", "files", "refs")
 """The modules of `grid.api` that scripts and tasks are likely to import."""
 EXPIRY_LOOK_MS = 100
-"""The interval at which the time of `Expire` is checked. A timeout would stand still in suspend."""
+"""The interval at which the deadline of an `Expire` order is checked. One long timeout would not
+do, because it doesn't count the time during which the machine is suspended.
+"""
 
 
 def preload() -> None:
@@ -222,7 +225,9 @@ class ForkServerLoop:
             if pid in self._children:
                 continue
             with contextlib.suppress(OSError):
-                # A process lacks the mark if an administrator has set the limit that holds it.
+                # Find the exited child from which this orphan descends. Each child stores its pid
+                # in an unused resource limit, which descendants inherit (`set_mark`). That fails if
+                # an administrator has lowered the limit, so the session id is compared too.
                 for ancestor in finished.keys() & {processes.mark_of(pid), os.getsid(pid)}:
                     os.kill(pid, signal.SIGKILL)
                     self._unreported[ancestor] = finished[ancestor]

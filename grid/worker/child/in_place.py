@@ -1,12 +1,14 @@
-"""Keeps the files of a job with `--in-place` in step with the messages of one of its processes.
+"""Makes the processes of a job with `--in-place` see each other's files in their shared folder.
 
-Whoever gets a task's result must see that task's files, and a task must see the files of whoever
-has called it. Both facts travel in the process's channel, so that is where the rules are kept:
+NFS clients delay writes and cache names. If a task on one machine writes out.csv and returns, the
+script on another machine might not find that file yet. Likewise, a task might miss a file that its
+caller has written. Calls and results all pass through the process's channel to the peer, so the
+channel enforces two rules:
 
-- Before a call or a result leaves, all that was written goes to the file server. On a local disk
-  only the results of commands wait for that, because they stay finished after a power cut.
-- Before a call or a result is acted on, the machine's NFS caches are brought up to date. That takes
-  a request for each file in the folder, so all messages that have arrived share one such walk.
+- Before a call or a result is sent, all written data is flushed to the file server. On a local
+  disk, only shell commands' results wait for a flush, because they stay finished after a power cut.
+- Before a call or a result is acted on, the machine's NFS caches are refreshed by a *walk* over the
+  folder. That takes a request for each file, so all messages that have arrived share one walk.
 """
 
 from __future__ import annotations
@@ -28,7 +30,9 @@ NOTICES: Final = (
 )
 """The frequent messages, in either direction, that carry neither a call nor a result."""
 SEGMENTS_MAX: Final = 1024
-"""The number of segments of which a worker remembers that it has refreshed the folder for them."""
+"""The number of segments (batches of tasks' arguments) that a worker remembers. Further tasks from
+a remembered segment need no walk.
+"""
 SLOW_S: Final = 5.0
 """The script tells the user once if a walk has taken longer than this."""
 
@@ -50,7 +54,8 @@ class InPlaceChannel(Channel):
 
     def send(self, message: Any, *buffers: frames.Buffer) -> None:
         """Send a message, after the files that its receiver must see."""
-        # A record that the main thread adds from now on may not be covered by the sync.
+        # A command may be recorded as finished only once its files are on the disk. Count the
+        # finished ones before the flush, because the main thread may add more during it.
         finished = len(records.finished)
         if self._runs_commands:
             follows_writes = isinstance(message, wire.Done | wire.Failed)
@@ -77,7 +82,10 @@ class InPlaceChannel(Channel):
         return self._fresh.popleft()
 
     def _follows_writes(self, message: Any) -> bool:
-        """Return True if a message may stand for files that the last walk has not covered."""
+        """Return True if a message needs a walk, because its sender may have written new files.
+
+        This also remembers the segment of a `wire.Run`, so the caller must then do the walk.
+        """
         if not isinstance(message, wire.Run):
             # The script of a batch job touches none of the user's files.
             return not (self._runs_commands or isinstance(message, NOTICES))

@@ -53,7 +53,11 @@ class KeptCaches:
         reducers.forwarders = weakref.WeakKeyDictionary()
 
     def load(self, load: Callable[[], Any], states: States) -> tuple[Any, Bindings]:
-        """Return the task function that `load` unpickles, and the caches that it uses."""
+        """Return the task function that `load` unpickles, and the caches that it uses.
+
+        `states` has the caller's process state that came with the function. `load` runs a second
+        time if a kept cache uses the script's classes, so that the function gets those same ones.
+        """
         function, script = load(), states.get("main")
         if script is None or initializers.POOL in states or not (caches := _caches()):
             return function, []
@@ -138,7 +142,8 @@ def _digest(function: Any) -> tuple[bytes, list[Any]]:
     """Return a hash of a function's pickle, and the functions and classes within it."""
     digest = hashlib.sha256()
     pickler = CloudPickler(types.SimpleNamespace(write=digest.update))
-    # Which of two equal strings are the same object depends on the rest of each task function.
+    # Pickle writes a repeated object as a reference, so its bytes depend on whether equal strings
+    # are one object. That varies between task functions, so strings are replaced by their hashes.
     pickler.persistent_id = lambda part: hash(part) if type(part) in (str, bytes) else None
     pickler.dump(function)
     return digest.digest(), pickler.by_value

@@ -3,6 +3,10 @@
 A worker receives tasks in bundles (`wire.Run` messages). Each bundle names a function that the
 peer has sent before. It also comes with a segment, which holds the pickled arguments of
 consecutive tasks. A bundle may cover only a part of its segment.
+
+A function comes with *states*: the settings of the script's process, which are applied here before
+it runs. A *pool* is one of the script's process pools or executors. A new pool's tasks must start
+from the script's state, as forked processes would, although this worker may have run other tasks.
 """
 
 from __future__ import annotations
@@ -54,9 +58,10 @@ class LoadedFunction:
         """True if the function's initializer has seeded PyTorch."""
         self.states = states
         self.guard = Guard(function, states) if lost_updates.NAME in states else None
+        """Detects a task's changes to data that the script expects to see (`lost_updates`)."""
 
     def watch_again(self) -> None:
-        """Take the present values for the original ones, because an initializer has set them."""
+        """Reset the guard, so that it doesn't report the changes made by a pool's initializer."""
         if self.guard is not None:
             self.guard.reset(self.function, self.states)
 
@@ -113,7 +118,7 @@ class Loader:
         return loaded
 
     def _check_pool(self, states: States) -> None:
-        """Raise OutdatedWorkerError if a pool would find what other tasks have left in modules."""
+        """Raise OutdatedWorkerError if a new pool starts after tasks may have changed modules."""
         pool = states.get(initializers.FRESH, ())
         if pool and self._pool not in (None, pool) and not pristine.is_pristine():
             raise OutdatedWorkerError

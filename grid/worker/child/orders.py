@@ -51,13 +51,16 @@ class Find(wire.Message, tag=3, frozen=True):
 
 
 class Filled(wire.Message, tag=4, frozen=True):
-    """The answer to `Fill`, after which the paused call is looked at again."""
+    """The answer to the `Fill` with this number. The server then checks the paused call again."""
 
     number: int
 
 
 class Expire(wire.Message, tag=5, frozen=True):
-    """An order to kill all children and exit at this time of `BOOT_CLOCK`. The latest counts."""
+    """An order to kill all children and exit at this time of `BOOT_CLOCK`.
+
+    Each such order replaces the previous one.
+    """
 
     time_s: float
 
@@ -88,7 +91,10 @@ class Found(wire.Message, tag=23, frozen=True):
 
 
 class Fill(wire.Message, tag=24, frozen=True):
-    """A report that a process waits to open a stub. See `grid.storage.filling`."""
+    """A report that a process is paused in a system call until the peer downloads a file.
+
+    Until then, the file is a sparse placeholder, called a stub (see `grid.storage.filling`).
+    """
 
     number: int
     path: bytes

@@ -15,6 +15,9 @@ printed are attached to its result. Large files stay on this machine, and are on
 
 For each bundle, `tasks.py` calls `begin`, and then `next_tasks` until no task is left. Each task
 ends with `add_result`, `fail` or an append to `scalars`. A last `flush` sends what remains.
+
+A *report* is a `wire.Done` or a `wire.Failed`. A task's *effects* are all that travels beside its
+value, such as changed files, printed text, warnings and *reads* (notes on the files that it read).
 """
 
 from __future__ import annotations
@@ -85,7 +88,9 @@ integers.
 FAILED_BYTES_MAX: Final = serialize.EXCEPTION_BYTES_MAX // 2
 """The size limit for a failed task's files, which are sent in one message with its exception."""
 HELD_MAX: Final = 32
-"""The most reports that wait to be sent together. The peer keeps twice as many descriptions."""
+"""The most reports that wait to be sent together. Each failure comes with a `wire.Slow`, so this
+must stay below the number of those that the peer keeps (`grid.worker.tracing.ENDED_MAX`).
+"""
 QUICK_US: Final = 5_000
 """The failure of a task that has taken longer than this is sent at once."""
 NAME_CHARS_MAX: Final = 1_000
@@ -287,7 +292,8 @@ class Reporter:
         spooled = requests.spool_path()
         try:
             requests.need(OUTPUTS)
-            # Opening the file fills it if it is a stub that the task has only renamed.
+            # The task may only have renamed a file that is not downloaded yet (a stub). Opening the
+            # file downloads it.
             with open(path, "rb"), contextlib.suppress(OSError):
                 # A file with another name may be shared, and must not become the store's blob.
                 if os.stat(path).st_nlink == 1:
@@ -430,7 +436,7 @@ class Reporter:
             self._send_held()
 
     def _file_fingerprint(self) -> bytes | None:
-        """Return the trailer that says which files the tasks have used (see `Touches.seal`).
+        """Return the trailer that says which files the tasks have used (see `touches.py`).
 
         It is b"" if they have used none, and None if that is unknown. With `--verify` it is always
         None, because it may differ between the machines whose results are compared.

@@ -7,8 +7,8 @@ Seeding takes a few microseconds, which is longer than a trivial task. A generat
 seeded only if its module has been imported. If a task imports the module, the generator is seeded
 during that import.
 
-A set-up, an initializer or an imported module may call `torch.manual_seed`. That seed is the user's
-choice, so the worker then leaves PyTorch's generator alone.
+A set-up (a function passed to `grid.setup`), a pool's initializer or an imported module may call
+`torch.manual_seed`. That seed is the user's choice, so the worker then stops seeding PyTorch.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Seeder:
         self.spares_torch = False
         """True if the running function's initializer has seeded PyTorch."""
         self._torch_seed: int | None = None
-        """The last seed that PyTorch got from here, or None once the user's own holds for good."""
+        """The last seed that this class gave PyTorch, or None if it is not seeding PyTorch."""
         self._loaded: dict[str, Callable[[int], Any]] = {}
         for name in MASKS:
             if name in sys.modules:
@@ -72,9 +72,13 @@ class Seeder:
 
     @contextlib.contextmanager
     def loading(self) -> Iterator[None]:
-        """Stop seeding PyTorch if the block does so. The block runs set-ups and imports modules."""
+        """Wrap the loading of a function, which runs set-ups and imports modules.
+
+        If that code seeds PyTorch, this worker never seeds PyTorch again.
+        """
         if self.has_users_seed():
-            # That seed is an earlier task's, and the block may choose the same one.
+            # An earlier task has set a seed. Replace it with a random one, so that we notice even
+            # if the block sets the same seed again.
             self._torch_seed = sys.modules["torch"].default_generator.seed()
         yield
         if self.has_users_seed():

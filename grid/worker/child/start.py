@@ -38,6 +38,7 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
         from grid.worker.child.in_place import InPlaceChannel
 
         channel = InPlaceChannel(channel, setup)
+    # Apply the job's environment variables, umask, time zone and locale.
     os.environ.clear()
     os.environ.update(setup.env | setup.pinned)
     standard.PINNED.update({name: os.environb[name] for name in map(os.fsencode, setup.pinned)})
@@ -49,13 +50,15 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
         paths.set_proxies(proxies.proxies(setup.env))
     time.tzset()
     if setup.code:
-        # The tracker needs to know this process's role before it can pass a warning on.
+        # `outside_writes` delivers warnings to the user, and must first know this process's role.
         outside_writes.current.begin(setup, None, None)
         locales.warn = lambda text: outside_writes.current.warn_about_machine(setup.name, text)
         os.environb.update(locales.usable_variables(os.environb))
     # Under `python job.py`, the locale may be missing, as it is for the script.
     with contextlib.suppress(_locale.Error):  # type: ignore[attr-defined]
         _locale.setlocale(_locale.LC_CTYPE, "")
+    # Start to watch which files are opened, and set up this process's private copy of the job's
+    # initial files (the base snapshot).
     OWN_BUILTINS["open"] = signals.undisturbed(OWN_BUILTINS["open"])
     room_bytes = opens.watch(setup)
     if setup.base_snapshot:
@@ -81,6 +84,8 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     if setup.code:
         exceptions.show_relative_paths(setup.code)
     process.PROCESS.begin(setup.inherited)
+    # Install the hooks that notice files which were not uploaded, writes outside the job's folder,
+    # and uses of the network.
     unsent_hooks.guard(setup)
     private = None if setup.sandbox is None else Private(setup, setup.sandbox)
     journal = (

@@ -1,5 +1,9 @@
 """Times single tasks, and describes the slow and the failed ones to the peer in `wire.Slow`.
 
+The job's trace and a failed task's error show the task's arguments, which only the worker can read.
+To *describe* a task is to send a short text of its arguments, with its time so far. To *announce* a
+task is to describe it before it starts.
+
 The loop in `tasks.py` reads the clock only between groups of tasks. Any task of about a millisecond
 or more forms a group of its own, and is therefore timed exactly. A larger group consists of tasks
 that were expected to be trivial. While it runs, the worker's background thread (the clock thread)

@@ -10,6 +10,10 @@ it shares with the peer. After a crash, the cell shows the peer which task was r
 holds four integers: the running task's index or -1, its start time, the bundle's number, and the
 index of the last task that ran. The loop then reads whether the peer has recalled the bundle. It
 must write before it reads, because `grid.worker.recall` relies on that order.
+
+To *recall* a bundle is to take its unstarted tasks back, because they are waiting behind a slow
+one. In the code, the four integers are `cell[0]` to `cell[3]`. `recall[1]` is the last recalled
+bundle, and `recall[0]` is the bundle whose first task must run all the same.
 """
 
 from __future__ import annotations
@@ -139,7 +143,12 @@ class TaskLoop:
         return True
 
     def run(self, run: wire.Run, body: Any) -> None:
-        """Run a bundle that has been claimed, and report each of its tasks once."""
+        """Run a bundle that has been claimed, and report each of its tasks once.
+
+        `body` holds the pickled arguments, unless `run.path` names a file with them. If the
+        function or the arguments can't be loaded, all tasks fail. The process exits here if it is
+        unfit for further tasks, as after a failed `grid.setup` function.
+        """
         reporter = self.reporter
         reporter.begin(run)
         if self._recall[1] >= run.bundle:
@@ -178,6 +187,7 @@ class TaskLoop:
         self._is_probed = run.probe
         if run.probe:
             call = reporter.probing(call)
+        # Files that have changed before the first task, as during imports, are not its output.
         if self._files is not None and self._files.touched():
             self._files.take()
             outside_writes.current.skip()
@@ -298,8 +308,9 @@ class TaskLoop:
     def _warn_of_journal(self, path: str) -> None:
         """Warn of a task that reads a file again after appending to it, as if it were a journal.
 
-        The script warns too, but only when two results have arrived, which may take hours. Only a
-        map's second task does this, since it certainly has a sibling.
+        Each worker has its own copy of the file, so tasks can't communicate through it. The script
+        warns too, but only when two results have arrived, which may take hours. Only task 1 of a
+        map warns here, because its index proves that the map has more than one task.
         """
         if self._cell[0] == 1 and self.reporter.batches_large_results and not self._has_warned:
             self._has_warned = True

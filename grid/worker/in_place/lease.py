@@ -73,7 +73,10 @@ class FolderLease:
             raise LeaseLost(f"the job's processes were stopped: {why}")
 
     def step_down(self) -> None:
-        """Have the next renewal exchange a leader's lease for a helper's."""
+        """Have the next renewal replace a leader's lease with a helper's.
+
+        Call this when the peer has stopped leading the job, but still runs some of its tasks.
+        """
         self._next_name = f"helper.{self.id}"
 
     async def _renew(self) -> str:

@@ -65,7 +65,10 @@ that much, the pool kills the largest child, because the kernel might otherwise 
 RELIEF_S: Final = 1.0
 """The pause between two kills for lack of memory, which lets the first one take effect."""
 FILLS_MAX: Final = 1 << 14
-"""The limit on a job's threads that wait for stubs. Beyond it, its processes are killed."""
+"""The limit on a job's threads that wait for stubs. Beyond it, its processes are killed.
+
+A stub is a placeholder for a file that is downloaded (filled) when a process first opens it.
+"""
 FORKS_MAX: Final = 4
 """The number of a job's forks that may be under way. Each has descriptors in transit, and the
 kernel counts those of all of a user's processes against the sender's limit on open files.
@@ -372,7 +375,11 @@ class JobProcesses:
             server.send(self._expiry)
 
     async def require(self, programs: tuple[str, ...]) -> None:
-        """Raise WorkerStartError unless the job's processes can run each of these programs."""
+        """Raise WorkerStartError unless the job's processes can run each of these programs.
+
+        The first entry may name a platform instead, such as "compiled for Linux x86_64". Only that
+        platform is checked then.
+        """
         if programs and programs[0].startswith(executables.PLATFORM_MARK):
             if why := executables.why_foreign(programs[0]):
                 raise WorkerStartError(why)
@@ -449,6 +456,8 @@ class JobProcesses:
         return server
 
     def _on_fill(self, server: ForkServer, report: orders.Fill) -> None:
+        """Download the file that a paused process is opening, and then let the process continue."""
+
         async def answer(fill: Callable[[Path, bool], Awaitable[None]]) -> None:
             await fill(Path(os.fsdecode(report.path)), report.keeps_inode)
             self._fills -= 1
@@ -469,6 +478,10 @@ class JobProcesses:
         gpu: bool = False,
         devices: tuple[str, ...] = (),
     ) -> Child:
+        """Fork a worker or a driver, and return it once it is ready. Raises WorkerStartError.
+
+        `fds` has its standard streams by name. See `start_worker` for `gpu` and `devices`.
+        """
         setup = msgspec.structs.replace(setup, pinned=self._gpu_variables(devices, gpu))
         server = await self._ready_server(gpu and self._sandbox_spec is not None)
         assert self._nursery is not None, f"a {role} was started before its job was opened"

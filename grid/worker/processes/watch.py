@@ -47,7 +47,7 @@ T = TypeVar("T")
 POLL_S: Final = 0.25
 """The interval between the cheap measurements of something that is near its limit."""
 POLL_S_MAX: Final = 1.0
-"""The interval between those of something that is not."""
+"""The interval between the cheap measurements of something that is far from its limit."""
 NEAR_BYTES_PER_CORE: Final = 1 << 30
 """Memory or disk space is near its limit if less than this is left for each core. A core fills
 about that much in `POLL_S_MAX`.
@@ -488,6 +488,11 @@ class Watch:
         )
 
     async def _watch_disk(self) -> None:
+        """Enforce the limit on the job's files, without walking its folder at every poll.
+
+        `at_most` is the size at the last walk, plus each drop in the disk's free space since. The
+        folder is walked when that estimate exceeds the limit, or when the next walk is due.
+        """
         at_most, due_s = 0, trio.current_time() + POLL_S_MAX
         while True:
             await next_poll(self._disk_max - at_most)

@@ -4,7 +4,10 @@ The peer starts it for every sandbox, with the command line that `sandbox.py` bu
 
     python -I -S launcher.py PARENT PID_MAX [DEVICE...] [PLAN...] -- BWRAP...
 
-A peer of an earlier release may start this file after an upgrade, and gives no PLAN.
+PLAN lists the sandbox's mounts for `mount_guard.py`, such as `r/usr` for a read-only /usr. A peer
+of an earlier release may start this file after an upgrade, and gives no PLAN.
+
+The script does the following, partly in a forked *helper* process that stays outside the sandbox:
 
 - It mounts each DEVICE read-only. Root owns the devices, so a job that runs as root could otherwise
   run `chmod 0 /dev/null` for the whole machine. Bubblewrap's own read-only mounts would make the

@@ -1,5 +1,8 @@
 """Keeps the machine's later mounts from undoing a sandbox's protections.
 
+A *share* is a folder that the machine's owner shows to jobs with `--share`. For example, /data is
+shared read-only, and /data/x is mounted while a job runs. The job must see /data/x, but read-only.
+
 The problem. bubblewrap lets each later mount of the machine appear in the sandbox by itself, which
 is called propagation. Such a mount has the flags that it has outside. Below a read-only share it is
 therefore writable, and it may cover a folder that the sandbox hides. The automounter makes such
@@ -35,11 +38,14 @@ OPEN_TREE_CLONE, MOVE_MOUNT_F_EMPTY_PATH, AT_FDCWD = 1, 4, -100
 AT_EMPTY_PATH, AT_RECURSIVE = 0x1000, 0x8000
 PR_SET_PDEATHSIG, SIGKILL, FUSE_INIT = 1, 9, 26
 READ_ONLY, WRITABLE, OTHER = "r", "w", "o"
-"""Each word of a plan is a letter and a path. These letters are for the sandbox's mounts, and the
-first two for those of the machine's own folders.
+"""A *plan* lists the sandbox's mounts, each as a letter and a path, such as "r/usr". `READ_ONLY`
+and `WRITABLE` show the machine's own file or folder at that path. `OTHER` is anything else, such as
+a hidden folder, and no later mount is copied into it.
 """
 SHARE, UNANSWERED = "s", "u"
-"""These letters mark each share, and each one that bubblewrap has left out."""
+"""Further letters in a plan. `SHARE` marks each share. `UNANSWERED` marks a mount that bubblewrap
+has left out, because a file server doesn't answer.
+"""
 STAGING = "/dev/shm"
 """The place in this process's own namespace at which a copy gets its flags."""
 
@@ -65,7 +71,10 @@ def is_within(path: str, folder: str) -> bool:
 
 
 def read_table(table: int) -> dict[str, list[bytes]]:
-    """Return the fields of each line of an open mountinfo file, by mount point."""
+    """Return the fields of each line of an open mountinfo file, by mount point.
+
+    Field 2 is the device, field 4 the mount point, and field 5 the options, such as `rw,nosuid`.
+    """
     with open(table, "rb", closefd=False) as file:
         file.seek(0)
         rows = [line.split() for line in file]
@@ -144,6 +153,7 @@ class MountGuard:
         return sorted(each for each in self._kinds if each != path and is_within(each, path))
 
     def _copy_new_mounts(self) -> None:
+        """Copy the machine's new mounts into the sandbox, and drop the copies of removed ones."""
         outside, inside = read_table(self._outside_table), read_table(self._inside_table)
         checked(libc.setns(self._inside, CLONE_NEWNS))
         for path in sorted(self._copies - outside.keys(), reverse=True):

@@ -8,6 +8,8 @@ redundant ones.
 - The innermost mount wins, so a hidden folder stays hidden inside a visible one.
 - Some folders exist in the sandbox only as the parents of a mounted path. These are called facades.
   They are read-only, because anything that a script wrote there would be silently lost.
+- A shared folder whose file server doesn't answer is *late*: the sandbox starts without it, and
+  `mount_guard.py` mounts it once the server answers.
 """
 
 from __future__ import annotations
@@ -165,10 +167,12 @@ def _outer(path: str, made: dict[str, Mount]) -> Mount:
 
 
 def _late_root(path: str, made: dict[str, Mount]) -> str:
-    """Return the mount that must be left out with `path`, so that a job gains no right meanwhile.
+    """Return the mount that must be left out until the file server of `path` answers.
 
-    The mount around a missing one shows the same files, but with its own rights. If the machine has
-    a mount at `path`, that can be made read-only in the meantime without asking its server.
+    Leaving out only `path` may be unsafe, because an enclosing mount shows the same files with its
+    own rights. If /data is writable and /data/raw is read-only, the job could write to /data/raw
+    meanwhile, so /data is left out too. That is unnecessary if /data/raw is a mount point of the
+    machine, which can be made read-only without asking its server.
     """
     outer = _outer(path, made)
     hides = any(each.kind is Kind.HIDDEN and is_within(each.path, path) for each in made.values())

@@ -159,13 +159,14 @@ class Sandbox:
         `programs` are shown together with their libraries. Unlike `readable`, both `programs` and
         `protected` stay read-only even inside a writable shared folder.
 
-        If `temporary` is given, TMPDIR is a link to it, and `overlays.UPPER` shows its parent.
-        A `pid_max` other than 0 limits the number
-        of process ids (see `launcher.py`). `home_links` maps names in the home folder to the
-        targets of symbolic links. A link is left out if the sandbox shows anything at or below its
-        path. `unanswered` lists the shares whose file servers are silent. `allows_setgid` lets the
-        program set that bit even if it can write to a share. Raises OSError if the private folders
-        can't be created.
+        - If `temporary` is given, TMPDIR is a link to it, and `overlays.UPPER` shows its parent.
+        - A `pid_max` other than 0 limits the number of process ids (see `launcher.py`).
+        - `home_links` maps names in the home folder to the targets of symbolic links. A link is
+          left out if the sandbox shows anything at or below its path.
+        - `unanswered` lists the shares (folders from `--share`) whose file servers don't answer.
+        - `allows_setgid` lets the program set that bit even if it can write to a share.
+
+        Raises OSError if the private folders can't be created.
         """
         settings = self._accounts | ({} if network else visible.hosts())
         mounts = [

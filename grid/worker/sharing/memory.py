@@ -100,6 +100,7 @@ def to_stop(tasks: Sequence[Task], excess_bytes: int) -> list[Task]:
 def width(room_bytes: int, peak_bytes: int, must_yield: bool) -> int:
     """Return how many tasks with this peak may run at once.
 
-    One may run even without room, to finish or to fail, unless it is another job's turn for that.
+    One task may run even if it doesn't seem to fit, so that it finishes or fails instead of waiting
+    forever. `must_yield` forbids that, because it is another job's turn to run a large task.
     """
     return max(0 if must_yield else 1, room_bytes // max(1, peak_bytes))

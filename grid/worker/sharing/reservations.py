@@ -1,14 +1,16 @@
 """Keeps some of this machine's resources for jobs that are about to start, and for their scripts.
 
 A queued job has neither tasks nor processes. Its *reservation* competes in `Slots` as one task of
-the job would, so owners' shares and priorities hold between queued and running jobs alike.
+the job would, so owners' shares and priorities hold between queued and running jobs alike. For
+example, a job that needs four slots waits until its reservation has won four. They are kept while
+its script runs, until the job has a task for this machine.
 
-- An active reservation ends when a task of its job could use it, and that task is served first. A
+- A granted reservation ends when a task of its job could use it, and that task is served first. A
   script therefore never keeps its own tasks from running.
 - A job that fits may overtake one that doesn't, which is called backfilling. After `OVERTAKES_MAX`
-  times, resources are held back for the larger job as they are for a large task.
-- A job that holds nothing always wins its turn against its owner's running jobs, so a whole queue
-  would start, one job after another. `STARVED_MAX` prevents that.
+  times, freed resources stay unused until the larger job fits.
+- `turns.py` prefers the job that holds least, and a queued job holds nothing. All of an owner's
+  queued jobs would thus start, while the started ones got no slots. `STARVED_MAX` prevents that.
 """
 
 from __future__ import annotations
@@ -34,10 +36,13 @@ class State(Enum):
     """The states of a reservation, in their order."""
 
     PENDING = auto()
+    """The reservation competes for resources."""
     GRANTED = auto()
+    """The resources are kept for the job."""
     YIELDING = auto()
     """The job has a task here, which has yet to start."""
     USED = auto()
+    """That task has started or left the queue, and nothing is kept any more."""
 
 
 @dataclass(slots=True, eq=False)
@@ -84,7 +89,7 @@ class Reservations:
             reservation.lease = None
 
     def yield_to(self, tasks: Collection[Demand]) -> None:
-        """Pass the reservations of the jobs that have waiting tasks on to those."""
+        """Release the granted reservation of each job that has waiting tasks, for those to use."""
         waiting = {demand.party for demand in tasks}
         for each in self.by_job.values():
             if each.state is State.GRANTED and each.party in waiting:

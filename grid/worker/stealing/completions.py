@@ -48,7 +48,9 @@ RESULTS_MAX: Final = 4_096
 FAILURES_MAX: Final = 64
 """The most failed tasks in one batch. The limit is low because each may include a traceback."""
 COLLECTED_BYTES_MAX: Final = 4 << 10
-"""Beside a range of results of this size, a batch's own bytes hardly count."""
+"""A range of results above this size is sent without waiting for more. The overhead of a batch is
+small in comparison, so sharing one would save little.
+"""
 TRACED_BYTES_MIN: Final = 16 << 10
 """Smaller batches are left out of the job's trace, since their time says nothing about the link."""
 
@@ -210,7 +212,8 @@ class CompletionQueue:
     def renew(self, epoch: int, after: int = 0) -> None:
         """Begin a new session, in which all unacknowledged results but no failures are sent.
 
-        Its number is above `after`.
+        The session's number is above `after`, so that it differs from those of the job's other
+        workspaces on this machine.
         """
         self._to_resend.extendleft(reversed(self._sent.values()))
         self._sent.clear()

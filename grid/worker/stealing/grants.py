@@ -233,7 +233,7 @@ class Granter:
                 return None
             if trio.current_time() < known.stays_until_s or room.get(stage, 1) <= 0:
                 return None
-            # The queue has chosen this machine for the job's first task.
+            # The job was started here with resources reserved for its first task, so keep it.
             is_reserved = runner.slots.reservations.is_owed(Demand(runner.party, known.needs, 1))
             if is_reserved and runner.queue.total == 1 and runner.slots.open_to(runner.party):
                 return None

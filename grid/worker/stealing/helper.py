@@ -31,8 +31,8 @@ Further rules:
   may be temporary, so the job is retried with exponential backoff. Each leader receives the reason
   once for each attempt.
 - A machine that lacks the folder of a job with `--in-place` says so as soon as it hears of the job.
-- A machine that rests returns its waiting tasks to their leaders. A borrowed machine does the same
-  with tasks that it would not finish before it leaves.
+- A machine that *rests* (runs no tasks, as when paused) returns its waiting tasks to their leaders.
+  A *borrowed* machine, which leaves at a set time, returns those that it would not finish by then.
 - When this peer begins or ceases to lead a job, the workspace that it has is *retired*: it finishes
   the tasks that its workers have, offers their results to whichever peer leads, even this one, and
   then closes. New tasks and the script get a new workspace, whose /tmp has no earlier run's files.
@@ -124,7 +124,7 @@ TOO_LONG_PAUSE_S = 30.0
 would not finish. The job's later tasks may be shorter.
 """
 NO_ROOM_PAUSE_S = 5.0
-"""This is the same pause after returning tasks for whose output files the disk has no room."""
+"""No tasks of a job are requested for this long after some were returned for lack of disk space."""
 LEADERLESS_S = 150.0
 """A retired workspace, or a script without calls, waits this long for a leader. That is more than
 the longest election timeout.
@@ -206,7 +206,7 @@ class Helper:
         self.retired: dict[HelpedJob, JobId] = {}
         self.loopback = Loopback(services.me, outgoing, mesh, nursery)
         self.find_here: Callable[[FindBlob], Awaitable[Holders]]
-        """Answers as this peer does when it leads. `JobMessages` assigns it."""
+        """Finds a blob's holders if this peer is the job's leader. `JobMessages` assigns it."""
         self.unfit = BoundedTable[JobId, Unfit](limits.JOBS_KNOWN_MAX)
         self._services = services
         self._identity = identity
@@ -348,7 +348,11 @@ class Helper:
     # ---- beginning and ceasing to lead ----
 
     async def hand_over(self, job: JobId, term: Term) -> None:
-        """Take no tasks of a job until `resume`, and report to this peer's own run in `term`."""
+        """Stop helping with a job, because this peer is about to lead it in `term`.
+
+        Running tasks finish in a retired workspace, which reports to this peer itself. No further
+        tasks are requested until `resume` is called.
+        """
         self._leading.add(job)
         self._stop_asking(job)
         if helped := self.jobs.get(job):
@@ -367,9 +371,11 @@ class Helper:
             helped.remote.granter.forget(helped.remote.granter.held())
 
     def inherit(self, spec: JobSpec, term: Term, tenancy: Tenancy) -> RemoteScheduler:
-        """Retire the workspace in which this peer has led a job during `term`.
+        """Take over the workspace in which this peer has led a job during `term`, and retire it.
 
-        The caller must pass its tasks to the returned object, and leave, before it awaits anything.
+        Its running tasks finish, and their results go to the next leader. Before the caller awaits
+        anything, it must call `inherit` on the returned object, and leave its `tenancy.enter`
+        block.
         """
         place, helped = tenancy.place, HelpedJob(spec, term)
         tenancy.find = partial(self._find, place.job, helped)
@@ -403,6 +409,7 @@ class Helper:
             self.on_wake_up(job, entry.leader)
 
     def _slots_free(self) -> None:
+        """Return the tasks that can't run here, and wake `run` if a request for more may be due."""
         slots = self._services.slots
         is_borrowed = slots.closes_s < math.inf
         may_refuse = slots.rests_because or is_borrowed or slots.was_resized

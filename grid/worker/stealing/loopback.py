@@ -25,7 +25,9 @@ class Loopback(OutgoingQueue):
     def __init__(self, me: PeerId, outgoing: OutgoingQueue, mesh: Mesh, nursery: Nursery) -> None:
         super().__init__(mesh, nursery, lost=lambda peer: None)
         self.receive: Callable[[Message], None] = lambda message: None
-        """`JobMessages` assigns this, because it is built on both of the parties."""
+        """The handler of messages to this peer itself. `JobMessages` assigns it, because that
+        object is created after both the helper and the leader's side.
+        """
         self._me, self._outgoing, self.divert = me, outgoing, self._receive
 
     def post(self, peer: PeerId, item: Item) -> None:

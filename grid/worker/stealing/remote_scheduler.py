@@ -16,6 +16,8 @@ its stage and its index in that stage.
 - When the leader changes (see `follow`), queued and running tasks carry on, and unacknowledged
   results are sent to the new leader. The exception is results that may depend on an actor's answers
   (see `forget_answers`).
+- A job may have several workspaces (folders with processes) here, each with a `RemoteScheduler`.
+  Older ones are *retired*: they only finish their running tasks (see `helper.py`).
 """
 
 from __future__ import annotations
@@ -166,9 +168,11 @@ class RemoteScheduler:
         runner.checkpoints.connect(self._data, self._about_checkpoint)
 
     def inherit(self, functions: dict[int, bytes], stored: Iterable[StoredBlob]) -> None:
-        """Take over the tasks that this peer has begun as their leader.
+        """Take over the tasks that this peer began while it was the job's leader.
 
-        It grants them to itself, which every release accepts from an earlier leader.
+        The next leader accepts results only for granted tasks, so this peer signs a grant to
+        itself. Every release accepts a grant from an earlier leader. `functions` has the hash of
+        each stage's function, and `stored` lists the blobs that tasks have stored here.
         """
         self.runner.scheduler, self.intake.functions = self, functions
         table = self.held()
@@ -227,7 +231,10 @@ class RemoteScheduler:
         self.completions.renew(self.epoch, max(taken, default=0))
 
     def _ask_again(self) -> None:
-        """Repeat the tasks' requests for features. A worker ignores a second answer."""
+        """Repeat the tasks' requests to use optional protocol features (`wire.Need`).
+
+        A request or its answer may have been lost. A worker ignores a second answer.
+        """
         for worker in self.runner.workers:
             for request in worker.only_asked:
                 self.relay(worker, request, b"")
@@ -350,7 +357,8 @@ class RemoteScheduler:
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """Queue the results of the tasks [lo, hi) for sending to the leader."""
         function, segment = self.intake.functions[stage], self._segment(stage, lo)
-        # A leader frees the arguments of settled tasks, so its successor couldn't check the result.
+        # A retired workspace may lack the segment, if this peer freed it while it was the leader.
+        # The new leader couldn't tell which arguments the result is for, so it is not sent.
         if segment or not self.runner.is_retired:
             self.completions.result(Result(stage, function, segment, lo, hi, body, elapsed_us))
         self._stop_collecting_if_due()
@@ -516,7 +524,8 @@ class RemoteScheduler:
             [stage for stage in store.stages if stage < message.next_stage and stage not in granted]
         )
         if self.runner.is_retired or self._siblings:
-            # The job's workspaces share their pins, and this one can't tell what the others need.
+            # Blobs are protected from deletion for the job as a whole, and this workspace can't
+            # tell which of them the others need.
             return
         # Keep all blobs if this peer holds a stage that was created after the checkpoint. That
         # stage's tasks may have stored blobs that are missing from the leader's list of needed

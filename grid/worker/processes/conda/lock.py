@@ -1,8 +1,11 @@
 """Defines how a job's lock lists its conda packages.
 
-They take up the lock's first line, which is a comment in pip's format, so the code that reads the
-rest can ignore them. A lock is untrusted. The patterns in this file keep its names from being
-paths or options, and `channels.py` decides which channels a machine contacts.
+A lock is a requirements file with the job's pinned packages and their hashes. The conda packages
+take up its first line, which is `# conda: ` and a `Lock` in JSON. That is a comment in pip's
+format, so the code that reads the rest can ignore it.
+
+A lock is untrusted. The patterns in this file keep its names from being paths or options, and
+`channels.py` decides which channels a machine contacts.
 """
 
 from __future__ import annotations
