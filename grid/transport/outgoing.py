@@ -67,7 +67,11 @@ class OutgoingQueue:
             self._nursery.start_soon(self._deliver, peer)
             return
         if len(queue) >= QUEUE_MAX:
-            log.warning("%s is not reading its messages, so its queue was dropped", self.name(peer))
+            log.warning(
+                "%s is not reading its messages, so its queue was dropped. "
+                "If this repeats, check that machine's load and network",
+                self.name(peer),
+            )
             queue.clear()
             self._lost(peer)
             return

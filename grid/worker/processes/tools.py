@@ -59,7 +59,8 @@ def uv_program() -> str:
         return uv.find_uv_bin()
     except FileNotFoundError as error:
         raise EnvironmentFailed(
-            "uv is not installed properly on this peer: the uv executable is missing"
+            "uv is not installed properly on this peer: the uv executable is missing. "
+            "Reinstall peergrid on that machine"
         ) from error
 
 
