@@ -168,8 +168,10 @@ def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
             checked_gpus(value)
         if OPTIONS[key] is _TEXTS or key == "env":
             value = [value] if isinstance(value, str) else value
-        elif OPTIONS[key] is not str and isinstance(value, str):
-            value = parse_size(value) if key == "memory" else parse_duration(value)
+        elif key == "memory" and isinstance(value, str):
+            value = parse_size(value)
+        elif OPTIONS[key] is _SECONDS and isinstance(value, str):
+            value = parse_duration(value)
         if key == "env" and isinstance(value, list):
             value = dict(map(_variable, value))
         return key, value
