@@ -86,7 +86,10 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         elif why:
             tell(why)
     if removed:
-        tell(f"{removed:,} of the input files were removed, but only from the job's copies")
+        tell(
+            f"{removed:,} of the input files were removed, but only from the job's copies. "
+            "Your originals are unchanged"
+        )
     if 0 < (on_macos := outside_writes.current.macos_results) < stage.returned:
         tell(
             f"{on_macos:,} of the commands ran on macOS and the others on Linux, where programs "

@@ -64,8 +64,7 @@ class Outside:
         """True once a task of this worker has changed a file in a private folder."""
         self.macos_results = 0
         """The number of results with `ON_MACOS` that this process has seen."""
-        self._known: set[Notice] = set()
-        self._about_machines: set[Notice] = set()
+        self._known: dict[tuple[bool, bool], set[Notice]] = {}
         self._setup: wire.Setup | None = None
         self._private: Private | None = None
         self._journal: Journal | None = None
@@ -315,8 +314,8 @@ class Outside:
         if notice == DROPPED:
             self.note_loss(notice.text)
         limit = FOLDERS_MAX if notice.machine else WARNINGS_MAX
-        # Every machine may give a warning about itself. Those must not crowd out others.
-        known = self._about_machines if notice.is_about_machine else self._known
+        # Folders, machines and other warnings are counted apart, so that none crowd out others.
+        known = self._known.setdefault((bool(notice.machine), notice.is_about_machine), set())
         if notice in known or len(known) >= limit:
             return
         known.add(notice)

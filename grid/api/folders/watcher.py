@@ -131,6 +131,10 @@ class Watch:
         """Watch a marker file. If it is locked, the peer is already walking the folder."""
         marker = os.open(path, os.O_RDONLY | os.O_CREAT, 0o600)
         self._markers.add(number := self._events.watch(path, ATTRIB | CLOSE_WRITE))
+        if number is None:
+            # The user's watches are used up, so any listing may be part of an unseen walk.
+            self._has_all_watches = False
+            self.listings.walks.add(None)
         try:
             fcntl.flock(marker, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except OSError:
