@@ -107,6 +107,7 @@ SELECT a.id, b.v FROM a LEFT JOIN b ON a.k = b.k AND b.v IN (1) ORDER BY 2, 1
 SELECT b.v, b.s, count(*) FROM a LEFT JOIN b ON a.k = b.k AND b.v BETWEEN 1 AND 1 GROUP BY 1, 2
 WITH j AS (SELECT a.id, c FROM a LEFT JOIN (SELECT k, 'x' c FROM b) x ON a.k = x.k) SELECT * FROM j ORDER BY c, id
 SELECT id FROM a WHERE EXISTS (SELECT count(*) FROM b WHERE b.k = a.k)
+SELECT id, EXISTS (SELECT DISTINCT id * 0 FROM b OFFSET 1) AS e FROM a
 SELECT id FROM a WHERE 0 IN (SELECT count(*) FROM b WHERE b.k = a.k)
 SELECT id FROM a WHERE NOT (k IN (1, 2) AND k IN (3, 4))
 SELECT id FROM a WHERE k NOT IN (1, 2, 5, 7) OR k NOT IN (3, 4, 8, 9)

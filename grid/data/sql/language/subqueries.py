@@ -191,7 +191,8 @@ def _total(
     rows in which the column has that value are included.
     """
     select = query.unnest().copy()
-    if select.args.get("distinct") == exp.Distinct() and not select.args.get("limit"):
+    is_cut = select.args.get("limit") or select.args.get("offset")
+    if select.args.get("distinct") == exp.Distinct() and not is_cut:
         select.set("distinct", None)
     if is_plain(select):
         # DataFusion can't handle a correlated condition within a subquery of FROM.

@@ -29,7 +29,17 @@ from grid.data.sql.sources.databases import Database, Described, Statement, read
 from grid.data.sql.sources.postgres import Postgres
 from grid.data.sql.table import Table, Tables, files_of, queries_of
 
-CLOCKS = frozenset({"now", "today", "current_date", "current_time", "current_timestamp"})
+CLOCKS = frozenset(
+    {
+        "now",
+        "today",
+        "current_date",
+        "current_time",
+        "current_timestamp",
+        "curdate",
+        "unix_timestamp",
+    }
+)
 DEPTH_MAX = 40
 """The deepest nesting of AND and OR that is passed on to a database. SQLite's parser fails at about
 a hundred nested brackets.
