@@ -370,7 +370,8 @@ class Node:
         ]
 
     def _sign(self, key: bytes, kind: str, seq: int, value: bytes, until_s: float) -> Record:
-        expires_s = int(min(until_s, self.clock() + LIFETIME_S_MAX)) + 1
+        # A peer whose clock is behind ours would refuse a record with the full lifetime.
+        expires_s = int(min(until_s, self.clock() + 0.9 * LIFETIME_S_MAX)) + 1
         return make_record(
             self.membership.grid, self.membership.identity, key, kind, seq, expires_s, value
         )

@@ -15,7 +15,7 @@ from trio.testing import MockClock
 from dht.core.identity import peer_id
 from dht.core.invite import make_invite
 from dht.core.membership import ROLES, Membership, MembershipError
-from dht.core.records import RecordError, make_record
+from dht.core.records import RecordError, make_record, verify_record
 from dht.invites import find_terms, publish_terms, register
 from dht.kademlia.contact import Contact, Target
 from dht.kademlia.protocol import Protocol
@@ -615,6 +615,15 @@ async def test_an_issuer_renews_its_record_until_the_end_of_its_life(
 
 
 @pytest.mark.slow
+async def test_long_lived_record_is_accepted_by_a_clock_that_is_behind(autojump_clock) -> None:
+    async with trio.open_nursery() as nursery:
+        node = await memory_grid(nursery).start(0)
+        record = node._sign(bytes(20), "test", 1, b"v", node.clock() + 30 * 86_400)
+        verify_record(node.membership.grid, record, node.clock() - 600)
+        assert record.expires_s > node.clock() + 7 * 86_400
+        nursery.cancel_scope.cancel()
+
+
 async def test_publishing_is_bounded(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
