@@ -44,7 +44,7 @@ from grid.replication.dormant import Dormant
 from grid.replication.journal.journal import Journal
 from grid.replication.raft import effects as fx
 from grid.replication.raft.base import Role
-from grid.replication.raft.limits import ELECTION_S, SNAPSHOT_BYTES_MAX
+from grid.replication.raft.limits import ELECTION_S, GRACE_S_MIN, SNAPSHOT_BYTES_MAX
 from grid.replication.raft.log import InvariantError
 from grid.replication.raft.messages import Config, Entry, Kind, NodeId, Snapshot
 from grid.replication.raft.raft import Raft
@@ -388,7 +388,7 @@ class Replica:
         """Return a line for users about recent takeovers without progress, or "" if none were."""
         grace_s = self.loop.delays.grace_s(self._clock())
         is_over = self._takeovers < FUTILE_TAKEOVERS
-        if not self._futile_takeovers or (is_over and not grace_s):
+        if not self._futile_takeovers or (is_over and grace_s <= GRACE_S_MIN):
             return ""
         return (
             f"the job changed its leader {self._futile_takeovers} times in a row without a new "

@@ -304,8 +304,10 @@ class JobData:
                             )
                         )
                 self.files_waiting += 1
-                await trio.sleep(limits.HEARTBEAT_S)
-                self.files_waiting -= 1
+                try:
+                    await trio.sleep(limits.HEARTBEAT_S)
+                finally:
+                    self.files_waiting -= 1
 
     def has_room(self, stage: int, tasks: int) -> bool:
         """Return True if the disk can be expected to hold the files of this many tasks of a stage.

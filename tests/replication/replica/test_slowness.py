@@ -7,7 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from grid.protocol.messages import Mail, Message, decode, encode
-from grid.replication.delays import HALF_LIFE_S
+from grid.replication.delays import HALF_LIFE_S, Delays
 from grid.replication.raft import messages as raft
 from grid.replication.raft.limits import DOUBT_S, ELECTION_S
 from tests.replication.replica.conftest import Peers
@@ -170,3 +170,5 @@ async def test_job_outlasts_a_takeover_that_silences_every_leader(
         assert "6 times in a row without a new result or output. " in replica.explain_takeovers()
         await world.say(replica, 0, b"x")
         assert "and has advanced since" in replica.explain_takeovers()
+        replica.loop.delays = Delays()
+        assert replica.explain_takeovers() == ""
