@@ -234,7 +234,7 @@ def revoke(
     # revoked yet, and the user must confirm first.
     if done.told is UNSET:
         console.say(
-            "These machines joined through the machine being revoked, and would be revoked too  "
+            "These machines joined through the machine being revoked, and would be revoked too "
             "(use --keep PEER to keep one): "
             f"{_machines(done.revoked[1:])}"
         )

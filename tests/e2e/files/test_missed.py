@@ -37,7 +37,7 @@ def peer(two, tmp_path):
 
 
 def warnings_in(done):
-    """Return the lines that advise a `--file`, apart from the one about all that is not uploaded."""
+    """Return the lines that advise a `--file`, apart from the summary of files not uploaded."""
     lines = [line for line in done.err.splitlines() if line.startswith(("grid: ", "warning: "))]
     return [line for line in lines if "--file" in line]
 
