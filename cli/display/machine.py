@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cli.display import offers
-from cli.display.overview import owner_of, whole_note
+from cli.display.overview import full_status, owner_of
 from cli.display.text import CELL_CHARS_MAX, Lines, one_line, short
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.machines import Machine
@@ -19,7 +19,7 @@ def machine_lines(machine: Machine, jobs: Sequence[JobRow], load: MachineLoad | 
     offered = offers.columns([machine], models=True, chars_max=CELL_CHARS_MAX)
     slots = machine.slots
     facts = {
-        "note": whole_note(machine, jobs),
+        "note": full_status(machine, jobs),
         "owner": owner_of(machine),
         "role": machine.role,
         "address": machine.address,

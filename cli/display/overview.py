@@ -237,7 +237,7 @@ def plain_machines(status: Status) -> Lines:
             peer.version,
             peer.link or "",
             *cells,
-            whole_note(peer, jobs),
+            full_status(peer, jobs),
         ]
         for peer, owner, *cells in zip(peers, owner_names(peers), *offered.values(), strict=True)
     ]
@@ -281,7 +281,7 @@ def job_lines(
     of jobs, in case `jobs` holds only some of them.
     """
     known = max(known, len(jobs))
-    shown = telling_arguments(jobs if known < height else jobs[: height - 2])
+    shown = drop_common_arguments(jobs if known < height else jobs[: height - 2])
     named = Counter(job.name for job in jobs)
     labels = {_fitted_label(job, width) for job in shown}
     hidden = {"submitted", "by"} if width < WIDE else set()
@@ -332,7 +332,7 @@ def _fitted_label(job: JobRow, width: int) -> str:
     return fit(job_label(job), width // 3)
 
 
-def telling_arguments(jobs: Sequence[JobRow]) -> list[JobRow]:
+def drop_common_arguments(jobs: Sequence[JobRow]) -> list[JobRow]:
     """Return the jobs without the arguments that all jobs of the same name have in common.
 
     A narrow column then shows what differs within a parameter sweep. For example, `--data x --lr 1`
@@ -449,7 +449,7 @@ def _machines(
     """
     names = short_names([peer.name or short(peer.id) for peer in peers])
     rows = [
-        (f"{name} (this)" if peer.id == own else name, peer, remark(peer, jobs))
+        (f"{name} (this)" if peer.id == own else name, peer, short_status(peer, jobs))
         for name, peer in zip(names, peers, strict=True)
     ]
     if len(rows) < height:
@@ -538,7 +538,7 @@ def _link_and_note(peer: Machine, note: Cell, has_column: bool) -> list[Cell]:
     return [link if peer.link == "relayed" and not note[0] else note]
 
 
-def remark(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
+def short_status(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
     """Return the remark that a terminal shows beside a machine.
 
     The remark doesn't say why a machine needs an update. `_updates` shows that below the table.
@@ -550,7 +550,7 @@ def remark(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
     return joined("update it", text), "red" if style == "red" else "yellow"
 
 
-def whole_note(peer: Machine, jobs: Sequence[JobRow]) -> str:
+def full_status(peer: Machine, jobs: Sequence[JobRow]) -> str:
     """Return the long form of `remark`, with the relay and the reasons for any problem."""
     update = f"update it: {peer.update}" if peer.update else ""
     relayed = links.relayed(peer, CELL_CHARS_MAX) if peer.link == "relayed" else ""

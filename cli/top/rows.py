@@ -62,7 +62,7 @@ JOBS: Final = Columns(
         "by": lambda job: job.owner_label or "",
         "submitted": lambda job: -job.submitted_s,
     },
-    shorten=overview.telling_arguments,
+    shorten=overview.drop_common_arguments,
 )
 
 
@@ -103,7 +103,7 @@ class MachineRows:
 
     def words(self, peer: Machine) -> str:
         """Describe a machine in one line, with the whole reason why it is idle or gone."""
-        note = overview.whole_note(peer, self._running)
+        note = overview.full_status(peer, self._running)
         tags = " ".join(peer.tags or ())
         return overview.joined(peer.name, note, self._work(peer), overview.owner_of(peer), tags)
 
@@ -144,7 +144,7 @@ class MachineRows:
             cells["gpus"] = self._cards[peer.id].replace(offers.UNKNOWN, "")
         (graph,) = self._history.graph(peer.id, width // HISTORY_SHARE)
         cells["load"] = "".join(text for text, _ in graph), "cyan"
-        note, style = overview.remark(peer, self._running)
+        note, style = overview.short_status(peer, self._running)
         cells["doing"] = overview.joined(note, self._work(peer)), style
         return overview.without(cells, ("free disk", "traffic/s") if width < WIDE else ())
 

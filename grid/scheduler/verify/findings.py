@@ -87,7 +87,7 @@ class Findings:
         self._names = names
         self._fail = fail
 
-    def enter(self, function: str, decisions: Sequence[DecidedTask]) -> bool:
+    def record_decisions(self, function: str, decisions: Sequence[DecidedTask]) -> bool:
         """Record the outcomes of verifying tasks of `function`. Return False if the results of
         those tasks must not be used.
         """

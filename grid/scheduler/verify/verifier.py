@@ -287,7 +287,7 @@ class Verifier:
         for decided in decisions:
             self._accuse(decided)
             _release(vote for vote in decided.votes if vote is not decided.decision.witnesses[0])
-        if not self.findings.enter(stage.name, decisions):
+        if not self.findings.record_decisions(stage.name, decisions):
             return
         for batch in runs.batches(decisions):
             scheduler.runner.queue.remove(stage.index, batch.lo, batch.hi)
