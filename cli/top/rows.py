@@ -25,7 +25,7 @@ from grid.ipc.phrases import format_size
 JOBS_MAX: Final = 10_000
 """The most jobs that the view lists."""
 HISTORY_SHARE: Final = 10
-"""A machine's graph takes one of this many columns of the screen."""
+"""The width of a machine's graph is the screen's width divided by this number."""
 
 
 class Columns(NamedTuple):
@@ -44,6 +44,7 @@ class Columns(NamedTuple):
 
 def _job_cells(job: JobRow, width: int) -> Cells:
     cells = overview.job_cells(job, short(job.id), width)
+    # The column with the empty title is the progress bar.
     return overview.without(cells, ("id", "", "submitted") if width < WIDE else ())
 
 
@@ -96,6 +97,7 @@ class MachineRows:
         offered = offers.columns(status.peers, models=False, chars_max=overview.OFFER_CHARS_MAX)
         ids = [peer.id for peer in status.peers]
         self._cards = dict(zip(ids, offered.get("gpus", ()), strict=False))
+        """The text about each machine's GPUs. It is empty if no machine has any."""
 
     def columns(self) -> Columns:
         keys = {title: partial(self._largest_first, title) for title in _FIGURES}
@@ -116,7 +118,10 @@ class MachineRows:
         return overview.joined(*parts)
 
     def _figures(self, peer: Machine) -> dict[str, float]:
-        """Return the figures that a machine has reported, by the titles of their columns."""
+        """Return the figures that a machine has reported, by the titles of their columns.
+
+        "grid" and "owner" are the shares of its processors that the grid and other programs use.
+        """
         load = self._snapshot.loads.get(peer.id)
         if load is None or peer.state == "gone":
             return {}

@@ -52,6 +52,7 @@ def explain(
         root = tracer.load()
         if not tracer.holders:
             return
+        # The last holder stands for the pickle as a whole.
         tracer.note(None, root)
         text = _describe(what, tracer.holders, type(error).__name__)
     # The data may be damaged, or a stand-in may not support one of the remaining steps.
@@ -120,7 +121,12 @@ class _Tracer(pickle._Unpickler):
             return _Unbuilt(None)
 
     def _run(self, opcode: int, count: int) -> None:
-        """Run a step that replaces the top `count` items of the stack and may call any code."""
+        """Run a step that replaces the top `count` items of the stack and may call any code.
+
+        BUILD takes an object and its state, and leaves the object. Other opcodes take a callable
+        or class and its arguments, and leave a new object. Once a step has failed, a stand-in takes
+        the place of each new object, and we only note which object holds the failed one.
+        """
         target, *arguments = self.stack[-count:]
         rest = len(self.stack) - count
         failed_before = bool(self.holders)
@@ -173,6 +179,7 @@ def _describe(what: str, holders: list[_Holder], error: str) -> str:
     variable = place = ""
     for thing, keys in holders[:-1]:
         if type(thing) is types.FunctionType:
+            # For example, the keys (1, "__globals__", "model") mean "f uses the global model".
             if keys[1:2] == ("__globals__",):
                 variable, place = keys[2], f"the global {keys[2]}"
             elif keys[1:2] == ("__closure__",):

@@ -90,6 +90,10 @@ class Findings:
     def record_decisions(self, function: str, decisions: Sequence[DecidedTask]) -> bool:
         """Record the outcomes of verifying tasks of `function`. Return False if the results of
         those tasks must not be used.
+
+        A decision's `witnesses` are the runs that gave the accepted result, and its `dissent` are
+        the others. If other machines contradict the leader, the job fails, because the leader also
+        runs the script, whose own work nobody checks.
         """
         for task, decision, _, liars in decisions:
             witnesses = tuple(sorted({vote.peer for vote in decision.witnesses}))
@@ -104,12 +108,11 @@ class Findings:
             self._rely(witnesses)
             if not decision.witnesses[0].failed:
                 self.counts[decision.basis.value] += 1
-                self.counts["outvoted"] += decision.basis is Basis.AGREED and any(
-                    not vote.failed for vote, _ in decision.dissent
-                )
-                for vote in {
-                    vote.peer: vote for vote, _ in decision.dissent if vote.failed
-                }.values():
+                dissenters = [vote for vote, _ in decision.dissent]
+                has_other_result = any(not vote.failed for vote in dissenters)
+                self.counts["outvoted"] += decision.basis is Basis.AGREED and has_other_result
+                failures = {vote.peer: vote for vote in dissenters if vote.failed}
+                for vote in failures.values():
                     self._fails_alone(function, task, vote, witnesses)
             for vote, cause in decision.dissent:
                 if vote.peer in liars:

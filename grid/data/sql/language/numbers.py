@@ -9,8 +9,9 @@ division means:
   A quotient of that product must still have the precision of a float. `has_literal_fraction`
   recognises this case.
 
-Both functions trace the expression back through subqueries, and look for the flags "is_decimal" and
-"is_literal" that `operators.py` has left in the nodes' `meta`.
+Both functions trace the expression back through subqueries, and look for two flags that
+`operators.py` has left in the nodes' `meta`. "is_decimal" marks a decimal that the user has asked
+for, and "is_literal" a literal such as 0.5 that has been made one.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ from grid.data.sql.language.scopes import Field
 
 
 def exact(node: exp.Expr) -> int | Decimal | None:
-    """Return the value of a number that is written without an exponent, or of a sum of such."""
+    """Return the value of a number that is written without an exponent, or else None.
+
+    For arithmetic on such numbers, `operators.py` has stored the value in the node.
+    """
     node = node.unnest()
     if isinstance(node, exp.Neg):
         return None if (value := exact(node.this)) is None else -value
@@ -39,6 +43,7 @@ def is_whole(node: exp.Expr) -> bool:
     if not is_a(node, "decimal"):
         return is_a(node, "integer")
     for field, parts in _sources(node):
+        # A column that no SELECT computes, and that no other column supplies, belongs to a table.
         is_stored = not field.item and not field.inputs and field.name
         if is_stored and "decimal" in str(field.type):
             return False
@@ -55,7 +60,10 @@ def has_literal_fraction(node: exp.Expr) -> bool:
 
 
 def _sources(node: exp.Expr) -> Iterator[tuple[Field, list[exp.Expr]]]:
-    """Yield each column from which the decimal `node` is computed, with the parts of its item."""
+    """Yield each column from which the decimal `node` is computed.
+
+    Each comes with the nodes of the SELECT expression that defines it, which is its `item`.
+    """
     waiting, seen = [Field("", item=node)], set()
     while waiting:
         if (field := waiting.pop()) in seen:
