@@ -49,7 +49,10 @@ def in_own_thread(callback: Callable[[Any], object]) -> Callable[[Any], object]:
 
 async def _in_asyncio(future: Future[Any]) -> Any:
     if (asyncio := sys.modules.get("asyncio")) is None:
-        raise RuntimeError("a future of the grid can be awaited only in asyncio or trio")
+        raise RuntimeError(
+            "a future of the grid can be awaited only in asyncio or trio: "
+            "elsewhere, call its result()"
+        )
     # `wrap_future` would read the result in the loop's callback, and can't carry every exception.
     loop, done = asyncio.get_running_loop(), asyncio.Event()
     result = await _until_done(future, done, lambda: loop.call_soon_threadsafe(done.set))

@@ -212,7 +212,10 @@ class Loop:
             parts = [pickle.dumps((stored, size))]
         lists = _hashes(needed), _hashes(in_use)
         if max(map(len, lists)) > BLOBS_MAX:
-            _warn_not_saved(f"the script has more than {BLOBS_MAX} files and stored objects")
+            _warn_not_saved(
+                f"the script has more than {BLOBS_MAX} files and stored objects; "
+                "combine them, or call grid.discard on those that it no longer needs"
+            )
             return
         spent.forget()
         # The checkpoint replaces the record from which a replay took its previews.
@@ -386,7 +389,10 @@ _NESTED: Final = (
 def _attempt() -> Attempt | None:
     """Return the checkpoints of the running task, or None outside a task."""
     if current().actor_server is not None:
-        raise RuntimeError("an actor needs no checkpoints: the grid takes its snapshots by itself")
+        raise RuntimeError(
+            "an actor needs no checkpoints: the grid takes its snapshots by itself. "
+            "Remove grid.resume and grid.checkpoint from its methods"
+        )
     of_task = current().attempt
     return None if of_task is None else of_task()
 

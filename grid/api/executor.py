@@ -161,7 +161,8 @@ class Executor(concurrent.futures.Executor):
         if earlier:
             raise TypeError(
                 f"grid.Executor takes no {next(iter(earlier))} argument: "
-                "its workers are processes that the grid starts"
+                "its workers are processes that the grid starts. "
+                "Omit that argument"
             )
         if options is not None and call_options is not None:
             raise TypeError(

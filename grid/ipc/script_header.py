@@ -104,7 +104,10 @@ def read(path: Path, text: str) -> Header:
         )
         raise PackError(f"in the header of {path}, {kinds}") from None
     except msgspec.DecodeError as error:
-        raise PackError(f"the header of {path} is not TOML: {error}") from None
+        raise PackError(
+            f"the header of {path} is not TOML: {error}",
+            "correct the lines between '# /// script' and '# ///'",
+        ) from None
     header.tool.grid = dict(_option(path, name, value) for name, value in header.options.items())
     return header
 

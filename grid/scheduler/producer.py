@@ -115,7 +115,9 @@ class Producer(StageOwner):
                 if payloads.size_of(body) > limits.FUNCTION_BYTES_MAX:
                     raise RefusedError(
                         f"the function {name} is over {limits.FUNCTION_BYTES_MAX >> 20} MiB, "
-                        "including the values that it captured"
+                        "including the values that it captured: "
+                        "pass large data through grid.put(...) and give the function the Ref as "
+                        "an argument"
                     )
                 digest = payloads.hash_of(body)
                 self._functions[fn] = Function(same or digest, digest, body, name, code=code)

@@ -171,7 +171,8 @@ def _watched(
         drawn = ", ".join(sorted(set(map(plain, generators))))
         tell(
             f"{name} draws from {drawn}, which is reseeded for each task, "
-            "so the random numbers differ from those of a plain loop"
+            "so the random numbers differ from those of a plain loop. "
+            "If they must match, give each call its own seed and generator"
         )
     if os.environ.get(SETTING) == "0":
         return {NAME: ((), generators)} if generators else {}

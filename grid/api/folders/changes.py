@@ -383,7 +383,11 @@ def path_of(root: str, name: str) -> str:
         or "\0" in name
         or _links_out(root, name)
     ):
-        raise GridError(f"a task wrote a file whose name leads out of the job's folder: {name!r}")
+        raise GridError(
+            f"a task wrote a file whose name leads out of the job's folder: {name!r}. "
+            "The file is refused. If a folder in that name is a symbolic link, write to a real "
+            "folder instead; otherwise the fault is the grid's or that machine's"
+        )
     return path
 
 

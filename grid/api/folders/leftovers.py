@@ -388,7 +388,8 @@ class Leftovers:
         if cut:
             tell(
                 f"{listed(cut)} may have parts missing, "
-                "because tasks that appended to the file ran again, or the script resumed"
+                "because tasks that appended to the file ran again, or the script resumed: "
+                "check the contents, and use a relative path next time"
             )
         if lost:
             how = (

@@ -119,7 +119,11 @@ class _Snapshot:
         for name, why in refused.items() if main_module.SUBCLASSES in used else ():
             if getattr(values[name], "__base__", object) is not object:
                 loss = f"in tasks, __subclasses__() lacks the class {name}"
-                warn(f"{loss}, which can't be sent: {why}", about=loss)
+                warn(
+                    f"{loss}, which can't be sent: {why}. "
+                    "If tasks need that class, define it in a module that the script imports",
+                    about=loss,
+                )
         rest = Rest(
             imported, _submodules(imported.values(), used), self._pickled, definitions, missing
         )

@@ -392,7 +392,12 @@ def can_send(value: Any, loss: str) -> bool:
         cloud_dumps(value)
     except Exception as error:
         # A user's pickling methods may raise anything.
-        warn(f"{loss} can't be sent: {error}", about=loss)
+        warn(
+            f"{loss} can't be sent: {error}. "
+            "The job goes on without it: if tasks need it, set it in a function passed to "
+            "grid.setup",
+            about=loss,
+        )
         return False
     return True
 

@@ -137,7 +137,11 @@ class ExtentReader(io.RawIOBase):
 
     def _advance(self, count: int) -> int:
         if not count:
-            raise OSError(errno.EIO, "the file has become shorter since this grid.File was created")
+            raise OSError(
+                errno.EIO,
+                "the file has become shorter since this grid.File was created: "
+                "don't change a file while tasks read it",
+            )
         self._at += count
         return count
 

@@ -444,7 +444,9 @@ class Process:
                     self._table[name].apply(value)
                 except Exception as error:
                     raise GridError(
-                        f"this machine can't apply the script's {name} to the task: {error}"
+                        f"this machine can't apply the script's {name} to the task: {error}. "
+                        "Remove that setting from the script, or choose machines that support it "
+                        "with --tag"
                     ) from error
                 finally:
                     self._changed(name)

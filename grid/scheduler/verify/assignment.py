@@ -210,7 +210,9 @@ class Assignment:
             elif any(len(each.asked) > UNANSWERED_MAX for each in ballots):
                 self.verifier.findings.tell(
                     f"late {stage.name}",
-                    f"some results of {stage.name} are still waiting for a check",
+                    f"some results of {stage.name} are still waiting for a check, "
+                    "because the machines that were asked have not answered. The job goes on "
+                    "waiting",
                 )
 
 

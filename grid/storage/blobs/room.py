@@ -41,7 +41,9 @@ class Room:
             # The full message is "no room in FOLDER for N bytes: REASON".
             reason = (
                 f"{self.used_bytes} of its {self.quota_bytes} bytes are in use by live jobs; "
-                "raise the quota"
+                "raise the quota "
+                "by freeing space on that disk and restarting the peer, or wait for other jobs to "
+                "end"
             )
             raise StoreFull(self.folder, size, reason)
         self.used_bytes += size

@@ -110,7 +110,8 @@ def finish(alone: bool) -> None:
             )
             print(
                 "grid: a task ended while its subprocess was still running. "
-                f"Files that this subprocess writes from now on are lost: {text}",
+                f"Files that this subprocess writes from now on are lost: {text}. "
+                "To keep them, wait for the subprocess in the task",
                 file=sys.stderr,
             )
 

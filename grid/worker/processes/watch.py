@@ -518,7 +518,8 @@ class Watch:
             if self._denials >= DENIALS_MAX:
                 raise LimitError(
                     f"the job's files on {self._limits.name} can't be counted, "
-                    "because the job keeps locking folders"
+                    "because the job keeps locking folders: "
+                    "leave its folders readable and searchable (chmod u+rx)"
                 ) from None
             # Pretend to be over the limit, which makes the caller measure again at its next turn.
             return self._disk_max + 1

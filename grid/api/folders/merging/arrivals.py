@@ -307,7 +307,8 @@ class Arrivals:
     def _warn_overwritten(self, name: str) -> None:
         self._warn(
             "several tasks wrote {} without seeing each other's versions; "
-            "the last task's version is kept",
+            "the last task's version is kept. "
+            "To keep them all, give each task its own file",
             name,
         )
 

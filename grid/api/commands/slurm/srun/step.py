@@ -217,7 +217,10 @@ def _watch(
             signals.append(signal.SIGKILL)
         elif time.monotonic() > due_s and not is_late:
             is_late = True
-            _say(f"the step is stopped at its time limit of {limit_s} s")
+            _say(
+                f"the step is stopped at its time limit of {limit_s} s: "
+                "to allow more, raise srun's --time"
+            )
             signals.append(signal.SIGTERM)
         while signals:
             number = signals.pop(0)
