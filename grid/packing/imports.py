@@ -391,9 +391,14 @@ def parse(path: Path) -> tuple[str, ast.Module]:
             hint = "if it isn't Python, name its interpreter: grid submit -- PROGRAM FILE"
         raise PackError(f"{path}:{error.lineno or 1}: syntax error: {error.msg}", hint) from None
     except (ValueError, RecursionError) as error:  # UnicodeDecodeError, null bytes
-        raise PackError(f"{path} is not Python source: {error}") from None
+        raise PackError(
+            f"{path} is not Python source: {error}",
+            "save it as UTF-8 text. If it is another kind of program, type: grid submit -- PROGRAM",
+        ) from None
     except OSError as error:
-        raise PackError(f"{path} can't be read: {error.strerror}") from None
+        raise PackError(
+            f"{path} can't be read: {error.strerror}", "check the file's path and permissions"
+        ) from None
 
 
 def _check_grid(folder: Path) -> None:

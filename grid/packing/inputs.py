@@ -142,7 +142,8 @@ def expand(spec: str, base: Path, notes: Notes) -> Iterator[str]:
         raise PackError(
             f"{spec} is not a regular file"
             if os.path.exists(target)
-            else f"{spec} is a broken link"
+            else f"{spec} is a broken link",
+            "name a regular file or a folder, or leave it out",
         )
     elif patterns.has_magic(spec):
         root, pattern = patterns.split(target)

@@ -267,7 +267,8 @@ def _write(modules: NamedFiles, target: Path, notes: Notes) -> None:
         path = modules[min(omitted, key=lambda name: (sizes[name], name))]
         notes.append(
             "this session's modules exceed the size limit, "
-            f"so {path} and all larger files are not sent to other peers"
+            f"so {path} and all larger files are not sent to other peers, "
+            "where tasks that need them fail: move large files out of the modules' folders"
         )
     files = {f"{FOLDER}/{name}": modules[name] for name in sorted(taken)}
     tarball.write(target, [FOLDER], files)

@@ -250,7 +250,8 @@ def _snapshot(
         largest = max(code, key=os.path.getsize)
         raise PackError(
             f"the script and its local modules are more than {tarball.BYTES_MAX >> 20} MiB",
-            f"the largest is {os.path.relpath(largest)}",
+            f"the largest is {os.path.relpath(largest)}: "
+            "move data out of the code, and send it with --file",
         )
     bulky = inputs.bulky(placed, collector.script.parent)
     asked, room = tarball.fit({path: placed[path] for path in placed.keys() - bulky}, room)

@@ -121,7 +121,8 @@ def stage(submission: Submission, found: InputPaths, staging: Path, recipient: R
         _write_manifest(staging / "manifest.json", packs, f"{staging}/")
     except OSError as error:
         raise PackError(
-            f"the job's input files can't be packed: {error.filename or folder}: {error.strerror}"
+            f"the job's input files can't be packed: {error.filename or folder}: {error.strerror}",
+            "check that the file is readable, and that the disk has free space",
         ) from None
     submission.manifest = str(staging / "manifest.json")
     submission.packs = str(index)

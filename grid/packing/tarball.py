@@ -83,7 +83,10 @@ class FolderSnapshot:
         try:
             write(path, folders, files | self.substitutes)
         except OSError as error:
-            raise PackError(f"{error.filename or path} can't be packed: {error.strerror}") from None
+            raise PackError(
+                f"{error.filename or path} can't be packed: {error.strerror}",
+                "check that the file is readable, and that the disk has free space",
+            ) from None
 
 
 def first_bytes(path: str | Path, size: int) -> bytes:

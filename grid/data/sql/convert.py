@@ -107,7 +107,8 @@ def _with_model(chunks: list[Chunk]) -> list[Chunk]:
     if isinstance(types := options.get("types"), list):
         if len(types) > len(names):
             raise SqlError(
-                f"{len(types)} types are given, but {chunks[0].file.name} has {len(names)} columns"
+                f"{len(types)} types are given, but {chunks[0].file.name} has {len(names)} "
+                "columns. Give at most one type for each column"
             )
         options["types"] = dict(zip(names, types, strict=False))
     first, *others = (chunk._replace(options=options) for chunk in chunks)
@@ -166,7 +167,7 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
         if result.file is None:
             raise SqlError(
                 f"the columns of {shares[at][0].file.name} don't fit those of the other files of "
-                f"{name}"
+                f"{name}. Read that file as a table of its own"
             )
         results[at] = result
     files = [result.file for result in results if result.file is not None]

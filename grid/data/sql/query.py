@@ -254,7 +254,10 @@ def _partitions() -> int:
     """Return the number of partitions that the user has fixed, or 0 to let the planner choose."""
     value = os.environ.get(PARTITIONS_VARIABLE) or "0"
     if not value.isdecimal():
-        raise SqlError(f"{PARTITIONS_VARIABLE} is {value!r}, which is not a number")
+        raise SqlError(
+            f"{PARTITIONS_VARIABLE} is {value!r}, which is not a number. "
+            "Set it to a whole number, or unset it to let the planner choose"
+        )
     return int(value)
 
 
@@ -277,7 +280,10 @@ def _run(text: str, tables: Tables, frugal: bool) -> Result:
                 return Result(plan.schema, _run_stages(text, plan.stages, files, frugal))
             except Unsplittable as error:
                 reason = str(error).splitlines()[0]
-                tell(f"a stage failed, so one task runs the query: {reason}")
+                tell(
+                    f"a stage failed, so one task runs the query: {reason}. "
+                    "This needs no action, but the query may take longer"
+                )
         return _run_whole(text, tables, frugal)
 
 

@@ -71,7 +71,8 @@ class Socket:
         if len(self._rest) > BATCH_BYTES:
             raise ValueError(
                 f"{self._url} sent a line of more than {BATCH_BYTES >> 20} MiB: "
-                "a stream reads lines of text"
+                "a stream reads lines of text, "
+                "so have the server end each record with a line break"
             )
         return Batch({0: lines_of(whole + end)}, [0], position=True)
 

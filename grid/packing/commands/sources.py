@@ -57,7 +57,10 @@ class Source(NamedTuple):
         try:
             return sys.stdin.buffer.read() if path == "-" else Path(path).read_bytes()
         except OSError as error:
-            raise PackError(f"{self.option} {path} can't be read: {error.strerror}", "") from error
+            raise PackError(
+                f"{self.option} {path} can't be read: {error.strerror}",
+                "give the path of a readable file, or - for standard input",
+            ) from error
 
 
 def replaceable(path: str) -> str:

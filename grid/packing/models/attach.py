@@ -58,7 +58,10 @@ def attach(submission: Submission, staging: Path, show: Show) -> InputPaths:
                         f"load it with revision={next(iter(commits.values()))!r}"
                     )
     except OSError as error:
-        raise PackError(f"the job's models can't be packed: {error}") from None
+        raise PackError(
+            f"the job's models can't be packed: {error}",
+            "check the disk's free space and permissions, and submit again",
+        ) from None
     submission.needs.append(features.MODELS)
     # These name folders of this machine, and would hide the cache that each machine provides.
     for name in ("HF_HOME", "HF_HUB_CACHE"):

@@ -170,7 +170,8 @@ class _Chooser:
         requires = wanted.header.requires_python
         if not sources.allows(requires, solved.python, f"in the header of {wanted.script}"):
             raise PackError(
-                f"{wanted.script} requires Python {requires}, but {files} has {solved.python}"
+                f"{wanted.script} requires Python {requires}, but {files} has {solved.python}",
+                "change the version of python there, or requires-python in the script's header",
             )
         named = self._named
         if wanted.runs_script:
@@ -241,7 +242,8 @@ class _Chooser:
             names = series(list(dict.fromkeys(map(top_level, absent))))
             self._notes.append(
                 f"the job gets no package for {names}, so it fails if it runs an import "
-                f"such as the one at {next(iter(absent.values()))}"
+                f"such as the one at {next(iter(absent.values()))}; "
+                "if it needs one, add --with PACKAGE"
             )
             absent = {}
         if not absent or not is_certain:
@@ -418,7 +420,10 @@ class _Chooser:
         found = environment.packages(names, resolver, required=False)
         self._notes.append(f"packages come from the environment {environment.environment.prefix}")
         if lacking := sorted(names - names_in(found)):
-            self._notes.append(f"warning: PyPI can't supply {series(lacking)} to the job")
+            self._notes.append(
+                f"warning: PyPI can't supply {series(lacking)} to the job; "
+                "if the job needs such a package, give its wheel or folder to --with"
+            )
         if self._named:
             found = self._add_named(found, keep_all=True)
         return Choice(resolver, found, self._notes)
@@ -499,7 +504,8 @@ class _Chooser:
             if installed.name in owners and any(versions) and installed.version not in versions:
                 self._notes.append(
                     f"warning: the job gets {installed.name} {versions[-1]}, "
-                    f"but {environment.environment.prefix} has {installed.version}"
+                    f"but {environment.environment.prefix} has {installed.version}; "
+                    "if the job needs that version, change the project's dependencies"
                 )
 
     def _as_installed(self, found: Packages, environment: Installed) -> Packages:
@@ -563,7 +569,8 @@ class _Chooser:
                 resolver.python, resolver.interpreter = version, str(installed.environment.python)
             else:
                 self._notes.append(
-                    f"warning: jobs can't use Python {version}, so this uses {before}"
+                    f"warning: jobs can't use Python {version}, so this uses {before}; "
+                    "no action is needed if the script works on that version"
                 )
         elif self._project:
             try:

@@ -156,7 +156,11 @@ def _parse(text: str, name: str) -> _File:
         ) from None
     for key, value in content.variables.items():
         if not key or "=" in key or "\0" in key + value:
-            raise PackError(f"in {name}, {key!r} is not a valid environment variable")
+            raise PackError(
+                f"in {name}, {key!r} is not a valid environment variable",
+                "correct it under `variables:`. A name can't be empty or contain =, "
+                "and neither a name nor a value can contain a NUL byte",
+            )
     return content
 
 

@@ -90,7 +90,10 @@ def ship(choice: Choice, staging: Path, peers_index: PeersIndex = None) -> Shipm
             # The processes that start the commands don't use conda's Python.
             shipment.python = Resolver.python
         if "linux-64" not in conda.lock.solutions:
-            shipment.notes.append("warning: the conda packages don't exist for x86-64 Linux")
+            shipment.notes.append(
+                "warning: the conda packages don't exist for x86-64 Linux, "
+                "so such machines can't run the job"
+            )
     return shipment
 
 
@@ -178,7 +181,10 @@ def _stage(wheel: Path, folder: Path) -> Path:
         folder.mkdir(exist_ok=True)
         return Path(shutil.copyfile(wheel, folder / wheel.name))
     except OSError as error:
-        raise PackError(f"{os.path.relpath(wheel)} can't be packed: {error.strerror}") from None
+        raise PackError(
+            f"{os.path.relpath(wheel)} can't be packed: {error.strerror}",
+            "check that the file is readable, and that the disk has free space",
+        ) from None
 
 
 def _sha256(path: Path) -> str:

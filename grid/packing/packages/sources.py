@@ -172,5 +172,6 @@ def allows(requires: str, version: str, where: str) -> bool:
         return SpecifierSet(requires).contains(version, prereleases=True)
     except InvalidSpecifier:
         raise PackError(
-            f"{where}, requires-python {requires!r} is not a valid version specifier"
+            f"{where}, requires-python {requires!r} is not a valid version specifier",
+            "write it as in '>=3.11'",
         ) from None

@@ -115,7 +115,10 @@ def zipped(files: NamedFiles, resolver: Resolver) -> Path:
             with replacing(wheel) as file:
                 _write(file, files, _Bar(wheel, sum(row[2] for row in stamps), resolver.show).add)
     except OSError as error:
-        raise PackError(f"{error.filename or cache} can't be packed: {error.strerror}") from None
+        raise PackError(
+            f"{error.filename or cache} can't be packed: {error.strerror}",
+            "check that the file is readable, and that the disk has free space",
+        ) from None
     with contextlib.suppress(OSError):
         for other in cache.iterdir():
             if time.time() - other.stat().st_mtime > KEPT_S:

@@ -227,7 +227,10 @@ def _footer(table: Table, links: Sequence[Path], at: int) -> Any:
         name = table.path(at)
         with links[at].open("rb") as data:
             signatures.refuse_unsupported(name, data.read(signatures.HEAD_BYTES))
-        raise SqlError(f"{name} is not a Parquet file, or it is damaged") from None
+        raise SqlError(
+            f"{name} is not a Parquet file, or it is damaged. "
+            "Write the file again, or leave it out of the table"
+        ) from None
 
 
 def _stored(footer: Any, forms: list[tuple[Any, Any, Any]], table: Table) -> Any:

@@ -111,7 +111,10 @@ def parquet(file: grid.File, folder: Path, span: tuple[int, int] = (0, 0), scan:
         with file.open("rb") as data:
             footer = pq.read_metadata(data)
     except pa.ArrowInvalid:
-        raise SqlError(f"{file.name} is not a Parquet file, or it is damaged") from None
+        raise SqlError(
+            f"{file.name} is not a Parquet file, or it is damaged. "
+            "Write the file again, or leave it out of the table"
+        ) from None
     ranges: list[list[int]] = []
     for start, end in sorted(_needed(footer, file.size, span, scan)):
         if ranges and start <= ranges[-1][1] + GAP_BYTES_MAX:

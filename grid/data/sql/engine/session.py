@@ -133,7 +133,10 @@ def explaining(query: str) -> Iterator[None]:
     except BaseException as error:
         if not messages.is_panic(error):
             raise
-        raise SqlError(f"DataFusion failed because of a bug of its own: {error}") from None
+        raise SqlError(
+            f"DataFusion failed because of a bug of its own: {error}. "
+            "Try to split the query into simpler ones"
+        ) from None
 
 
 def frame_of(

@@ -91,7 +91,8 @@ class FromClauses:
             words = [identifier(each.name) for each in left if named(each.name, right)]
             if not words:
                 raise self._resolver.error(
-                    "the tables of NATURAL JOIN have no column in common", join
+                    "the tables of NATURAL JOIN have no column in common. Write JOIN … ON instead",
+                    join,
                 )
             join.set("method", None)
         keys = {

@@ -158,7 +158,7 @@ class Resolver:
                 fields.append(Field(each.alias if isinstance(each, exp.Alias) else "", item=each))
         node.set("expressions", [each.item for each in fields])
         if not fields:
-            raise SqlError("the query selects no columns")
+            raise SqlError("the query selects no columns. Name at least one after SELECT")
         if is_complete:
             _expand_group_by_all(node)
         for key in ("where", "group", "having", "windows", "qualify"):

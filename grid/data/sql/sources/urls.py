@@ -90,7 +90,10 @@ def _s3(text: str) -> tuple[str, UrlOptions]:
     refuse_credential(options["endpoint"])
     _check_host(options["endpoint"], "the S3 endpoint")
     if options.get("anonymous", "true") != "true":
-        raise SqlError("write anonymous=true to read a bucket without keys, or leave it out")
+        raise SqlError(
+            "write anonymous=true to read a bucket without keys, or leave it out. "
+            "The option anonymous of an s3:// URL has no other value"
+        )
     return f"s3://{address}", options
 
 

@@ -153,7 +153,10 @@ class Views:
 
         def visit(name: str, path: tuple[str, ...]) -> None:
             if name in path:
-                raise SqlError(f"a view can't use itself: {' uses '.join((*path, name))}")
+                raise SqlError(
+                    f"a view can't use itself: {' uses '.join((*path, name))}. "
+                    "Define one of these views again: grid view NAME QUERY"
+                )
             if name not in found and (view := self.get(name)) is not None:
                 for used in view.uses:
                     visit(used, (*path, name))

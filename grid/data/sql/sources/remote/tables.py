@@ -188,7 +188,10 @@ def _add_delta_log(files: Folder) -> bool:
             checkpoint = json.loads(pointer.read_bytes())
             start, parts = int(checkpoint["version"]), int(checkpoint.get("parts") or 1)
         except (ValueError, KeyError, TypeError):
-            raise SqlError(f"the Delta log of {files.url} is damaged") from None
+            raise SqlError(
+                f"the Delta log of {files.url} is damaged. "
+                f"Check its file {_LOG}_last_checkpoint on the server"
+            ) from None
         for part in range(1, min(parts, OBJECTS_MAX) + 1):
             numbers = f".{part:010}.{parts:010}" if parts > 1 else ""
             if not _optional(files, f"{_LOG}{start:020}.checkpoint{numbers}.parquet"):
@@ -210,7 +213,10 @@ def _add_series(files: Folder, template: str, start: int) -> bool:
     with contextlib.suppress(KeyError):
         for number in range(start, start + OBJECTS_MAX):
             files[template.format(number)]
-        raise SqlError(f"{files.url} has over {OBJECTS_MAX:,} versions")
+        raise SqlError(
+            f"{files.url} has over {OBJECTS_MAX:,} versions. "
+            "Download the table, and name its folder"
+        )
     return True
 
 

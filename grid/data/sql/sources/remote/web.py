@@ -79,7 +79,10 @@ def download(place: Place, url: str, version: str, start: int, end: int, out: IO
         is_right = response.headers.get("Content-Range", "").startswith(f"bytes {start}-{end - 1}/")
         # A server may answer a request for all bytes without a range.
         if not is_right and (start, end) != (0, response.length):
-            raise SqlError(f"can't read {url}: the server sent other bytes than were asked for")
+            raise SqlError(
+                f"can't read {url}: the server sent other bytes than were asked for. "
+                "Download the file, and store it with grid put"
+            )
         if _copy(url, response, out) != end - start:
             raise ConnectionError
 

@@ -221,7 +221,10 @@ def _time_bucket(call: Call) -> Replacement:
         default = "2000-01-03"
     origin = rest[0] if rest else exp.Literal.string(default)
     if is_a(origin, "interval"):
-        raise call.error(f"the third argument of {call.name} must be the start of some bucket")
+        raise call.error(
+            f"the third argument of {call.name} must be the start of some bucket, "
+            "such as TIMESTAMP '2024-01-01 00:00:00'"
+        )
     if unit in MONTHS:
         start = _first_day(_floor(_months("$1"), count * MONTHS[unit], _months("$2")))
     else:
