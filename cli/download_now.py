@@ -82,7 +82,8 @@ def _current_files(client: Client, job: str, local: LocalNames) -> list[File]:
     if left_out:
         console.warn(
             f"{plural(left_out, 'file')} can't be fetched now, because of a write in progress, "
-            "missing permissions, or the limit of 10,000 files for each machine"
+            "missing permissions, or the limit of 10,000 files for each machine. "
+            "Try again later, or without --now when the job has ended"
         )
     # Several processes may have a file of one name. The newest counts, unless it is shorter. A task
     # that appends to a common log has only its own lines.

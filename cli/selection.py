@@ -159,7 +159,7 @@ class Selection:
         wanted = states or USUAL_STATES.get(self._command, LIVE + ENDED)
         self.jobs += [job for job in self.rows if found.get(job) in wanted]
         if not self.jobs:
-            console.say("none of your jobs is selected")
+            console.say("none of your jobs is selected. To list them: grid jobs")
         if others := Counter(state for state in found.values() if state not in wanted):
             counts = (f"{count} {state}" for state, count in sorted(others.items()))
             console.note(f"left out: {', '.join(counts)}")

@@ -245,7 +245,10 @@ def _walk(local: str, path: str, above: tuple[str, ...]) -> Iterator[tuple[str, 
     if os.path.isdir(local):
         if (real := os.path.realpath(local)) in above:
             raise OSError(
-                errno.ELOOP, "this link leads to a folder that contains the link itself", local
+                errno.ELOOP,
+                "this link leads to a folder that contains the link itself. "
+                "Remove the link, or name the other files instead",
+                local,
             )
         for name in sorted(os.listdir(local)):
             yield from _walk(os.path.join(local, name), f"{path}/{name}", (*above, real))
@@ -253,7 +256,12 @@ def _walk(local: str, path: str, above: tuple[str, ...]) -> Iterator[tuple[str, 
         yield local, fs.normal(path)
     else:
         os.stat(local)
-        raise OSError(errno.EINVAL, "this is neither a file nor a folder", local)
+        raise OSError(
+            errno.EINVAL,
+            "this is neither a file nor a folder. "
+            "Leave it out, or pipe its content into: grid put - grid://NAME",
+            local,
+        )
 
 
 def get(

@@ -245,7 +245,10 @@ class _Pipeline:
                 job.state = self._client.ask(Ending, "wait", job=job.id).state
                 found[job.id] = job
         if not found:
-            raise UsageError(f"{_label(root)} is {root.state}, and no job has failed because of it")
+            raise UsageError(
+                f"{_label(root)} is {root.state}, and no job has failed because of it",
+                "there is nothing to retry. To find a job that has failed: grid jobs",
+            )
         return [*found.values()]
 
 

@@ -201,7 +201,12 @@ def _run_here(script: Path, env: dict[str, str], result: str, output: str | None
     console.live([])
     status = subprocess.run([python, script], cwd=script.parent, env=os.environ | env).returncode
     if status < 0:
-        raise Failure("killed", f"the query's process was ended by signal {-status}", status=FAILED)
+        raise Failure(
+            "killed",
+            f"the query's process was ended by signal {-status}",
+            "if you did not end it, it may have run out of memory: free some, and try again",
+            status=FAILED,
+        )
     if status == 0:
         with (script.parent / result).open("rb") as file:
             _deliver(iter(lambda: file.read(COPY_BYTES), b""), output)

@@ -186,7 +186,10 @@ class Tables:
                 source.execute("SELECT count(*) FROM sqlite_master").fetchall()
                 source.backup(target)
         except sqlite3.Error as error:
-            raise UsageError(f"can't read {path}: {error}") from None
+            raise UsageError(
+                f"can't read {path}: {error}",
+                "check that it is an intact SQLite database, and that no program has locked it",
+            ) from None
         return copy
 
 

@@ -595,7 +595,10 @@ def _is_given_input(job: Job) -> bool:
 def _stdin_file(text: str, staging: Path) -> Path:
     if text != "-":
         if not Path(text).is_file():
-            raise UsageError(f"no such file for --stdin: {text}", "")
+            raise UsageError(
+                f"no such file for --stdin: {text}",
+                "name a regular file, or pipe the input in with --stdin -",
+            )
         # The path must be absolute, because the peer runs in a different working folder.
         return Path(text).absolute()
     path = staging / "stdin"
@@ -619,7 +622,10 @@ def staging_folder(parent: Path) -> Iterator[Path]:
         path = Path(tempfile.mkdtemp(prefix="submit-", dir=parent))
     except OSError as error:
         raise Failure(
-            "disk", f"can't write to {parent}: {error.strerror}", "", status=GRID_FAILED
+            "disk",
+            f"can't write to {parent}: {error.strerror}",
+            "make room on that disk or correct the permissions, and run this again",
+            status=GRID_FAILED,
         ) from None
     try:
         yield path

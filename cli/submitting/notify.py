@@ -75,7 +75,9 @@ def notifying(
         try:
             store(path, notification)
         except OSError as error:
-            console.warn(f"--notify won't run: {path}: {error.strerror}")
+            console.warn(
+                f"--notify won't run: {path}: {error.strerror}. The job itself is not affected"
+            )
             return
         stack.callback(_report, home, job, is_local_grid)
         # On a network disk without locks, the command merely doesn't wait for the job's files.

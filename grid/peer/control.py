@@ -247,7 +247,11 @@ class Control:
     async def _connection(self, handlers: Mapping[str, Handler], stream: trio.SocketStream) -> None:
         refusal = None
         if not _same_user(stream.socket):
-            refusal = Error("foreign-user", "this peer serves only the user who runs it")
+            refusal = Error(
+                "foreign-user",
+                "this peer serves only the user who runs it",
+                "set GRID_HOME to a folder of your own",
+            )
         elif self._clients >= CLIENTS_MAX:
             refusal = Error(
                 "busy",
@@ -299,7 +303,8 @@ def _as_control_error(method: str, error: BaseException) -> ControlError:
     return ControlError(
         "internal",
         f"{method} failed inside the peer: {type(found).__name__}: {found}",
-        "see the peer's log",
+        "see the peer's log, which is on its terminal, in "
+        "peer.log in its home, or for a service: journalctl --user -u 'peergrid*'",
     )
 
 

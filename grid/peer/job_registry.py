@@ -297,7 +297,11 @@ class JobRegistry:
             # The job was never accepted, or only other peers store it.
             _forget_records(folder)
         except OSError as error:
-            log.warning("the folder of job %s can't be written: %s", folder.name[:8], error)
+            log.warning(
+                "the folder of job %s can't be written: %s. To check the disk: grid doctor",
+                folder.name[:8],
+                error,
+            )
         return False
 
     def begin(self, job: JobId, run: JobRun, signed: SignedSpec) -> None:
@@ -328,7 +332,12 @@ class JobRegistry:
             # The error is only logged. The job can continue, because its journal also contains the
             # spec and the lineage.
             except OSError as error:
-                log.warning("the folder of %s can't be written: %s", spec.name, error)
+                log.warning(
+                    "the folder of %s can't be written: %s. "
+                    "The job continues. To check the disk: grid doctor",
+                    spec.name,
+                    error,
+                )
             hosted = self.hosted[job] = HostedJob(job, signed, spec, self)
         return hosted
 
@@ -367,7 +376,12 @@ class JobRegistry:
             write_file(folder / "shown.json", answers.write(shown))
         # The job is archived anyway, but `grid show` will know less about it after a restart.
         except OSError as error:
-            log.warning("the folder of %s can't be written: %s", spec.name, error)
+            log.warning(
+                "the folder of %s can't be written: %s. "
+                "After a restart, this peer may know less about the job. See: grid doctor",
+                spec.name,
+                error,
+            )
         source = run or hosted or known
         self._write_end(job)
         self.archived.add(

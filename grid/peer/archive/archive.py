@@ -359,7 +359,11 @@ class Archive(Mapping[JobId, ArchivedJob]):
             with contextlib.suppress(FileNotFoundError):
                 os.rename(path, path + DELETING_SUFFIX)
         except OSError as error:
-            log.warning("the folder of job %s can't be removed: %s", short_id(job), error)
+            log.warning(
+                "the folder of job %s can't be removed: %s. The job's files stay on this disk",
+                short_id(job),
+                error,
+            )
             self._tombstones.drop(job)
             return
         shutil.rmtree(path + DELETING_SUFFIX, ignore_errors=True)
@@ -467,5 +471,9 @@ def _tombstone(shown: Description, why: str, notice: Notice | None) -> Tombstone
 
 def damaged(folder: Path, error: Exception) -> None:
     """Log that a job's folder can't be read, and have `grid.replication.aside` preserve it."""
-    log.warning("the folder of job %s is damaged: %s", folder.name[:8], in_one_line(error))
+    log.warning(
+        "the folder of job %s is damaged: %s. It is kept but not used. See: grid doctor",
+        folder.name[:8],
+        in_one_line(error),
+    )
     aside.failed(folder)

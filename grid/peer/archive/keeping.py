@@ -115,7 +115,12 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
         (folder / folders.REUSABLE_BLOBS).write_bytes(codec.encode(list(blobs.items())))
         (folder / folders.REUSABLE).write_bytes(codec.encode(kept))
     except OSError as error:
-        log.warning("the results of %s can't be kept for --reuse: %s", spec.name, error)
+        log.warning(
+            "the results of %s can't be kept for --reuse: %s. "
+            "Unless another machine keeps them, their tasks would have to run again",
+            spec.name,
+            error,
+        )
         return []
     return list(blobs)
 

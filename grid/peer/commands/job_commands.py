@@ -392,7 +392,8 @@ class Commands:
         if (heard := len(answered) + 1) < (members := job_list.count_members()):
             await call.note(
                 f"the selection may be incomplete, because only {heard} of {members} machines "
-                "listed all of their jobs"
+                "listed all of their jobs. "
+                "To see which machines answer: grid status"
             )
         return job_list.membership.owner.hex()
 

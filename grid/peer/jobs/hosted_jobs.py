@@ -292,7 +292,9 @@ class HostedJobs:
                     self._write_output(held.output, fd, at, data)
                 except OSError as error:
                     log.warning(
-                        "the output of %s can't be written to disk: %s", replica.spec.name, error
+                        "the output of %s can't be written to disk: %s. See: grid doctor",
+                        replica.spec.name,
+                        error,
                     )
                     held.output.log(fd).expect(at + len(data))
                     self.begin_filling(held.job, held.output, held.history)
@@ -340,7 +342,9 @@ class HostedJobs:
             # fetches it from other replicas.
             except OSError as error:
                 log.warning(
-                    "the output of %s can't be written to disk: %s", replica.spec.name, error
+                    "the output of %s can't be written to disk: %s. See: grid doctor",
+                    replica.spec.name,
+                    error,
                 )
 
     def restored(self, replica: Replica) -> None:
@@ -380,7 +384,11 @@ class HostedJobs:
                     output.write_at(fd, 0, kept)
                 output.log(fd).expect(length)
         except OSError as error:
-            log.warning("the output of %s can't be written to disk: %s", replica.spec.name, error)
+            log.warning(
+                "the output of %s can't be written to disk: %s. See: grid doctor",
+                replica.spec.name,
+                error,
+            )
 
     def begin_filling(self, job: JobId, output: JobOutput, history: bytes, *first: PeerId) -> None:
         """Start fetching the missing output of the branch `history`, unless that is in progress.
@@ -472,7 +480,11 @@ class HostedJobs:
             output.sync()
             self.jobs.save_outcome(replica.job, outcome)
         except OSError as error:
-            log.warning("the outcome of %s can't be written to disk: %s", replica.spec.name, error)
+            log.warning(
+                "the outcome of %s can't be written to disk: %s. See: grid doctor",
+                replica.spec.name,
+                error,
+            )
         for file in outcome.files:
             self.store.pin(pins_of(replica.job), file.blob.id)  # type: ignore[arg-type]
         self.held_files.ended(replica.job, outcome, replica.needs.of(replica.spec))

@@ -103,7 +103,11 @@ class MemberCommands:
                 "to remove this machine from the grid for good: grid leave --forget",
             )
         if target in spared:
-            raise ControlError("usage", "a machine can't be both revoked and kept")
+            raise ControlError(
+                "usage",
+                "a machine can't be both revoked and kept",
+                "leave out the --keep that names it",
+            )
         plan = lineage.plan(
             self.sync.roster,
             known,

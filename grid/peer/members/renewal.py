@@ -118,7 +118,11 @@ class Renewal:
             try:
                 self.sync.add(signed(Extension(member.chain, until_s), member.identity))
             except (MembershipError, OSError) as error:
-                log.warning("this machine's membership can't be renewed: %s", error)
+                log.warning(
+                    "this machine's membership can't be renewed: %s. "
+                    "The peer tries again about once an hour",
+                    error,
+                )
 
     async def _ask(self, peer: PeerId) -> None:
         member = self.membership

@@ -98,7 +98,9 @@ class RosterSync:
         except codec.CodecError as error:
             log.debug("malformed roster statements were dropped: %s", error)
         except OSError as error:
-            log.warning("the roster of members can't be saved: %s", error)
+            log.warning(
+                "the roster of members can't be saved: %s. To check the disk: grid doctor", error
+            )
         return names
 
     def _commit(self) -> None:

@@ -109,7 +109,11 @@ class Quarantine:
         try:
             write_file(self._path, codec.encode([known for _, known in self._kept.values()]))
         except OSError as error:
-            log.warning("evidence of a wrong result can't be saved: %s", error)
+            log.warning(
+                "evidence of a wrong result can't be saved: %s. "
+                "It still counts while this peer runs. To check the disk: grid doctor",
+                error,
+            )
 
     def _up(self, peer: PeerId, hello: Hello) -> None:
         """Send all current evidence to a peer that has just connected and may have missed it."""

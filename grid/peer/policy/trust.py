@@ -125,7 +125,11 @@ class TrustList:
         try:
             write_file(self._path, json.dumps({self._grid: names}).encode())
         except OSError as error:
-            raise ControlError("disk", f"can't write {self._path}: {error.strerror}") from None
+            raise ControlError(
+                "disk",
+                f"can't write {self._path}: {error.strerror}",
+                "make room on that disk or correct the permissions, and run this again",
+            ) from None
         self._set(names)
         self.was_changed = True
         self._on_change()

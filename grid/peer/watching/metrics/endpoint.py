@@ -65,7 +65,10 @@ class Endpoint:
                 try:
                     stream, _ = await listener.accept()
                 except OSError as error:
-                    log.warning("can't accept requests for metrics for now: %s", error)
+                    log.warning(
+                        "can't accept requests for metrics for now: %s. The peer keeps trying",
+                        error,
+                    )
                     await trio.sleep(ACCEPT_PAUSE_S)
                 else:
                     Supervisor(nursery).start_soon(self._serve, stream)
