@@ -30,11 +30,20 @@ from operator import is_
 from typing import Any, Final
 
 from grid.api import patches
-from grid.api.pickling.lazy_imports import LazyImport, peek
 from grid.api.pickling.module_origin import is_own
 from grid.api.settings import compiled
 from grid.api.settings.prototypes import PROTOTYPES
 from grid.api.settings.sources import SOURCES, is_outdated, on_cell_end
+
+# Every `import grid` loads this module, so it does without what older Pythons don't need.
+if sys.version_info >= (3, 15):
+    from grid.api.pickling.lazy_imports import LazyImport, peek
+else:
+    LazyImport: Any = None
+
+    def peek(value: Any) -> Any:
+        return value
+
 
 QUICK_BYTES_MAX = 16 << 10
 """Values that pickle to at most this size are checked at every submit. A check takes about 50 µs.
