@@ -22,6 +22,7 @@ from grid.platform.features import c_function, libc, optional, read_kernel_file
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _IONBF = 2
+_waitid: Final = optional(os, "waitid")
 _RLIMIT_LOCKS = 10
 """A resource limit that Linux stores and passes on to children, but hasn't enforced since 2.4."""
 
@@ -110,8 +111,8 @@ def may_have_children() -> bool:
     The check does not consume any child's exit status.
     """
     try:
-        if wait := optional(os, "waitid"):
-            wait(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        if _waitid:
+            _waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
         return False
     return True
@@ -123,7 +124,7 @@ def children_state() -> tuple[int, bool]:
     The second value is False on a system that can't tell.
     """
     faults = resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt
-    return faults, optional(os, "waitid") is not None and may_have_children()
+    return faults, _waitid is not None and may_have_children()
 
 
 def reap(clean_up: Callable[[int], None]) -> tuple[int, int] | None:
@@ -133,8 +134,8 @@ def reap(clean_up: Callable[[int], None]) -> tuple[int, int] | None:
     is reaped, so the pid can't yet have been reused for another process or process group.
     """
     try:
-        if wait := optional(os, "waitid"):
-            if (ended := wait(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is None:
+        if _waitid:
+            if (ended := _waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is None:
                 return None
             clean_up(ended.si_pid)
             pid, status = os.waitpid(ended.si_pid, 0)

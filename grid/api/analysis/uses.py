@@ -25,7 +25,7 @@ from grid.api.analysis import unknown
 from grid.api.analysis.bytecode import operands
 from grid.api.call_types import Args, Kwargs
 from grid.api.pickling.definitions import SCALARS, nested
-from grid.api.pickling.lazy_imports import peek
+from grid.api.pickling.lazy_imports import LazyImport, peek
 from grid.api.pickling.module_origin import is_user_code
 
 OBJECT: Final = "its object"
@@ -156,6 +156,7 @@ class _Search:
             function.__code__.co_freevars, function.__closure__ or (), strict=True
         ):
             self._add((name,), partial(cloudpickle._get_cell_contents, cell))
+        read: Callable[..., Any] = self._global if LazyImport else dict.get
         for code in nested(function.__code__):
             # A name may also be an attribute of a user module. `_add` can extend `_modules` during
             # this loop, and the new modules are searched too.
@@ -164,7 +165,7 @@ class _Search:
                     if name in values:
                         self._add(
                             (name,) if values.get("__name__") == "__main__" else (name, f".{name}"),
-                            partial(self._global, values, name),
+                            partial(read, values, name),
                         )
             self.pending += [
                 _definition(owner, name) for name in code.co_names for owner in self.owners

@@ -136,7 +136,8 @@ class _Imported:
         changed |= {id(value) for value, pickled in self.large if _dump(value) != pickled}
         found = dict.fromkeys([name for name in self.values if name not in now], _Missing)
         for name, value in now.items():
-            other = peek(self.values.get(name, _Missing)) is not peek(value) or id(value) in changed
+            old = self.values.get(name, _Missing)
+            other = (old is not value and peek(old) is not peek(value)) or id(value) in changed
             if (
                 other
                 and name[:2] != "__"
