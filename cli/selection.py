@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 
 from cli import options
 from cli.display.console import console
-from cli.display.text import one_line, short
+from cli.display.text import listed, one_line, short
 from cli.errors import UsageError, status_of
 from cli.parameters import Repeated
 from cli.records import Failed, OfJob
@@ -215,15 +215,24 @@ class Selection:
 
         Among many jobs, the error of one is passed to `on_error` or printed, and the rest go on.
         """
+        unsuccessful = []
         for job in self.jobs:
             try:
-                status = action(job)
+                if status := action(job):
+                    unsuccessful.append(job)
                 self.status = self.status or status or 0
             except ControlError as error:
                 self._count_error(error)
                 (on_error or self._print_error)(job, error)
+                unsuccessful.append(job)
                 # This ends the requests that the action left open, of which the peer allows few.
                 self.client.reopen()
+        if unsuccessful and self.is_many and self._command in OUTCOME_COMMANDS and not console.json:
+            console.alert(
+                f"{len(unsuccessful):,} of {plural(len(self.jobs), 'job')} have not succeeded: "
+                f"{listed([*map(self.label, unsuccessful)])}. "
+                f"See: grid logs {short(unsuccessful[0])}"
+            )
 
     def _count_error(self, error: ControlError) -> None:
         """Record an error's exit status, or raise the error if it ends the command."""

@@ -126,9 +126,9 @@ class Table(Widget, can_focus=True):
         return max(self.size.height - 1, 1)
 
     def show(self, rows: Sequence[Any], columns: Columns) -> None:
-        """Replace the rows. The cursor stays on its row, so that a key never hits another one."""
+        """Replace the rows. The cursor follows its row, unless it is on the first line."""
         self._all, self.columns = rows, columns
-        self._select(self.current)
+        self._select(self.current if self._cursor else None)
 
     def _select(self, chosen: Any = None) -> None:
         """Filter and sort the rows, and put the cursor on `chosen` or else on the first row."""
