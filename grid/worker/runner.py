@@ -40,6 +40,7 @@ from grid.worker import recall
 from grid.worker.checkpoints import CheckpointCourier
 from grid.worker.fetches import Fetches
 from grid.worker.pace import LONG_S
+from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.room import OutputRoom
 from grid.worker.sandbox.visible import asks_for_gpu
 from grid.worker.scheduler_link import SchedulerLink
@@ -615,6 +616,13 @@ class TaskRunner:
                 self.put_back(piece)
             else:
                 self._give(worker, piece, stage, stage.held[segment.first])
+
+    def give_up(self, error: WorkerStartError) -> None:
+        """Raise `error` in the job's nursery, because workers have repeatedly failed to start.
+
+        The embedded grid overrides this method, and tells the script instead.
+        """
+        raise error
 
     # ---- periodic checks, called by `Slots` ----
 

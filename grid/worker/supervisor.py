@@ -79,6 +79,7 @@ class SupervisedRunner(Protocol):
     def task_begins(self) -> None: ...
     def put_back(self, work: TaskRange) -> None: ...
     def rerun(self, work: TaskRange, worker: WorkerHandle | None) -> None: ...
+    def give_up(self, error: WorkerStartError) -> None: ...
     def fail(self, error: Exception) -> None: ...
 
 
@@ -163,10 +164,10 @@ class WorkerSupervisor:
             child = await self.processes.start_worker(
                 kind.has_gpu_access, lease.devices if lease else ()
             )
-        except WorkerStartError:
+        except WorkerStartError as error:
             self._start_failures += 1
             if self._start_failures > limits.RETRIES_LOST_MAX:
-                raise
+                self._runner.give_up(error)
             await trio.sleep(limits.WORKER_RESTART_S)
         finally:
             self.starting[kind] -= 1
