@@ -418,6 +418,9 @@ def _in_catalogue(pattern: str) -> list[File]:
 
 def _is_copy(session: Session, file: File) -> bool:
     """Return whether the file at an input's path is an unchanged copy of the fetched input."""
+    # Without a snapshot of its own, a process would compare the file with itself.
+    if not os.path.isabs(session.setup.base_snapshot):
+        return False
     name = os.path.relpath(str(file), session.setup.code or ".")
     try:
         own, fetched = os.stat(str(file)), os.stat(os.path.join(session.setup.base_snapshot, name))
