@@ -22,7 +22,7 @@ from grid.platform.features import c_function, libc, optional, read_kernel_file
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _IONBF = 2
-_waitid: Final = optional(os, "waitid")
+_waitid = optional(os, "waitid")
 _RLIMIT_LOCKS = 10
 """A resource limit that Linux stores and passes on to children, but hasn't enforced since 2.4."""
 

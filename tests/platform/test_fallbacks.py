@@ -24,6 +24,7 @@ ON_LINUX = features.HAS_PROC
 def native(request, monkeypatch):
     if request.param == "fallback":
         monkeypatch.setattr(features, "FORCED", True)
+        monkeypatch.setattr(processes, "_waitid", None)
         monkeypatch.setattr(memory, "has_memfd", lambda: False)
         monkeypatch.setattr(files, "_DESCRIPTORS", "/dev/fd")
         for module in (features, files, resources, sockets):
