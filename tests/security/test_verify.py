@@ -151,12 +151,12 @@ def test_later_leader_fails_the_job_when_it_catches_a_peer_that_an_earlier_one_t
 
     first = lead(state := JobState())
     panel = Panel(ME, A, B, C, share=0.1, trust=first.trust)
-    assert first.enter(
+    assert first.record_decisions(
         "f", [panel.decide(C, C), *(panel.decide(A) for _ in range(2 * TRUST_RESULTS))]
     )
     second = lead(decode_state(encode_state(state)))
     assert (second.describe(), second.trust.quarantined) == (first.describe(), [C])
-    assert not second.enter("f", [Panel(A, *witnesses, trust=second.trust).decide(A, A)])
+    assert not second.record_decisions("f", [Panel(A, *witnesses, trust=second.trust).decide(A, A)])
     assert "output may be wrong" in failures[0]
 
 
@@ -172,10 +172,10 @@ def test_difference_that_may_have_grown_from_rounding_is_no_lie_but_fails_a_job_
     failures: list[str] = []
     findings = Findings({}, cast(Any, SimpleNamespace(again=id, tell=max)), str, failures.append)
     panel = Panel(ME, A, B, share=0.1, trust=findings.trust, cause=differences.DRIFT)
-    assert findings.enter(
+    assert findings.record_decisions(
         "f", [panel.decide(A, A), *(panel.decide(A) for _ in range(2 * TRUST_RESULTS))]
     )
-    assert not findings.enter("f", [panel.decide(A, A) for _ in range(100)])
+    assert not findings.record_decisions("f", [panel.decide(A, A) for _ in range(100)])
     assert (findings.trust.quarantined, findings.trust.streaks[A]) == ([], 0)
     assert differences.DRIFT in failures[0]
 
