@@ -202,7 +202,7 @@ def test_submitter_is_told_to_stay_on_if_only_a_borrowed_machine_has_a_copy():
         await rejoin(story, borrowed, until_s=borrowed.wall_s() + 3600)
         told = await story.detach()
         assert not told["can_close"]
-        assert "borrowed" in told["text"]
+        assert "joined with --until" in told["text"]
         await story.finishes(laptop)
 
     play(plot, 2)
