@@ -16,6 +16,12 @@ a job's files are copied. In 375, `grid leave` is interrupted on the only machin
 """
 
 
+@pytest.fixture(autouse=True)
+def no_shared_folder(monkeypatch):
+    """The path of pytest's folder would enter the jobs' ids, and give each run another schedule."""
+    monkeypatch.delenv("GRID_SHARE")
+
+
 @pytest.mark.parametrize("seed", [QUICK, *(pytest.param(n, marks=pytest.mark.slow) for n in SLOW)])
 def test_queue_runs_clean(seed):
     report = queue_world.run(workloads.draw(seed), seed)
