@@ -129,7 +129,7 @@ class _Pipeline:
         self._order: dict[str, int] = {}
         """Each origin's position in a topological order, in which dependencies come first."""
         self._dependents: dict[str, set[str]] = defaultdict(set)
-        """For each origin, the origins of the jobs that depend on it."""
+        """Maps a job to the jobs that depend on it. Each is named by its first attempt's id."""
         owners, since_s = set(), float("inf")
         for job in jobs:
             with suppress(ControlError):

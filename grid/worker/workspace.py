@@ -119,7 +119,7 @@ class Services:
     open: dict[JobId, Workspace] = field(default_factory=dict)
     """The newest workspace of each job that runs here."""
     pin_users: list[str] = field(default_factory=list)
-    """For each workspace, the name under which it protects blobs from deletion (`JobData.owner`). A
+    """Each workspace adds the name under which it protects blobs from deletion (`JobData.owner`). A
     job's workspaces share that name, so only the last one to close releases the blobs.
     """
     _folder_numbers: Iterator[int] = field(default_factory=itertools.count)

@@ -28,7 +28,7 @@ class Causes:
     """The first differences that one replay has found between its run and the record."""
 
     first_parts: dict[str, dict[str, int]]
-    """For each recorded function, a checksum of each thing that it depends on. Keys are names."""
+    """Maps a recorded function's name to the checksums of its dependencies, by their names."""
     not_kept: int = 0
     """The number of finished tasks that ran again because no machine had their results."""
     lacks_arguments: bool = False

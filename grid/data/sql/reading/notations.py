@@ -96,7 +96,7 @@ class Calendar:
 
 Notation = Plain | Digits | Calendar
 ByNotation: TypeAlias = dict[Notation, Any]
-"""For each notation that fits some texts, the values or the type that it gives them."""
+"""Maps each notation that can parse a column's cells to the parsed values, or to their type."""
 
 PLAIN = Plain()
 POINT = Digits(".", f", {GAPS}")
