@@ -282,6 +282,11 @@ class Host(Machine):
         nursery.start_soon(self._live)
         nursery.start_soon(self._bury)
 
+    @property
+    def is_stopping(self) -> bool:
+        """True while a peer that has been told to stop is shutting down."""
+        return self.up and self.peer is not None and self.peer.stop.cancel_called
+
     def _synced(self, fd: int) -> None:
         self.setting.trace.add("fsync", self.name)
 

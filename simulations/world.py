@@ -142,6 +142,9 @@ class World(Scene):
 
     async def _start_all(self) -> None:
         hosts = [host for host in self.hosts if not host.is_away]
+        # A fault may have ended too late to interrupt a `grid leave`. That peer is still up for a
+        # moment, and would stay off for good if it were skipped here.
+        await self.until(lambda: not any(host.is_stopping for host in hosts), READY_S)
         for host in hosts:
             if not host.up:
                 host.start(self.nursery)

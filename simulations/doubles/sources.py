@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any, Protocol
+from unittest.mock import patch
 
 import trio
 import trio._core._run as trio_run
@@ -162,7 +163,9 @@ def installed(seed: int, freezes: bool = True) -> Iterator[None]:
     for owner, name, value in replaced:
         setattr(owner, name, value)
     try:
-        yield
+        # A shared folder's path would enter the ids of detached jobs, and so change the run.
+        with patch.dict(os.environ, GRID_SHARE=""):
+            yield
     finally:
         for owner, name, value in before:
             setattr(owner, name, value)

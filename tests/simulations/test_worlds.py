@@ -102,6 +102,21 @@ def test_another_seed_is_another_run() -> None:
     assert _world("pair", 1).trace_hash != _world("pair", 2).trace_hash
 
 
+class StoppingWorld(world.World):
+    """A world whose faults end while a peer is shutting down."""
+
+    async def play(self):
+        host = self.hosts[0]
+        host.peer.stop.cancel()
+        await self._start_all()
+        assert (host.lives, host.up) == (2, True)
+        await self._end()
+
+
+def test_peer_that_stops_as_the_faults_end_is_started_again():
+    assert world.run(scenario.load("pair"), 1, make=StoppingWorld).violations == []
+
+
 QUICK = ("pair", "strict")
 """The scenarios of the default run."""
 

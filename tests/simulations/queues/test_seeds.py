@@ -16,17 +16,18 @@ a job's files are copied. In 375, `grid leave` is interrupted on the only machin
 """
 
 
-@pytest.fixture(autouse=True)
-def no_shared_folder(monkeypatch):
-    """The path of pytest's folder would enter the jobs' ids, and give each run another schedule."""
-    monkeypatch.delenv("GRID_SHARE")
-
-
 @pytest.mark.parametrize("seed", [QUICK, *(pytest.param(n, marks=pytest.mark.slow) for n in SLOW)])
 def test_queue_runs_clean(seed):
     report = queue_world.run(workloads.draw(seed), seed)
     assert report.violations == []
     assert seed != QUICK or report.counters["most dormant"]
+
+
+@pytest.mark.slow
+def test_shared_folder_of_the_real_machine_changes_no_run(monkeypatch, tmp_path):
+    first = queue_world.run(workloads.draw(QUICK), QUICK)
+    monkeypatch.setenv("GRID_SHARE", str(tmp_path))
+    assert queue_world.run(workloads.draw(QUICK), QUICK).trace_hash == first.trace_hash
 
 
 class ShortQueue(UntilViolation, queue_world.QueueWorld):
