@@ -18,14 +18,20 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import datetime
+import enum
 import functools
 import importlib
+import numbers
+import re
 import sys
 import types
 import warnings
 from functools import reduce
+from pathlib import PurePath
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from grid.api.folders import outside_writes
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.module_origin import is_installed
 from grid.api.pickling.pickler import can_send
@@ -39,15 +45,22 @@ ANY_NAME: Final = "*"
 and strings are then sent.
 """
 SIMPLE: Final = (
-    int,
-    float,
-    complex,
     str,
     bytes,
     type(None),
     tuple,
     list,
     dict,
+    set,
+    frozenset,
+    range,
+    numbers.Number,
+    enum.Enum,
+    PurePath,
+    re.Pattern,
+    datetime.date,
+    datetime.time,
+    datetime.timedelta,
     type,
     types.FunctionType,
     types.BuiltinFunctionType,
@@ -69,6 +82,8 @@ class Target(NamedTuple):
     """The dotted name of what the script imports as `name`, or "" if there is no such import. The
     import may be anywhere in the script.
     """
+    is_top_level: bool
+    """False if the assignment is in a function, which tasks or `grid.setup` may run in workers."""
 
 
 def assigned() -> list[Target]:
@@ -88,8 +103,11 @@ def _assigned_in(file: str) -> list[Target]:
         return []
     imported: dict[str, str] = {}
     found: list[tuple[int, int, list[str]]] = []
+    function_lines: set[int] = set()
     for node in nodes:
         match node:
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.Lambda():
+                function_lines.update(range(node.lineno, (node.end_lineno or 0) + 1))
             case ast.Import(names):
                 imported.update((each.asname, each.name) for each in names if each.asname)
                 imported.update(
@@ -109,8 +127,8 @@ def _assigned_in(file: str) -> list[Target]:
                 )
                 found.append((node.lineno, node.col_offset, [*_dotted(owner), last]))
     targets = (
-        Target(name, ".".join(rest), imported.get(name, ""))
-        for _, _, (name, *rest) in sorted(found)
+        Target(name, ".".join(rest), imported.get(name, ""), line not in function_lines)
+        for line, _, (name, *rest) in sorted(found)
         if name
     )
     return list(dict.fromkeys(targets))
@@ -169,10 +187,27 @@ def _expanded(owner: Any, rest: str) -> list[str]:
     ]
 
 
+def warn_about_unsent() -> None:
+    """Warn about each object that the script's top level assigns, and that tasks won't see."""
+    top_level = [target for target in assigned() if target.is_top_level]
+    for path, value in _values(top_level, {}).items():
+        if not isinstance(value, SIMPLE):
+            outside_writes.current.warn(
+                f"tasks don't see the {type(value).__name__} that the script assigns to "
+                f"{'.'.join(path)}. If they need it, assign it in a function passed to grid.setup"
+            )
+
+
 def _read() -> _Values:
+    values = _values(assigned(), _originals)
+    return {path: value for path, value in values.items() if isinstance(value, SIMPLE)}
+
+
+def _values(targets: list[Target], replaced: _Values) -> _Values:
+    """Return the current values of the `targets` in installed modules, and of `replaced`."""
     names = vars(sys.modules["__main__"])
-    paths = dict.fromkeys(_originals)
-    for name, rest, imported in assigned():
+    paths = dict.fromkeys(replaced)
+    for name, rest, imported, _ in targets:
         owner = names[name] if name in names else _loaded(imported)
         if (place := _module_of(name, owner)) is not None:
             paths.update(((place[0], place[1] + each), None) for each in _expanded(owner, rest))
@@ -182,9 +217,7 @@ def _read() -> _Values:
     for module, rest in paths:
         # The module or the attribute may not exist yet.
         with contextlib.suppress(AttributeError, KeyError):
-            value = reduce(getattr, rest.split("."), sys.modules[module])
-            if isinstance(value, SIMPLE):
-                found[module, rest] = value
+            found[module, rest] = reduce(getattr, rest.split("."), sys.modules[module])
     return found
 
 

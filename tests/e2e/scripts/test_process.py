@@ -136,6 +136,36 @@ def test_each_setting_reaches_the_next_call_however_it_is_spelled(run: Run) -> N
     runs(run("import wave\nfrom os import chdir" + ONE_AT_A_TIME), "7 1 2 3 4\n")
 
 
+ASSIGNED = """
+import colorsys, datetime, decimal, fractions, pathlib, re, signal, types, warnings
+import grid
+warnings.simplefilter("error")
+
+@grid.setup
+def prepare():
+    colorsys.TWO_THIRD = types.SimpleNamespace()
+
+def seen():
+    return colorsys.ONE_THIRD
+
+colorsys.ONE_SIXTH = types.SimpleNamespace()
+for value in (
+    {1}, frozenset("a"), range(3), decimal.Decimal("0.1"), fractions.Fraction(1, 7), True,
+    signal.SIGINT, pathlib.Path("a/b"), re.compile("a+"), datetime.datetime(2024, 1, 31),
+    datetime.time(9), datetime.timedelta(2),
+):
+    colorsys.ONE_THIRD = value
+    assert grid.submit(seen).result() == value, value
+"""
+
+
+@case(ASSIGNED)
+def test_value_assigned_to_a_library_reaches_tasks_or_is_reported(done: Done) -> None:
+    runs(done, "")
+    assert done.err.count("tasks don't see") == 1
+    assert "the SimpleNamespace that the script assigns to colorsys.ONE_SIXTH" in done.err
+
+
 MESS = (
     LOOK
     + """
