@@ -15,6 +15,7 @@ folder also protects the user's files that the job wrote to without having them 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import posixpath
 import stat
@@ -59,6 +60,8 @@ peer makes packs of at most half this size.
 STAGED_BYTES_MIN = 1 << 20
 """A blob of at least this size goes through the staging folder."""
 READ_BYTES = 1 << 20
+LINK_DEPTH_MAX = 40
+"""Linux follows at most this many symbolic links in one path."""
 FILES_BETWEEN_UPDATES = 5_000
 """The number of files between redraws of the progress line, or about half a second's work."""
 
@@ -201,8 +204,8 @@ def _fetch(
     here = into == os.getcwd()
     staging = Staging(job, Path(os.curdir if here else into), is_early=is_early)
     early = EarlyFiles(job, into)
-    download = _Download(client, job, staging, early)
     local = LocalNames(into)
+    download = _Download(client, job, staging, early, local)
     try:
         names = local.choose(names)
         download.run(files, names, into, bounds, starts)
@@ -268,7 +271,9 @@ def _fetch(
 class _Download:
     """Writes the files of one job, and lists the names by what became of them."""
 
-    def __init__(self, client: Client, job: str, staging: Staging, early: EarlyFiles) -> None:
+    def __init__(
+        self, client: Client, job: str, staging: Staging, early: EarlyFiles, local: LocalNames
+    ) -> None:
         self.written: list[str] = []
         self.refused: list[str] = []
         """The files that would leave their bounds or replace a folder, and unsafe links."""
@@ -281,6 +286,7 @@ class _Download:
         self._job = job
         self._staging = staging
         self._early = early
+        self._local = local
         self._packs = Packs(client, job, staging)
         self._dead_paths = DeadPaths()
         self._uses = Counter[str]()
@@ -342,6 +348,8 @@ class _Download:
             if done % FILES_BETWEEN_UPDATES == 0:
                 count = f"{done:,} of {plural(len(names), 'file')}"
                 console.live([[(f"{bar(done, len(names), 20)} {count} fetched", "")]])
+        if self._local.renamed:
+            self._redirect_links(destination, into)
         if project_files:
             self.refused += aside.write_project_files(project_files)
         if appended:
@@ -352,6 +360,22 @@ class _Download:
             # A peer of an earlier release lacks this method, and has sent the blobs itself.
             with contextlib.suppress(ControlError):
                 self._client.call("downloaded", job=self._job)
+
+    def _redirect_links(self, destination: Destination, into: str) -> None:
+        """Make the job's symbolic links follow the files and folders that were renamed."""
+        paths = (destination.real_path(os.path.normpath(f"{into}/{name}")) for name in self.written)
+        links = {path: os.readlink(path) for path in paths if os.path.islink(path)}
+        # A target may lead through another link, which must be right first.
+        for _ in range(LINK_DEPTH_MAX):
+            is_settled = True
+            for path, original in links.items():
+                if (target := self._local.link_target(path, original)) != os.readlink(path):
+                    is_settled = False
+                    if not destination.place(path, stat.S_IFLNK, 0, [os.fsencode(target)]):
+                        os.unlink(path)
+                        raise OSError(errno.EPERM, "the link would lead to an unsafe place", path)
+            if is_settled:
+                return
 
     def _maybe_unseen(
         self, files: Iterable[tuple[str, File]], destination: Destination, unavailable: set[str]

@@ -51,6 +51,8 @@ class LocalNames:
     def __init__(self, into: str | Path) -> None:
         self._into = os.path.realpath(into)
         self._changes: list[str] = []
+        self.renamed: dict[str, str] = {}
+        """The substitute names, by the real path that the original name would have had."""
         self._records: dict[str, set[str]] = {}
         self._needs_trial = functools.cache(_needs_trial)
 
@@ -61,6 +63,14 @@ class LocalNames:
             existing = os.path.dirname(existing)
         changed = self._choose_below(self._into, names, existing)
         return [changed.get(name, name) for name in names]
+
+    def link_target(self, link: str, target: str) -> str:
+        """Return the `target` of the symbolic link at `link`, with the substitute names in it."""
+        folder, parts = os.path.dirname(link), list[str]()
+        for part in Path(target).parts:
+            real = os.path.realpath(os.path.join(folder, *parts))
+            parts.append(self.renamed.get(os.path.join(real, part), part))
+        return str(Path(*parts))
 
     def finish(self) -> None:
         """Record and report the names. Call this after writing, even if that has failed."""
@@ -123,6 +133,7 @@ class LocalNames:
             changed[name] = next(filter(take, _substitutes(name)), "")
             if not changed[name]:
                 raise OSError(errno.EINVAL, "the disk is full, or accepts no name for it", shown)
+            self.renamed[os.path.join(os.path.realpath(folder), name)] = changed[name]
             self._changes.append(clean(f"{shown} to {changed[name]}"))
         respelled = taken.difference(os.listdir(trial))
         if respelled and lies_within(os.path.realpath(folder), self._into):

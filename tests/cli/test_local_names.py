@@ -5,13 +5,16 @@ from __future__ import annotations
 import os
 import random
 import shutil
+import stat
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from cli import download
 from cli.local_names import RECORD
+from grid.ipc.answers.following import File
 from grid.protocol import listing
 from grid.protocol.job import OutputFile
 from tests.cli.test_fetching import PACK, peer_with
@@ -64,3 +67,29 @@ def test_only_a_file_of_exactly_the_same_name_is_replaced(disk):
     assert sorted(fetch(disk, ["Notes", "Log"]).values()) == ["0", "1", "mine"]
     assert fetch(disk, ["Log"], 2)["log"] == "2"
     assert sorted(fetch(disk, ["log", "notes"], 3).values()) == ["0", "2", "3", "4"]
+
+
+def fetch_links(into: Path, names: list[str], links: dict[str, str]) -> dict[str, str]:
+    """Download `links` and then files that contain their names. Return what the links lead to."""
+    contents = links | {name: name for name in names}
+    client = SimpleNamespace(stream=lambda _, job, name: [("", {}, contents[name].encode())])
+    files = [
+        File(name=name, size=len(text), mode=stat.S_IFLNK | 0o777 if name in links else 0o666)
+        for name, text in contents.items()
+    ]
+    download.fetch(client, "job", files, into)
+    return {name: (into / name).read_text() for name in links if (into / name).is_file()}
+
+
+def test_links_follow_renamed_files_and_folders_even_through_other_links(tmp_path):
+    long = "x" * 256
+    file = f"{long}/{long}"
+    links = {"a": f"b/{long}", "b": "c", "c": long, "sub/d": f"../{file}", "loop": "loop"}
+    for _ in range(2):
+        assert fetch_links(tmp_path, [file], links) == {"a": file, "sub/d": file}
+
+
+@pytest.mark.slow
+def test_link_does_not_lead_to_the_file_that_took_its_targets_name(disk):
+    links = {"human": "TP53.txt", "rat": "Tp53.txt"}
+    assert fetch_links(disk, list(links.values()), links) == links
