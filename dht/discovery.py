@@ -215,10 +215,17 @@ class Discovery:
     # ---- scanning the subnet ----
 
     async def _scan(self) -> None:
-        known = [port for host, port in self._node.known if not host.startswith("127.")]
-        ports = sorted(set(known), key=lambda port: (-known.count(port), port))[:PORTS_MAX]
-        while ports:
+        # A founder knows no address when it starts, so the latest contacts count too.
+        latest: list[Address] = []
+        while True:
             await trio.sleep(ALONE_S)
+            latest = [contact.address for contact in self._node.contacts()] or latest
+            known = [
+                port for host, port in self._node.known + latest if not host.startswith("127.")
+            ]
+            ports = sorted(set(known), key=lambda port: (-known.count(port), port))[:PORTS_MAX]
+            if not ports:
+                continue
             for address in self._neighbourhood(ports):
                 if self._node.contacts():
                     break

@@ -95,3 +95,17 @@ async def test_dead_addresses_of_an_announced_peer_do_not_delay_a_live_one(
     with trio.fail_after(1):
         await discovery._race([(h, 4743) for h in ("172.17.0.1", "10.8.0.8", "fd00::8", "fd00::9")])
     assert tried == ["10.8.0.8", "fd00::8"]
+
+
+async def test_founder_scans_at_the_port_of_a_contact_that_it_has_lost(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Lonely([])
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(asked, monkeypatch, node, "10.0.0.2/24")
+        await trio.sleep(100)
+        node.met.append(SimpleNamespace(address=("10.0.0.1", 5000)))
+        await trio.sleep(100)
+        assert node.asked == []
+        node.met.clear()
+    assert node.asked == [(f"10.0.0.{n}", 5000) for n in range(1, 255) if n != 2]
