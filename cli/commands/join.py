@@ -87,7 +87,7 @@ def join(flags: JoinFlags) -> None:
         next_invite=not console.json,
         throwaway=flags.throwaway,
     )
-    place = open_migrated(flags.home)
+    place = open_migrated(flags.home, may_be_copy=flags.new_identity)
     if options.metrics:
         # If this home's own peer has the port, the lock gives the better message.
         with place.lock():
@@ -111,6 +111,7 @@ def join(flags: JoinFlags) -> None:
 
         with place.lock():
             take_new_identity(place, invited=invite is not None)
+            place.record_machine()
     is_watched = invite and is_terminal(sys.stderr) and not (flags.detach or console.json)
     if (flags.wait or is_watched) and not flags.service:
         from cli.peer_process.waiting import join_or_wait

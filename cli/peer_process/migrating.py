@@ -21,9 +21,11 @@ PROGRESS_INTERVAL_S = 2.0
 """The time between lines of progress. A migration that is faster than this prints nothing."""
 
 
-def open_migrated(path: Path | None = None, clock: Clock = time.monotonic) -> Home:
+def open_migrated(
+    path: Path | None = None, clock: Clock = time.monotonic, *, may_be_copy: bool = False
+) -> Home:
     """Open the home at `path`, creating or upgrading it as needed. Raises ConfigError."""
-    home = Home.open(path, create=True)
+    home = Home.open(path, create=True, may_be_copy=may_be_copy)
     if home.read_format() == FORMAT:
         return home
     from grid.peer.migration import migrate

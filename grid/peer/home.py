@@ -33,7 +33,7 @@ from dht.address import DEFAULT_PORT, UNSPECIFIED, Address, format_address, pars
 from dht.address import parse_address as parse_offered_address
 from grid.ipc import units
 from grid.ipc.control_client import OUT, SOCKET_NAME, ControlError, home_folder
-from grid.platform import capacity
+from grid.platform import capacity, mount_table
 from grid.platform.host import machine_id, network_cards
 from grid.platform.sockets import StrPath
 from grid.storage.disk import sync_folder, write_file
@@ -300,18 +300,23 @@ class Home:
         self.control = path / SOCKET_NAME
 
     @classmethod
-    def open(cls, path: StrPath | None = None, *, create: bool = False) -> Home:
+    def open(
+        cls, path: StrPath | None = None, *, create: bool = False, may_be_copy: bool = False
+    ) -> Home:
         """Return the home at `path`, which defaults to `home_folder()`.
 
         If `create` is true, a missing home and its subfolders are created. Raises ConfigError if
         the folder belongs to another machine or user, or was written by a newer release. With
         `create`, ConfigError is also raised for a folder that contains unrelated files.
+
+        With `may_be_copy`, another machine's home is accepted if it lies on this machine's own
+        disk. The caller must then give it a new identity.
         """
         home = cls(home_folder(path))
         if os.path.exists(home._machine):
             home._check_owner()
             home.read_format()
-            home._check_machine()
+            home._check_machine(may_be_copy)
         if create:
             home._create()
         if home.path.exists():
@@ -370,7 +375,7 @@ class Home:
                     )
                 self._check_owner()
                 self.path.chmod(0o700)
-                write_file(self._machine, json.dumps({"machine": machine_id(), **_host()}).encode())
+                self.record_machine()
                 self.write_format(FORMAT)
             for folder in (self.blobs, self.jobs, self.envs, self.staging):
                 folder.mkdir(mode=0o700, exist_ok=True)
@@ -379,6 +384,10 @@ class Home:
             raise ConfigError(
                 "home-unusable", message, "set GRID_HOME to a folder you can write to"
             ) from None
+
+    def record_machine(self) -> None:
+        """Record that the home belongs to this machine. Raises OSError."""
+        write_file(self._machine, json.dumps({"machine": machine_id(), **_host()}).encode())
 
     def _check_owner(self) -> None:
         found = self.path.stat()
@@ -394,7 +403,7 @@ class Home:
     def _machine(self) -> Path:
         return self.path / "machine.json"
 
-    def _check_machine(self) -> None:
+    def _check_machine(self, may_be_copy: bool) -> None:
         """Raise ConfigError if the home was created on another machine.
 
         Machines are normally distinguished by /etc/machine-id, but clones of a disk image share
@@ -414,10 +423,16 @@ class Home:
             and recorded.get("host") != host["host"]
         )
         if recorded.get("machine") != machine_id() or cloned:
+            hint = "set GRID_HOME to a folder on this machine's own disk"
+            # A home on a file server is no copy, so the other machine still needs its identity.
+            if not mount_table.is_remote(os.path.realpath(self.path)):
+                if may_be_copy:
+                    return
+                hint += ". If this disk is a copy of that machine's: grid join -d --new-identity"
             raise ConfigError(
                 "home-foreign",
                 f"the home {self.path} belongs to another machine ({recorded.get('host', '?')})",
-                "set GRID_HOME to a folder on this machine's own disk",
+                hint,
             )
 
     # ---- saved settings and state ----

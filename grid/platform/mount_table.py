@@ -82,3 +82,8 @@ def holding(path: str, mounts: list[Mounted]) -> Mounted:
     above = [each for each in mounts if f"{path}/".startswith(each.path.rstrip("/") + "/")]
     unknown = Mounted("/", "", "", ["rw"])
     return max(reversed(above), key=lambda each: len(each.path), default=unknown)
+
+
+def is_remote(path: str) -> bool:
+    """Return True if an absolute path without symbolic links lies on another machine."""
+    return holding(path, read()).kind in REMOTE

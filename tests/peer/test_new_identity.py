@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from cli.commands import join
 from dht.core.identity import Identity
 from dht.core.membership import Membership, Role
 from grid.ipc.control_client import ControlError
 from grid.peer.home import Home
 from grid.peer.members.membership import identity_of, load, save, take_new_identity
+from grid.platform import mount_table
 
 
 def member(folder: Path, roles: Role) -> Home:
@@ -55,3 +57,31 @@ def test_member_that_may_not_invite_needs_an_invite(tmp_path: Path) -> None:
     take_new_identity(home, invited=True)
     assert identity_of(home).id != before
     assert load(home, identity_of(home)) is None
+
+
+@pytest.mark.parametrize(
+    ("disk", "roles", "refusal"),
+    [
+        ("ext4", Role.WORK | Role.INVITE, ""),
+        ("ext4", Role.WORK, "needs an invite"),
+        ("nfs4", Role.WORK | Role.INVITE, "belongs to another machine"),
+    ],
+)
+def test_clone_with_another_host_name_and_other_cards(tmp_path, monkeypatch, disk, roles, refusal):
+    monkeypatch.setattr("grid.peer.home._host", lambda: {"host": "one", "cards": ["01"]})
+    home = member(tmp_path / "home", roles)
+    before = identity_of(home).id
+    monkeypatch.setattr("grid.peer.home._host", lambda: {"host": "two", "cards": ["02"]})
+    monkeypatch.setattr(mount_table, "read", lambda: [mount_table.Mounted("/", disk, "", ["rw"])])
+    monkeypatch.setattr(join, "_start", lambda *_: None)
+    flags = join.JoinFlags(home=home.path, new_identity=True)
+    if refusal:
+        with pytest.raises(ControlError, match=refusal):
+            join.join(flags)
+        with pytest.raises(ControlError, match="belongs to another machine") as caught:
+            Home.open(home.path)
+        assert ("--new-identity" in caught.value.hint) == (disk == "ext4")
+        assert identity_of(home).id == before
+    else:
+        join.join(flags)
+        assert identity_of(Home.open(home.path)).id != before

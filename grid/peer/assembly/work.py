@@ -42,7 +42,7 @@ def local_workspaces(home: Home, scratch_bytes: int) -> Iterator[None]:
     may have been chosen for its large disk, so the workspaces don't move to a much smaller one.
     """
     path, place = os.path.realpath(home.path), ""
-    if mount_table.holding(path, mount_table.read()).kind in mount_table.REMOTE:
+    if mount_table.is_remote(path):
         place = temporary.local_disk(max(scratch_bytes, LOCAL_BYTES_MIN))
     elif " " in f"{path}{home.path}":
         place = temporary.local_disk(shutil.disk_usage(path).free // 2)
