@@ -204,6 +204,7 @@ class ReuseRequests:
     async def _ask(self, job: JobId, holders: Sequence[PeerId], pins: str) -> Kept:
         """Return the answer of the first of `holders` that has one."""
         codes = []
+        why = "none of the machines that keep its results can supply them"
         for peer in holders:
             try:
                 if peer == self.jobs.me:
@@ -217,9 +218,10 @@ class ReuseRequests:
                     return Kept(job, holders, old, codec.decode(data, book.Earlier), digest, key)
             except ControlError as error:
                 codes.append(error.code)
+                if error.code in ("refused", "not-owner"):
+                    why = error.message
             except (codec.CodecError, OSError, *BLOB_ERRORS):
                 codes.append("damaged")
-        why = "none of the machines that keep its results can supply them"
         if "no-room" in codes:
             why = "its results were dropped, because disk space was running low"
         elif codes and all(code in ("too-old", "unknown-method") for code in codes):
