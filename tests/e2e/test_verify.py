@@ -166,3 +166,17 @@ def test_file_of_one_machine_convicts_nobody_and_owners_that_refuse_do_not_count
     refused = first.job(LOCAL, "--verify", "quorum:3", "--network")
     assert "has 2 for this job" in refused.error
     assert "peer2 won't run the job" in refused.err
+
+
+@pytest.mark.clocks("failures")
+def test_user_is_warned_if_the_only_other_owner_gets_a_detached_job(grid: Grid) -> None:
+    first = grid.found()
+    grid.join(first)
+    first.script("print(1)", "job.py")
+    warning = "peer1 leads this job, so no check can stop its owner"
+    assert warning in first("submit", "-d", "--verify", "quorum:2", "job.py").err
+    assert warning in first("submit", "-d", "--verify", "quorum:2", "--", "true").err
+    for flags in (["--verify", "quorum:2", "--replicas", "1"], []):
+        done = first("submit", "-d", *flags, "job.py")
+        assert done.status == 0
+        assert "leads this job" not in done.err

@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -66,8 +67,10 @@ class Detaching:
         async def ignore(missing_bytes: int | None) -> None:
             pass
 
-        if self._pair(job) is not None:
-            self.hosted.nursery.start_soon(self.detach, job, ignore)
+        if pair := self._pair(job):
+            # The user has gone, and so could not be warned about the new leader.
+            stays = pair[0].spec.options.distrusts_leaders
+            self.hosted.nursery.start_soon(partial(self.detach, job, ignore, stays=stays))
 
     async def detach(
         self, job: JobId, report: Callable[[int | None], Awaitable[None]], *, stays: bool = False

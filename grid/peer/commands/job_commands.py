@@ -52,7 +52,7 @@ from grid.peer.kept.reach import add_reach
 from grid.peer.params import bad_request
 from grid.peer.queue.report import report
 from grid.protocol.errors import PeerError
-from grid.protocol.job import FAILED, FINAL, JobId, job_id
+from grid.protocol.job import FAILED, FINAL, JobId, JobSpec, job_id
 from grid.scheduler.summary import machines_in
 from grid.storage.blobs.blob import BlobId, BlobMissing, BlobUnavailable, StoreFull
 
@@ -179,6 +179,8 @@ class Commands:
         notes = [*reasons, *self.submissions.notes(spec, submission)]
         if copies and where == "here":
             notes.append("if you close this machine, the script starts again on another one")
+        if spec.options.distrusts_leaders:
+            notes += self._leader_warning(job, spec)
         accepted = Accepted(job.hex(), copies, notes, not warning)
         if held is not None:
             accepted.status, more = await report(held, where, queue.starts.placer, self.queries)
@@ -187,6 +189,18 @@ class Commands:
         shown = self.hosted.jobs.describe(job)
         accepted.failure = shown.error if shown.state == FAILED else ""
         await call.event("accepted", accepted)
+
+    def _leader_warning(self, job: JobId, spec: JobSpec) -> list[str]:
+        """Return a warning if the job has gone to another owner's machine."""
+        entry = self.hosted.jobs.board.get(job)
+        leader = PeerId(spec.placement.on) if spec.placement else entry and entry.leader
+        if not leader or self.queries.mesh.owner_of(leader) == spec.owner:
+            return []
+        text = (
+            f"warning: {self.presence.name(leader)} leads this job, so no check can stop its "
+            "owner from cheating. To keep the job here, submit it with --replicas 1"
+        )
+        return [text]
 
     async def start(self, call: Call) -> Started:
         """Handle `grid start`, which releases a job that waits to hear from its other replicas.
