@@ -15,13 +15,14 @@ import functools
 import hashlib
 import itertools
 import pickle
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.analysis import hidden_state, library_updates, lost_updates
 from grid.api.analysis.budget import Budget
 from grid.api.analysis.bytecode import mentioned
-from grid.api.analysis.kinds import flattened, is_iterator, parts_of, sort_of
+from grid.api.analysis.kinds import flattened, is_cache, is_iterator, parts_of, sort_of
 from grid.api.analysis.snapshots import View
 from grid.api.analysis.unknown import warning_on_failure
 from grid.api.analysis.uses import ARGUMENT, OBJECT, plain, uses_of
@@ -31,6 +32,7 @@ from grid.api.folders import outside_writes
 from grid.api.pickling.functions import States
 from grid.api.pickling.lazy_imports import LazyImport
 from grid.api.pickling.unsendable import SHARING_ADVICE
+from grid.api.settings.modules import MODULES
 
 _LOST: Final = (
     "changes {}, which the script reads later. The function runs in a separate process, so the "
@@ -91,7 +93,11 @@ class Guard:
         possible, sure, arguments, named = states.get(lost_updates.PATHS, (whole, {}, {}, ()))
         self._plan = library_updates.GuardPlan(*states.get(library_updates.NAME, ({}, {}, {})))
         self._name = getattr(function, "__name__", type(function).__name__)
-        uses = uses_of(function, states.get(lost_updates.LOADED, ()))
+        self._function = function
+        self._loaded = states.get(lost_updates.LOADED, ())
+        self._lazy_reads = states.get(lost_updates.LAZY_READS, ())
+        self._lazy_modules: list[str] = []
+        uses = uses_of(function, self._loaded)
         self._codes = uses.codes
         self._named = {self._name} | mentioned(uses.codes)
         self._has_warned = False
@@ -114,6 +120,33 @@ class Guard:
                         checks += self._visible(thing, ways)
                 if checks and type(get()) is not LazyImport:
                     self._variables[name] = checks
+        self._watch_lazy_modules()
+
+    def _watch_lazy_modules(self) -> None:
+        """Watch the globals of the modules that this worker has loaded, but the script has not.
+
+        Each further import renews the baseline. The script would run that import too, so what it
+        changes is not lost, as when a plugin registers itself.
+        """
+        if not self._lazy_reads:
+            return
+        modules = [name for name in MODULES.names() if name not in self._loaded]
+        if modules == self._lazy_modules:
+            return
+        from grid.api.analysis.liveness import reads_through
+
+        self._lazy_modules = modules
+        with warning_on_failure():
+            reads = reads_through(self._lazy_reads, uses_of(self._function).codes)
+            named = sorted(set(map(plain, reads)))
+            for module, name in itertools.product(modules, named):
+                values = getattr(sys.modules.get(module), "__dict__", {})
+                value = values.get(name)
+                if name in values and type(value) is not LazyImport and not is_cache(name, value):
+                    paths = {*reads.get(name, ()), *reads.get(f".{name}", ())}
+                    view = View(lost_updates.distinct(value, paths), named)
+                    get = functools.partial(values.get, name)
+                    self._variables[f"{module}.{name}"] = [_of_variable(get, view)]
 
     def seeding(self, call: _Task, seed_of: Callable[[int], int]) -> _Task:
         """Wrap `call` so that the script's random number generators are reseeded before each task.
@@ -135,18 +168,21 @@ class Guard:
         """
         if self._arguments or self._plan.arguments or self._marks:
             call = functools.partial(self._watching, call, _budget_of(None, *self._codes))
+        if self._lazy_reads:
+            self._watch_lazy_modules()
+            MODULES.on_own_import = self._watch_lazy_modules
         positions = itertools.count()
 
         def guarded(item: Any) -> Any:
             is_checked = next(positions) in (0, count - 1)
             value = call(item)
             if is_checked:
-                for name, checks in self._variables.items():
+                for name, checks in list(self._variables.items()):
                     if (budget := _budget_of(name, *self._codes)).is_due():
                         self._compare(name, checks, value, budget)
             return value
 
-        return guarded if self._variables else call
+        return guarded if self._variables or self._lazy_reads else call
 
     def _watching(self, call: _Task, budget: Budget, item: Any) -> Any:
         """Run one task, and report a change of its arguments."""

@@ -38,7 +38,7 @@ import linecache
 import sys
 import threading
 import types
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.analysis.access_paths import AccessPaths
@@ -76,18 +76,20 @@ class Later:
     """The reads that may follow the current call, in the user's active functions and in any
     functions that they may call.
 
-    `tasks` identifies the functions that run in workers, each by its file, first line and name.
-    Their reads are ignored.
+    `tasks` has the code of the functions that run in workers. Their reads are ignored.
     """
 
-    def __init__(self, tasks: set[_Key]) -> None:
+    def __init__(self, tasks: list[types.CodeType]) -> None:
         frames = list(_user_frames())
         # The script may call other functions from the files that define the tasks, so those files
         # are parsed even if none of their code is on the stack.
-        files = dict.fromkeys([*(key[0] for key, *_ in frames), *(file for file, *_ in tasks)])
-        parsed = tuple((file, _scopes(file, "".join(linecache.getlines(file)))) for file in files)
+        files = dict.fromkeys(
+            [*(key[0] for key, *_ in frames), *(code.co_filename for code in tasks)]
+        )
         active = tuple(dict.fromkeys((key, place) for key, place, *_ in frames))
-        read, by_frame, sure, ways = _names_read(parsed, active, frozenset(tasks))
+        read, by_frame, sure, ways = _names_read(
+            _parsed(files), active, frozenset(map(_key, tasks))
+        )
         self.paths = read
         """The paths of each variable and attribute, by name."""
         self.names = ways
@@ -129,6 +131,23 @@ class Later:
                         self.roots.append((part, self.paths[f".{attribute}"]))
 
 
+def reads_through(reads: tuple[tuple[str, Path], ...], tasks: list[types.CodeType]) -> Reads:
+    """Return `reads`, and those of the functions that they name in the files of `tasks`.
+
+    A worker uses this to complete the analysis for modules that the script hasn't loaded.
+    """
+    files = dict.fromkeys(code.co_filename for code in tasks)
+    return _names_read(_parsed(files), (), frozenset(map(_key, tasks)), reads).paths
+
+
+def _key(code: types.CodeType) -> _Key:
+    return code.co_filename, code.co_firstlineno, code.co_name
+
+
+def _parsed(files: Iterable[str]) -> tuple[tuple[str, tuple[_Scope, ...]], ...]:
+    return tuple((file, _scopes(file, "".join(linecache.getlines(file)))) for file in files)
+
+
 def _user_frames() -> Iterator[_Frame]:
     """Yield each active frame of the user's code, with its scope, its position and its locals.
 
@@ -157,7 +176,7 @@ def _user_frames() -> Iterator[_Frame]:
                 inner = (
                     (code.co_filename, place, names) if code.co_name in _COMPREHENSIONS else None
                 )
-                yield (code.co_filename, code.co_firstlineno, code.co_name), place, frame, names
+                yield _key(code), place, frame, names
             frame = frame.f_back
 
 
@@ -182,11 +201,13 @@ def _names_read(
     files: tuple[tuple[str, tuple[_Scope, ...]], ...],
     active: tuple[tuple[_Key, Position], ...],
     tasks: frozenset[_Key],
+    known: tuple[tuple[str, Path], ...] = (),
 ) -> _Found:
     """Find the reads that may follow the positions in `active`, which lists the stack's frames.
 
     The first pass collects the reads in the rest of each active function. The second adds all reads
     of each function that those reads name, transitively, except for the functions in `tasks`.
+    The reads in `known` count as results of the first pass.
 
     A loop asks the same question for each of its maps, so the result is cached and must not be
     changed.
@@ -196,7 +217,7 @@ def _names_read(
     for key, scope in scopes:
         if key not in tasks and key not in dict(active):
             bodies[scope.name].append(scope)
-    found, pending, overwritten = _Found({}, {}, {}, {}), [], set()
+    found, pending, overwritten = _Found({}, {}, {}, {}), [*known], set()
     for key, place in active:
         for scope in (scope for other, scope in scopes if other == key and key not in tasks):
             if not found.by_frame:

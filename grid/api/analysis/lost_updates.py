@@ -74,7 +74,8 @@ from grid.api.call_types import Args
 from grid.api.errors import tell
 from grid.api.pickling import own_variables
 from grid.api.pickling.definitions import SCALARS
-from grid.api.pickling.lazy_imports import LazyImport
+from grid.api.pickling.lazy_imports import LazyImport, describe, submodules
+from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings.modules import MODULES
 
 if TYPE_CHECKING:
@@ -101,6 +102,12 @@ Earlier releases ignore the entry, and it is not part of the keys of `--reuse`.
 LOADED: Final = "watched modules"
 """The key of the entry with the job's own modules that the script has imported. A worker must
 follow lazy imports into these to find the same variables. It is not part of the keys of `--reuse`.
+"""
+LAZY_READS: Final = "watched once imported"
+"""The key of the entry for a function that may load a module which the script hasn't loaded yet.
+
+We can't inspect such a module here, so the entry has the name and the path of each read that the
+script may make of any attribute or lazy import. It is not part of the keys of `--reuse`.
 """
 SETTING: Final = "GRID_CHECK_CHANGES"
 DEPTH_MAX: Final = 3
@@ -162,7 +169,9 @@ def _watched(
     passed = parts_of(given)
     # Most calls have only constants, and inputs that hold only scalars.
     inputs = {id(source) for source in (given, *given) if type(source) in (list, range, tuple)}
-    if uses.scalars.issuperset(values) and not uses.bound and inputs.issuperset(map(id, passed)):
+    may_import = LazyImport and _may_import(uses)
+    has_variables = may_import or uses.bound or not uses.scalars.issuperset(values)
+    if not has_variables and inputs.issuperset(map(id, passed)):
         return {}
     generators = _generators(uses)
     name = getattr(function, "__qualname__", "")
@@ -187,6 +196,8 @@ def _watched(
         later,
     )
     more = library_updates.plan(values, passed, later)
+    if may_import:
+        more[LAZY_READS] = _lazy_reads(later())
     variables, arguments = _read_later(uses, () if expects_copies else given, later)
     names = (*variables, ARGUMENT) if arguments else tuple(variables)
     sure = _sure(uses, variables, later()) if variables and may_refuse else {}
@@ -211,7 +222,28 @@ def _later(uses: Uses) -> Later:
     # The import is delayed because `liveness` imports `ast`, which is slow.
     from grid.api.analysis.liveness import Later
 
-    return Later({(code.co_filename, code.co_firstlineno, code.co_name) for code in uses.codes})
+    return Later(uses.codes)
+
+
+def _may_import(uses: Uses) -> bool:
+    """Return True if the calls name a pending lazy import, or a submodule that may be one."""
+    values = [get() for get in uses.values.values()]
+    own = [
+        each for each in values if type(each) is types.ModuleType and is_user_code(each.__name__)
+    ]
+    return LazyImport in map(type, values) or bool(submodules(own, set(mentioned(uses.codes))))
+
+
+def _lazy_reads(later: Later) -> tuple[tuple[str, Path], ...]:
+    """Return the entry `LAZY_READS`."""
+    reads = {
+        (name, path) for name, paths in later.paths.items() if name[0] == "." for path in paths
+    }
+    for value, paths in later.roots:
+        if type(value) is LazyImport:
+            name = describe(value)[0].rpartition(".")[2]
+            reads.update((name, path) for path in paths)
+    return tuple(sorted(reads, key=repr))
 
 
 def _read_later(
@@ -246,7 +278,7 @@ def _read_later(
         if is_cache(name, value) or name not in uses.variables:
             paths = {path for path in paths if path[0] in (LENGTH, TEXT, WHOLE)}
         if not is_iterator(value):
-            found = _distinct(value, paths)
+            found = distinct(value, paths)
         else:
             # An iterator from a `grid.setup` function is meant to be separate in each process.
             found = [] if id(value) in map(id, own_variables.values.values()) else [(VALUE,)]
@@ -255,7 +287,7 @@ def _read_later(
     for item in items:
         paths = reached[id(item)] | reached.get(id(bases.get(id(item))), set())
         name = sort_of(item)
-        if found := _distinct(item, paths.union(arguments.get(name, ()))):
+        if found := distinct(item, paths.union(arguments.get(name, ()))):
             arguments[name] = found
     return variables, arguments
 
@@ -277,7 +309,7 @@ def _follow(value: Any, path: Path, reached: dict[int, set[Path]], depth: int) -
             _follow(part, rest, reached, depth)
 
 
-def _distinct(value: Any, paths: set[Path]) -> list[Path]:
+def distinct(value: Any, paths: set[Path]) -> list[Path]:
     """Return the paths that read something of `value`, sorted and without duplicates.
 
     A path whose first step can't be followed becomes `(VALUE,)`, a read of the value itself.

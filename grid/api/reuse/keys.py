@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple, TypeVar
 
-from grid.api.analysis.lost_updates import DOUBTFUL, LOADED, PATHS
+from grid.api.analysis.lost_updates import DOUBTFUL, LAZY_READS, LOADED, PATHS
 from grid.api.folders import folder
 from grid.api.pickling.functions import States, unwrap
 from grid.api.pickling.main_module import Rest
@@ -148,7 +148,7 @@ def _describe(data: bytes, states: States) -> Described:
             # It matters that a call belongs to a pool, but not how many pools came before.
             name: name == FRESH or state
             for name, state in states.items()
-            if name not in (*_OUTLINED, DOUBTFUL, LOADED, PATHS)
+            if name not in (*_OUTLINED, DOUBTFUL, LAZY_READS, LOADED, PATHS)
         },
     )
     digests = b"".join([each.digest for each in (*outlines, *settings)])

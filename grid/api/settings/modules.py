@@ -187,6 +187,8 @@ class Modules:
     def __init__(self) -> None:
         self.on_import: Any = None
         """An optional callback, which is called with each module after its import or reload."""
+        self.on_own_import: Any = None
+        """An optional callback, which is called once one of the job's own modules is ready."""
         self.changes_compiled = False
         """True once `capture` has found a change in a compiled module."""
         self._imported: dict[str, _Imported] = {}
@@ -230,6 +232,8 @@ class Modules:
             {at: value for at, value in self._entered.items() if at[0].partition(":")[0] == name}
         )
         PROTOTYPES.note(module, is_fresh)
+        if self.on_own_import is not None:
+            self.on_own_import()
 
     def release(self) -> None:
         """Drop all references to the script's objects, so that they can be freed when it ends."""

@@ -22,6 +22,24 @@ MODULES = {
     "kit/deep/__init__.py": "",
     "kit/deep/c.py": "N = 3",
     "shared.py": "import random\nrate, rows, rng = 1, [], random.Random(1)",
+    "plugin.py": "import shared\nshared.rows.append('registered')",
+    "tally.py": """
+import logging
+class Box:
+    def __init__(self): self.items = []
+    def put(self, n): self.items.append(n)
+    def size(self): return len(self.items)
+box, log = Box(), logging.getLogger("tally")
+total, model, cache = 0, None, {}
+def add(n):
+    global total
+    total += n
+def report(): return total
+def predict(n):
+    global model
+    model = model or [1]
+    return cache.setdefault(n, model[0])
+""",
     "uses_shared.py": """
 lazy import broken, shared
 lazy from shared import rng, rows
@@ -108,6 +126,39 @@ def test_first_use_does_not_count_as_a_change(run_on_one: Run) -> None:
 def test_lost_update_through_a_lazy_name_is_reported(run_on_one: Run) -> None:
     script = "lazy from shared import rows\nimport grid, shared\nlist(grid.map(lambda n: rows.append(n), [1]))\nprint(rows)"
     assert "changes 'rows'" in run_on_one(script).err
+
+
+@pytest.mark.parametrize(
+    ("imports", "task", "read", "changed"),
+    [
+        ("import shared", "shared.rows.append(n)", "shared.rows", "shared.rows"),
+        ("from shared import rows as r", "r.append(n)", "len(r)", "shared.rows"),
+        ("import kit.deep.c", "setattr(kit.deep.c, 'N', n)", "kit.deep.c.N", "kit.deep.c.N"),
+        ("import kit.deep.c; kit.B", "setattr(kit.deep.c, 'N', n)", "kit.deep.c.N", "kit.deep.c.N"),
+        ("import tally", "tally.add(n)", "tally.report()", "tally.total"),
+        ("from tally import add, report", "add(n)", "report()", "tally.total"),
+        ("import tally", "tally.box.put(n)", "tally.box.size()", "tally.box"),
+        ("import tally", "tally.log.info('hello')", "tally.log.info('bye')", None),
+        ("import uses_shared as u", "u.rows.append(n)", "u.rows", "shared.rows"),
+        ("import uses_shared as u", "u.count(n)", "u.rows, u.is_same()", None),
+        ("import tally", "tally.predict(n)", "tally.predict(1), tally.cache[1]", None),
+        ("import shared", "shared.rows.append(n)", "shared.rate", None),
+        ("import plugin", "len(plugin.shared.rows)", "plugin.shared.rows", None),
+    ],
+)
+def test_change_to_a_module_that_only_tasks_have_loaded(run_on_one, imports, task, read, changed):
+    done = run_on_one(f"""
+import grid, sys
+lazy {imports}
+list(grid.map(lambda n: {task}, [1]))
+assert not sys.modules.keys() & ["shared", "kit.deep.c", "tally"]
+print({read})
+""")
+    assert done.status == 0, done.err
+    if changed:
+        assert f"changes '{changed}', which the script may read later" in done.err
+    else:
+        assert "warning" not in done.err.lower()
 
 
 POOLS = """
