@@ -34,7 +34,7 @@ from grid.api.errors import GridError, UnpicklableResult
 from grid.api.pickling import compare, serialize
 from grid.api.pickling.unsendable import unpicklable
 from grid.api.session import interruptions, task_output
-from grid.api.session.attempts import generator_states, restore_generators
+from grid.api.session.attempts import TASK_GENERATORS, generator_states, restore_generators
 from grid.api.session.current import current
 from grid.api.session.session import Session
 from grid.ipc import wire
@@ -271,7 +271,7 @@ class _Server(open_stages.Stage):
         try:
             if self._can_save:
                 snapshot = parcels.pack(
-                    (self._object, generator_states()), parcels.ARGUMENT_BYTES_MAX
+                    (self._object, generator_states(TASK_GENERATORS)), parcels.ARGUMENT_BYTES_MAX
                 )
                 if not self._was_restored:
                     parcels.load(parcels.fetch(snapshot))

@@ -145,3 +145,29 @@ def test_sweep_loses_its_leader_twice_and_repeats_nothing(grid: Grid, tmp_path: 
     assert re.findall("part .*", done.out) == re.findall("part .*", wanted)
     assert files_of(tmp_path / "out") == files_of(serial)
     assert len(diary.read_text().split()) == 12, peers[0]("logs", job).err
+
+
+def test_actor_that_is_rebuilt_from_a_snapshot_continues_its_random_numbers(tmp_path: Path) -> None:
+    script = """
+        import os, grid, torch
+
+        class Dice:
+            def __init__(self):
+                torch.manual_seed(1)
+            def roll(self, padding):
+                return torch.rand(1).item()
+            def crash_once(self):
+                if not os.path.exists("crashed"):
+                    open("crashed", "w").close()
+                    os._exit(1)
+
+        dice = grid.actor(Dice)
+        # These arguments are large enough to make a snapshot due.
+        rolls = [dice.roll(bytes(10_000)).result() for _ in range(150)]
+        dice.crash_once()
+        rolls.append(dice.roll(b"").result())
+        serial = Dice()
+        print(rolls == [serial.roll(b"") for _ in rolls])
+        """
+    done = run(tmp_path, script)
+    assert done.stdout == "True\n", done.stderr
