@@ -34,3 +34,17 @@ async def test_too_many_replicas_are_lowered_with_a_note(
 
     assert len(spec.replicas) == spec.options.replicas == expected < MEMBERS_MAX
     assert peer.notes(spec, sent) == notes
+
+
+async def test_single_replica_that_may_not_run_here_is_raised_with_a_note(tmp_path: Path) -> None:
+    peer = submissions(BlobStore(tmp_path / "blobs", 1 << 30))
+    peer.mesh = Mock(connected=list)
+    peer.access = Mock(**vars(peer.access), explain=lambda spec: [])
+    peer.access.refusal = lambda spec: "no network"
+    peer.access.runners = lambda peers, spec: [bytes(20)]
+    sent = submission(tmp_path) | {"options": {"replicas": 1}}
+
+    spec, *_ = await peer.accept(sent, "submit:1")
+
+    (note,) = peer.notes(spec, sent)
+    assert note.startswith("--replicas 1 was raised to 2")

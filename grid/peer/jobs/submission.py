@@ -229,6 +229,12 @@ class Submissions:
         asked = job_options(submission.get("options") or {}).replicas
         if asked > REPLICAS_MAX:
             notes.append(f"--replicas {asked} was lowered to the maximum of {REPLICAS_MAX}")
+        elif asked < spec.options.replicas:
+            notes.append(
+                f"--replicas {asked} was raised to {spec.options.replicas}, because the script "
+                "needs the network and must run on another machine. "
+                f"To run such jobs here, type: {ALLOW_NETWORK}"
+            )
         if problem := too_little_memory(spec.options.memory_bytes):
             notes.append(problem)
         hellos = filter(None, map(self.mesh.hello, self.mesh.connected()))
