@@ -158,7 +158,7 @@ def _job_of_grid(jobs: Sequence[JobRow]) -> str:
     """Return the id of the newest unfinished job, or of the newest job if all have finished. Tell
     the user which job was chosen.
     """
-    from cli.display.overview import in_order
+    from cli.display.jobs import in_order
 
     if not jobs:
         raise ControlError(

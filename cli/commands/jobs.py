@@ -13,7 +13,7 @@ from msgspec import UNSET
 
 from cli.commands.results import ending_lines, time_taken
 from cli.display.console import console, is_terminal, size, stdout_width
-from cli.display.overview import LIVE_STATES, in_order, job_lines, owner_of, plain_jobs
+from cli.display.jobs import LIVE_STATES, in_order, job_lines, owner_of, plain_jobs
 from cli.display.text import (
     Lines,
     Row,

@@ -15,8 +15,9 @@ from functools import partial
 from typing import Any
 
 from cli.display.console import console, is_terminal, size, stdout_width
+from cli.display.jobs import in_order, plain_jobs
 from cli.display.links import alone_warning
-from cli.display.overview import in_order, overview, plain_jobs, plain_machines, upgrade_line
+from cli.display.overview import overview, plain_machines, upgrade_line
 from cli.display.text import SHORT_ID_CHARS, Lines, unfolded
 from cli.options import JOB, JSON, job_rows, open_client, resolve_job
 from cli.parameters import option

@@ -4,7 +4,8 @@
 - `terminal.py` removes dangerous escape sequences from a job's output.
 - `keys.py` lets q close a view that keeps updating.
 - `text.py` formats lines, lists and tables.
-- `overview.py` builds the tables of jobs and machines.
+- `jobs.py` sorts jobs and builds their rows.
+- `overview.py` fits the jobs, the machines and recent events on one screen.
 - `machine.py` describes one machine.
 - `offers.py` builds the columns about each machine's memory, GPUs and tags.
 - `links.py` describes how other machines are reached, or why they are not.

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from importlib import import_module
 from itertools import pairwise
 from typing import TypeAlias
@@ -28,12 +28,17 @@ SHORT_ID_CHARS = 8
 GAP = 2
 COLUMN_LEAST = 12
 """The minimum width to which a table's first or last column is shrunk."""
+WIDE = 110
+"""On a terminal with at least this many columns, ids, owners and addresses are shown too."""
+BAR_CHARS = 8
 CELL_CHARS_MAX = 2_000
 """The maximum width of a column, which is enough for a path. Without a limit, one huge name from
 another machine would make every row of the table huge.
 """
 _WORDS = re.compile(r"( *)((?:^|(?<=[: ] ))grid .*|[^ ]+)")
 _ESCAPES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])")
+Cells = dict[str, str | Cell]
+"""A row of a table, by the titles of its columns."""
 
 
 def clean(text: str) -> str:
@@ -188,3 +193,14 @@ def files_line(names: Sequence[str], size: int, where: str = "", hint: str = "")
         (plural(len(names), "file"), "green"),
         (f"{where}: {listed(names)} ({format_size(size)}){hint}", ""),
     ]
+
+
+def without(cells: Cells, titles: Container[str]) -> Cells:
+    return {title: cell for title, cell in cells.items() if title not in titles}
+
+
+def table_of(rows: Sequence[Cells], width: int = 0) -> Lines:
+    """Return a `table` of rows with equal titles, or no lines if there are no rows."""
+    if not rows:
+        return []
+    return table(list(rows[0]), [list(row.values()) for row in rows], width)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import sys
 
 from cli.display.console import console, is_terminal
-from cli.display.overview import by_urgency, headline, table_of, without
-from cli.display.text import CELL_CHARS_MAX
+from cli.display.jobs import by_urgency
+from cli.display.overview import headline
+from cli.display.text import CELL_CHARS_MAX, table_of, without
 from cli.errors import Exit
 from cli.options import connect
 

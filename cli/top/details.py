@@ -10,8 +10,8 @@ from textual.binding import Binding
 
 from cli.commands.watching.job_status import state_lines
 from cli.commands.watching.tasks import read_notable, task_name
+from cli.display.jobs import LIVE_STATES, job_label, owner_of
 from cli.display.machine import machine_lines
-from cli.display.overview import LIVE_STATES, job_label, owner_of
 from cli.display.text import Line, Lines, short
 from cli.records import NotableTasks, TaskRun
 from cli.top.history import History

@@ -12,6 +12,7 @@ from textual.widgets import Static
 
 from cli.commands.status import Rate
 from cli.display import links, overview
+from cli.display.jobs import by_urgency, job_label
 from cli.display.text import Line, short
 from cli.top.details import JobPage, MachinePage
 from cli.top.history import ALL, History
@@ -67,7 +68,7 @@ class Overview(Page):
         headline = overview.headline(status.peers, status.jobs, rate)
         if status.alone:
             headline = [(links.alone_warning(status.alone), "red")]
-        return snapshot, overview.by_urgency(status.jobs), headline
+        return snapshot, by_urgency(status.jobs), headline
 
     def show(self, found: tuple[Snapshot, list[JobRow], Line]) -> Line:
         was_paused = self._snapshot.paused
@@ -101,9 +102,7 @@ class Overview(Page):
         if self._machines.has_focus and (machine := self._machines.current):
             text = self._machines.columns.words(machine)
         elif job := self._jobs.current:
-            text = overview.joined(
-                job.wait_reason or "", f"{overview.job_label(job)} ({short(job.id)})"
-            )
+            text = overview.joined(job.wait_reason or "", f"{job_label(job)} ({short(job.id)})")
         self._current.update(as_text([[(text, "")]]), layout=False)
 
     def action_open(self) -> None:

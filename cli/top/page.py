@@ -19,7 +19,7 @@ from textual.binding import Binding
 from textual.screen import ModalScreen, Screen
 from textual.widgets import Static
 
-from cli.display.overview import job_label
+from cli.display.jobs import job_label
 from cli.display.text import Line, clean, listed, short
 from cli.options import connect
 from cli.peer_process.spawn import GRID_PROGRAM

@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 
 from cli.commands.watching.tasks import task_cells, task_summary
 from cli.display import offers, overview
-from cli.display.overview import WIDE, Cells
-from cli.display.text import fit, short
+from cli.display.jobs import drop_common_arguments, job_cells, owner_of, state_word
+from cli.display.text import WIDE, Cells, fit, short, without
 from cli.records import TaskRun
 from cli.top.history import History
 from cli.ui.readers import Snapshot
@@ -43,14 +43,14 @@ class Columns(NamedTuple):
 
 
 def _job_cells(job: JobRow, width: int) -> Cells:
-    cells = overview.job_cells(job, short(job.id), width)
+    cells = job_cells(job, short(job.id), width)
     # The column with the empty title is the progress bar.
-    return overview.without(cells, ("id", "", "submitted") if width < WIDE else ())
+    return without(cells, ("id", "", "submitted") if width < WIDE else ())
 
 
 def _job_words(job: JobRow) -> str:
     names = job.name, job.arguments, job.id[:8], job.owner_label, *(job.machines or ())
-    return " ".join(filter(None, (*names, overview.state_word(job), job.state)))
+    return " ".join(filter(None, (*names, state_word(job), job.state)))
 
 
 JOBS: Final = Columns(
@@ -58,12 +58,12 @@ JOBS: Final = Columns(
     _job_words,
     {
         "job": lambda job: (job.name, len(job.arguments or ""), job.arguments or ""),
-        "state": overview.state_word,
+        "state": state_word,
         "done": lambda job: -job.done / (job.total or 1),
         "by": lambda job: job.owner_label or "",
         "submitted": lambda job: -job.submitted_s,
     },
-    shorten=overview.drop_common_arguments,
+    shorten=drop_common_arguments,
 )
 
 
@@ -71,7 +71,7 @@ def _task_cells(task: TaskRun, width: int) -> Cells:
     cells = task_cells(task, width)
     cells["call"] = fit(str(cells["call"]), width // 5)
     cells["error"] = task_summary(task.error)
-    return overview.without(cells, ["memory"] if width < WIDE else ())
+    return without(cells, ["memory"] if width < WIDE else ())
 
 
 TASKS: Final = Columns(
@@ -107,7 +107,7 @@ class MachineRows:
         """Describe a machine in one line, with the whole reason why it is idle or gone."""
         note = overview.full_status(peer, self._running)
         tags = " ".join(peer.tags or ())
-        return overview.joined(peer.name, note, self._work(peer), overview.owner_of(peer), tags)
+        return overview.joined(peer.name, note, self._work(peer), owner_of(peer), tags)
 
     def _work(self, peer: Machine) -> str:
         load = self._snapshot.loads.get(peer.id)
@@ -151,7 +151,7 @@ class MachineRows:
         cells["load"] = "".join(text for text, _ in graph), "cyan"
         note, style = overview.short_status(peer, self._running)
         cells["doing"] = overview.joined(note, self._work(peer)), style
-        return overview.without(cells, ("free disk", "traffic/s") if width < WIDE else ())
+        return without(cells, ("free disk", "traffic/s") if width < WIDE else ())
 
 
 _PERCENT: Final = "{:4.0%}".format

@@ -15,8 +15,7 @@ from textual.message import Message
 from textual.widget import Widget
 from textual.widgets import Static
 
-from cli.display.overview import table_of
-from cli.display.text import Line, Lines, cell_len, clean, set_cell_size, unfolded
+from cli.display.text import Line, Lines, cell_len, clean, set_cell_size, table_of, unfolded
 from cli.top.history import LEGEND, History
 from cli.top.rows import Columns
 

@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 
 from cli.display.console import console
-from cli.display.overview import owner_of
+from cli.display.jobs import owner_of
 from cli.display.text import clean, listed, table
 from cli.errors import UsageError
 from cli.options import JSON, call_peer, unless_json

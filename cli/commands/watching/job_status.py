@@ -12,7 +12,8 @@ from typing import Any, Final
 from cli.commands.jobs import findings_of
 from cli.commands.results import ending_lines
 from cli.commands.watching.tasks import task_lines, task_name
-from cli.display.overview import LIVE_STATES, upgrade_line
+from cli.display.jobs import LIVE_STATES
+from cli.display.overview import upgrade_line
 from cli.display.text import Line, Lines, format_age, listed, one_line, short, unfolded, wrap_line
 from cli.records import NotableTasks, Notified, OfJob, TaskRun
 from grid.ipc.answers.jobs import Description, Explanation

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import UNSET
 
 from cli.display.console import console, stdout_width
-from cli.display.overview import Cells, table_of
-from cli.display.text import Lines, cell_len, fit, fit_line, one_line, short
+from cli.display.text import Cells, Lines, cell_len, fit, fit_line, one_line, short, table_of
 from cli.errors import UsageError
 from cli.options import JSON, LAST_JOB, open_job
 from cli.parameters import option

@@ -19,6 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from cli.display import overview
+from cli.display.jobs import plain_jobs
 from grid.filesystem import messages as files
 from grid.ipc import control_client, file_requests, frames
 from grid.ipc.answers.jobs import JobRow
@@ -178,7 +179,7 @@ class Attacks:
                 )
                 assert self.job in [row.id for row in jobs]
                 (
-                    overview.plain_jobs(jobs),
+                    plain_jobs(jobs),
                     overview.plain_machines(status),
                     overview.overview(Status(status.grid, status.me, status.peers, jobs), 120, 50),
                 )

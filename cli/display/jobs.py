@@ -1,0 +1,258 @@
+"""Sorts jobs and builds their rows for the tables of `grid status`, `grid jobs` and `grid top`."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import time
+from collections import Counter
+from collections.abc import Sequence
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from cli.display.text import (
+    BAR_CHARS,
+    WIDE,
+    Cells,
+    Lines,
+    clean,
+    fit,
+    format_age,
+    short,
+    table,
+    table_of,
+    without,
+)
+from grid.ipc.answers.jobs import Description, JobRow
+from grid.ipc.answers.machines import Machine
+from grid.ipc.answers.usage import OwnerUsage
+from grid.ipc.phrases import bar, format_duration, plural
+
+FAILURE_NEWS_S = 3 * 86400
+"""A failed job is listed before the running ones for this long, which covers a weekend."""
+LIVE_STATES = ("running", "pending")
+PENDING_WORDS = {
+    "queued": "queued",
+    "awaiting-dependencies": "waiting",
+}
+"""The word for each phase in which a job has not begun to start."""
+STATE_STYLES = {
+    "done": "green",
+    "failed": "red",
+    "stuck": "red",
+    "silent": "yellow",
+    "cancelled": "yellow",
+    "removed": "dim",
+}
+URGENCIES = {
+    "stuck": 1,
+    "silent": 1,
+    "running": 2,
+    "starting": 2,
+    "queued": 3,
+    "waiting": 4,
+    "failed": 5,
+}
+"""The sort rank of each `state_word` in `by_urgency`. Lower ranks are listed first."""
+_ARGUMENT = re.compile(r"-[^ =]+ [^ -]\S*|\S+")
+"""Matches an option with its value, or else one word."""
+
+
+def plain_jobs(jobs: Sequence[JobRow]) -> Lines:
+    """Return a table with one untruncated line per job, suitable for `grep` and `awk`."""
+    return table(
+        ["job", "id", "state", "done", "failed", "submitted", "by", "where", "arguments"],
+        [
+            [
+                job.name,
+                short(job.id),
+                job_state(job),
+                f"{job.done}/{job.total}",
+                str(job.failed),
+                format_age(job.submitted_s),
+                owner_of(job),
+                where(job, short(job.id)),
+                job.arguments or "",
+            ]
+            for job in jobs
+        ],
+    )
+
+
+def in_order(jobs: Sequence[JobRow]) -> list[JobRow]:
+    """Return the jobs sorted with unfinished jobs first, and newest first within each group."""
+    return sorted(
+        jobs,
+        key=lambda job: (job.state not in LIVE_STATES, -job.submitted_s),
+    )
+
+
+def by_urgency(jobs: Sequence[JobRow], failed_most: int | None = None) -> list[JobRow]:
+    """Return the recently failed jobs, and then the stuck, running, queued and other ones.
+
+    Failed jobs that were retried, or are beyond the newest `failed_most`, follow the queue.
+    """
+    since_s, newest_first = time.time() - FAILURE_NEWS_S, in_order(jobs)
+    retried = {job.reuses for job in jobs}
+    failed = [job for job in newest_first if job.state == "failed" and job.id not in retried]
+    first = {job.id for job in failed[:failed_most] if (job.ended_s or job.submitted_s) > since_s}
+
+    def rank(job: JobRow) -> tuple[int, int]:
+        group = 0 if job.id in first else URGENCIES.get(state_word(job), len(URGENCIES))
+        return group, job.place or 0
+
+    return sorted(newest_first, key=rank)
+
+
+def job_lines(
+    jobs: Sequence[JobRow], width: int, height: int, *, ids: bool = False, known: int = 0
+) -> Lines:
+    """Return a table of jobs with progress bars, and a count of the jobs that don't fit.
+
+    If `ids` is true, the jobs' ids are shown even on a narrow terminal. `known` is the total number
+    of jobs, in case `jobs` holds only some of them.
+    """
+    known = max(known, len(jobs))
+    shown = drop_common_arguments(jobs if known < height else jobs[: height - 2])
+    named = Counter(job.name for job in jobs)
+    labels = {_fitted_label(job, width) for job in shown}
+    hidden = {"submitted", "by"} if width < WIDE else set()
+    if hidden:
+        # Ids take the place of the bars if nothing else tells the jobs apart.
+        hidden.add("" if ids or len(labels) < len(shown) else "id")
+    rows = []
+    for job in shown:
+        id_, name = short(job.id), clean(job.name)
+        call = name if named[name] == 1 and " " not in name else id_
+        call = id_ if call == "last" or call.startswith("-") else shlex.quote(call)
+        rows.append(without(job_cells(job, call, width), hidden))
+    lines = table_of(rows, width)
+    if len(shown) < known:
+        lines.append([(f"and {plural(known - len(shown), 'more job')}: grid jobs | less", "dim")])
+    return lines
+
+
+def job_cells(job: JobRow, call: str, width: int) -> Cells:
+    """Return all cells of a job's row. Suggested commands refer to the job as `call`."""
+    state = state_word(job)
+    style = STATE_STYLES.get(state, "cyan")
+    done, progress = f"{job.done:,}/{job.total:,}", bar(job.done, job.total, BAR_CHARS)
+    if state == "done" and job.done >= job.total:
+        done, progress = f"{job.done:,}", bar(1, 1, BAR_CHARS)
+    elif state == "running" and job.left_s:
+        state = f"{format_duration(job.left_s)} left"
+    elif state == "queued" and job.place:
+        state = f"queued #{job.place}"
+    return {
+        "job": _fitted_label(job, width),
+        "id": (short(job.id), "dim"),
+        "": (progress if job.total else "", style),
+        "done": done if job.total else "",
+        "state": (state, style),
+        "submitted": format_age(job.submitted_s),
+        "by": fit(owner_of(job), width // 8),
+        "where": where(job, call),
+    }
+
+
+def job_label(job: JobRow) -> str:
+    """Return a job's name with its arguments."""
+    return clean(f"{job.name} {job.arguments}" if job.arguments else job.name)
+
+
+def _fitted_label(job: JobRow, width: int) -> str:
+    return fit(job_label(job), width // 3)
+
+
+def drop_common_arguments(jobs: Sequence[JobRow]) -> list[JobRow]:
+    """Return the jobs without the arguments that all jobs of the same name have in common.
+
+    A narrow column then shows what differs within a parameter sweep. For example, `--data x --lr 1`
+    and `--data x --lr 2` become `…--lr 1` and `…--lr 2`. An option stays with its value.
+    """
+    sweeps: dict[str, set[str]] = {}
+    for job in jobs:
+        if job.arguments:
+            sweeps.setdefault(job.name, set()).add(job.arguments)
+    shortened = {}
+    for name, sweep in sweeps.items():
+        parts = {arguments: _ARGUMENT.findall(arguments) for arguments in sweep}
+        columns = enumerate(zip(*parts.values(), strict=False))
+        if common := {index for index, column in columns if len(set(column)) == 1}:
+            for arguments, words in parts.items():
+                if own := [word for index, word in enumerate(words) if index not in common]:
+                    shortened[name, arguments] = "…" + " ".join(own)
+    return [
+        replace(job, arguments=shortened.get((job.name, job.arguments or ""), job.arguments))
+        for job in jobs
+    ]
+
+
+def job_state(job: JobRow) -> str:
+    """Return a job's state as text.
+
+    The state is "silent" if the machine that coordinates the job has not been heard from for a
+    while. "two outcomes" is appended if the job continued on both sides of a network split and
+    ended on both.
+    """
+    state = job.state if job.reachable else "silent"
+    return f"{state}, two outcomes" if job.conflict else state
+
+
+def owner_of(row: Description | JobRow | Machine | OwnerUsage) -> str:
+    """Return the label of a machine's or job's owner. A peer of an earlier release sends none."""
+    return clean(row.owner_label or row.owner_name.partition("@")[0] or short(row.owner))
+
+
+def state_word(job: JobRow) -> str:
+    """Return the word for a job's state in a terminal's tables."""
+    if not job.reachable:
+        return "silent"
+    if job.state not in LIVE_STATES:
+        return "done" if job.state == "finished" else job.state
+    if job.is_stuck or job.phase == "awaiting-machine":
+        return "stuck"
+    if job.state == "running":
+        return job.state
+    return "waiting" if job.waits_for else PENDING_WORDS.get(job.phase or "", "starting")
+
+
+def where(job: JobRow, call: str) -> str:
+    """Return the column "where": `_place`, and remarks on verification, priority and GPUs."""
+    if job.phase in ("awaiting-machine", "interrupted") and not job.wait_reason:
+        return f"no machine can run it: grid status {call}"
+    checked = job.verify.checked if job.verify else UNSET
+    remarks = [] if checked is UNSET else [f"{checked:,} checked"]
+    if job.state in LIVE_STATES:
+        if priority := job.priority:
+            remarks.append(f"priority {priority}")
+        if (gpus := job.gpus) and not job.wait_reason:
+            remarks.append(f"{plural(gpus, 'GPU')} per task")
+    return _place(job, call) + (f" ({', '.join(remarks)})" if remarks else "")
+
+
+def _place(job: JobRow, call: str) -> str:
+    """Return the text for the column "where".
+
+    For a running job, the text lists its machines. For an ended job, it is a command that shows the
+    error or the files, or else lists the machines too. `call` is the name or id by which that
+    command refers to the job.
+    """
+    state, files = job.state, job.files
+    machines = ", ".join(job.machines or ())
+    if state in LIVE_STATES and job.waits_for:
+        return f"waits for {', '.join(map(clean, job.waits_for))}"
+    if state in LIVE_STATES and job.wait_reason:
+        return job.wait_reason
+    if job.phase == "queued":
+        return "in the queue"
+    if state in LIVE_STATES:
+        return machines + (f" ({plural(job.failed, 'task')} failed)" if job.failed else "")
+    if state == "removed":
+        return f"removed {format_age(job.removed_s or None)}"
+    if job.conflict:
+        return f"ended twice: grid show {call}"
+    if state == "failed":
+        return f"why: grid logs {call}"
+    return f"{plural(files, 'file')}: grid result {call} -o ." if files else machines
