@@ -24,14 +24,15 @@ def top() -> None:
 
         raise Exit(run())
 
-    from cli.commands.watching.machine_status import measure_loads
+    from cli.commands.watching.machine_status import wait_for_loads
     from cli.top.history import History
     from cli.top.rows import JOBS, JOBS_MAX, MachineRows
     from cli.ui.readers import GridReader
 
     with connect() as client:
-        measure_loads(client, len(client.call("status")["peers"]))
-        snapshot = GridReader(JOBS_MAX).snapshot(client)
+        reader = GridReader(JOBS_MAX)
+        wait_for_loads(reader.snapshot(client))
+        snapshot = reader.snapshot(client)
     status, machines = snapshot.status, MachineRows(snapshot, History()).columns()
     console.lines([headline(status.peers, status.jobs)])
     for rows, columns in (by_urgency(status.jobs), JOBS), (status.peers, machines):

@@ -10,10 +10,9 @@ from typing import Any
 from cli.display.console import console
 from cli.display.machine import machine_lines
 from cli.display.text import Lines, listed, short, wrap_line
-from cli.options import job_rows
+from cli.ui.readers import GridReader, Snapshot
 from grid.ipc.answers.machines import Machine
-from grid.ipc.answers.watching import MachineLoad, Pulse
-from grid.ipc.control_client import Client, ControlError, typed
+from grid.ipc.control_client import Client
 
 MEASURE_S, MEASURE_S_PER_MACHINE, MEASURE_S_MAX = 1.0, 0.2, 6.0
 """A load is the average between two requests, and the peer repeats them less often in a large grid.
@@ -23,41 +22,33 @@ The command waits this long for the second one.
 
 def machine_view(client: Client, text: str) -> Callable[[int], tuple[list[Any], Lines]] | None:
     """Return a function that describes the machine with this name or id, or None without one."""
-    machines = [typed(Machine, row) for row in client.call("status")["peers"]]
+    reader = GridReader()
+    first = reader.snapshot(client)
     named = [
         each.id
-        for each in sorted(machines, key=lambda each: each.state == "gone")
+        for each in sorted(first.status.peers, key=lambda each: each.state == "gone")
         if text in (each.name, each.name.partition(".")[0], each.id, short(each.id))
     ]
     if not named:
         return None
     if others := [*map(short, named[1:])]:
         console.warn(f"{text} is also the name of {listed(others)}. See: grid status {others[0]}")
-    measure_loads(client, len(machines))
-    return partial(_describe, client, named[0])
+    wait_for_loads(first)
+    return partial(_describe, client, reader, named[0])
 
 
-def measure_loads(client: Client, machines: int) -> None:
-    """Begin a measurement on each machine, and wait until the next request can end it."""
-    _load(client, "")
-    time.sleep(min(MEASURE_S + MEASURE_S_PER_MACHINE * machines, MEASURE_S_MAX))
+def wait_for_loads(first: Snapshot) -> None:
+    """Wait until another snapshot can end the measurements that the `first` one has begun."""
+    time.sleep(min(MEASURE_S + MEASURE_S_PER_MACHINE * len(first.status.peers), MEASURE_S_MAX))
 
 
-def _describe(client: Client, id_: str, width: int) -> tuple[list[Any], Lines]:
-    answer, load = client.call("status"), _load(client, id_)
+def _describe(client: Client, reader: GridReader, id_: str, width: int) -> tuple[list[Any], Lines]:
+    status, loads, _ = reader.snapshot(client)
     # A machine that is slow to answer may be missing from one list.
-    absent = {"id": id_, "name": "the machine", "state": "silent"}
-    row = next((row for row in answer["peers"] if row["id"] == id_), absent)
-    lines = machine_lines(typed(Machine, row), job_rows(answer["jobs"]), load)
+    absent = Machine(id=id_, name="the machine", state="silent")
+    machine = next((each for each in status.peers if each.id == id_), absent)
+    load = loads.get(id_)
+    lines = machine_lines(machine, status.jobs, load)
     if width:
         lines = [part for line in lines for part in wrap_line(line, width - 1)]
-    return [row, {"load": load}], lines
-
-
-def _load(client: Client, id_: str) -> MachineLoad | None:
-    try:
-        return client.ask(Pulse, "pulse").loads.get(id_)
-    except ControlError as error:
-        if error.code != "unknown-method":
-            raise
-        return None
+    return [machine, {"load": load}], lines

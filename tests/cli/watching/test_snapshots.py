@@ -6,9 +6,11 @@ from unittest.mock import MagicMock
 import pytest
 from msgspec import UNSET
 
+from cli.commands.watching import machine_status
 from cli.ui import readers
 from cli.ui.readers import GridReader
 from grid.ipc.answers.jobs import JobRow
+from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.status import Status
 from grid.ipc.answers.watching import Pulse
 from grid.ipc.control_client import Client, ControlError, plain
@@ -64,6 +66,16 @@ def test_a_peer_without_pulse_gives_its_jobs():
     client = FakeClient(row(1))
     client.changes = None
     assert GridReader().snapshot(client).status.jobs == [row(1)]
+
+
+def test_one_machine_is_described_with_one_request_for_the_status(monkeypatch):
+    monkeypatch.setattr(machine_status, "MEASURE_S_MAX", 0)
+    desk = Machine(id="ab" * 20, name="desk", state="alive")
+    client = FakeClient()
+    client.ask = MagicMock(side_effect=[readers.NO_PULSE, Status("", "", [desk]), readers.NO_PULSE])
+    parts, _ = machine_status.machine_view(client, "desk")(80)
+    assert parts == [desk, {"load": None}]
+    assert [call.args[1] for call in client.ask.call_args_list] == ["pulse", "status", "pulse"]
 
 
 @pytest.mark.slow
