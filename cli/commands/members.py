@@ -199,7 +199,7 @@ def _revoke_invite(text: str) -> None:
         try:
             whole = Invite.decode(text.rpartition("<<<")[2])
         except InviteError as error:
-            raise UsageError(*str(error).split(": ", 1)) from None
+            raise UsageError(*error.args) from None
         params = {
             "id": whole.key.id.hex(),
             "key": whole.key.public.hex(),

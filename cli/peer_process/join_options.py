@@ -46,11 +46,11 @@ def checked_invite(text: str | None) -> str | None:
     try:
         invite = Invite.decode(text)
     except InviteError as error:
-        raise UsageError(*str(error).split(": ", 1)) from None
+        raise UsageError(*error.args) from None
     try:
         invite.check(time.time())
     except InviteError as error:
-        raise ControlError("invite-expired", *str(error).split(": ", 1)) from None
+        raise ControlError("invite-expired", *error.args) from None
     return text
 
 

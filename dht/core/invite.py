@@ -70,14 +70,18 @@ shell's history.
 """
 
 _TEXT = re.compile(r"grid(\d)([a-z2-7]*)")
-_SHORT = "this invite is cut short: copy the whole line"
+_SHORT = "this invite is cut short", "copy the whole line"
 _MALFORMED = (
-    "this is not an invite: copy the whole line that `grid invite` printed, which begins with grid1"
+    "this is not an invite",
+    "copy the whole line that `grid invite` printed, which begins with grid1",
 )
 
 
 class InviteError(ValueError):
-    """The text is not a usable invite. The message is one line that is shown to the user."""
+    """The text is not a usable invite. `args` has the problem, and then any hint for the user."""
+
+    def __str__(self) -> str:
+        return ": ".join(self.args)
 
 
 class Invite(Struct, frozen=True):
@@ -102,23 +106,23 @@ class Invite(Struct, frozen=True):
     def decode(cls, text: str) -> Invite:
         """Parse `text`, ignoring case and white space. Raises `InviteError`."""
         if len(text) > INVITE_CHARS_MAX:
-            raise InviteError(_MALFORMED)
+            raise InviteError(*_MALFORMED)
         word = "".join(text.split()).lower()
         match = _TEXT.fullmatch(word)
         if match is None:
-            raise InviteError(_MALFORMED)
+            raise InviteError(*_MALFORMED)
         if match[1] != "1":
             raise InviteError(
-                f"this invite has version {match[1]}, but this program reads only version 1: "
-                "upgrade peergrid"
+                f"this invite has version {match[1]}, but this program reads only version 1",
+                "upgrade peergrid",
             )
         payload = _unpack(match[2])
         try:
             invite = decode(payload, cls)
         except CodecError:
-            raise InviteError(_MALFORMED) from None
+            raise InviteError(*_MALFORMED) from None
         if invite.encode() != word:
-            raise InviteError(_MALFORMED)
+            raise InviteError(*_MALFORMED)
         return invite
 
     @property
@@ -139,7 +143,7 @@ class Invite(Struct, frozen=True):
         """Raise `InviteError` if the invite has expired."""
         if self.expires_s <= now_s:
             raise InviteError(
-                "this invite has expired: ask for a new one (`grid invite` prints it)"
+                "this invite has expired", "ask for a new one (`grid invite` prints it)"
             )
 
 
@@ -161,16 +165,16 @@ def _unpack(text: str) -> bytes:
     try:
         data = base64.b32decode(whole.upper() + "=" * (-len(whole) % 8))
     except binascii.Error:
-        raise InviteError(_MALFORMED) from None
+        raise InviteError(*_MALFORMED) from None
     if len(data) < 2:
-        raise InviteError(_SHORT)
+        raise InviteError(*_SHORT)
     expected = 2 + int.from_bytes(data[:2], "big") + CHECKSUM_BYTES
     if expected > INVITE_CHARS_MAX or len(data) > expected:
-        raise InviteError(_MALFORMED)
+        raise InviteError(*_MALFORMED)
     if len(data) < expected:
-        raise InviteError(_SHORT)
+        raise InviteError(*_SHORT)
     if _checksum(data[:-CHECKSUM_BYTES]) != data[-CHECKSUM_BYTES:]:
-        raise InviteError("this invite has a wrong character in it: paste it, don't type it")
+        raise InviteError("this invite has a wrong character in it", "paste it, don't type it")
     return data[2:-CHECKSUM_BYTES]
 
 
@@ -240,7 +244,7 @@ def check_grant(
     """Raise `MembershipError` unless the terms are unexpired and signed by an entitled member."""
     inviter = verify_chain(grid, grant.chain, now_s, amendments)
     if grant.expires_s <= now_s:
-        raise MembershipError("the invite expired: ask for a new one")
+        raise MembershipError("the invite expired", "ask for a new one")
     if grant.owner and len(grant.owner) != 20:
         raise MembershipError("the invite does not name a valid owner")
     check_roles(

@@ -12,6 +12,8 @@ _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)(?:i?b)?", re.IGNORECASE)
 _POWERS = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4}
 _DURATION = re.compile(r"(?:(\d+(?:\.\d+)?)(ms|s|m|h|d|w)?)", re.IGNORECASE)
 _SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0, "": 1.0}
+SIZE_HINT = "write a number with a unit, such as 512M or 4G"
+DURATION_HINT = "write a number with a unit, such as 90s, 15m or 24h"
 BYTES_MAX = 1 << 60
 """The limit for sizes, one exbibyte. A larger size must be a typo, and the number might overflow
 the 64-bit integers of the grid's messages.
@@ -37,7 +39,7 @@ def parse_size(text: str) -> int:
     match = _SIZE.fullmatch(text.strip())
     size = int(float(match[1]) * 1024 ** _POWERS[match[2].lower()]) if match else 0
     if not 0 < size < BYTES_MAX:
-        raise ValueError(f"{text!r} is not a size: write a number with a unit, such as 512M or 4G")
+        raise ValueError(f"{text!r} is not a size: {SIZE_HINT}")
     return size
 
 
@@ -63,7 +65,5 @@ def parse_duration(text: str) -> float:
         total_s += float(match[1]) * _SECONDS[unit]
         position = match.end()
     if position != len(rest) or not 0 < total_s < 1e9:
-        raise ValueError(
-            f"{text!r} is not a duration: write a number with a unit, such as 90s, 15m or 24h"
-        )
+        raise ValueError(f"{text!r} is not a duration: {DURATION_HINT}")
     return total_s

@@ -67,20 +67,18 @@ class ConfigError(ControlError):
 
 def parse_size(text: str) -> int:
     """Return the bytes in a size such as "4G" (see `grid.ipc.units`). Raises ConfigError."""
-    return int(_parsed(units.parse_size, text))
+    try:
+        return units.parse_size(text)
+    except ValueError:
+        raise ConfigError("usage", f"{text!r} is not a size", units.SIZE_HINT) from None
 
 
 def parse_duration(text: str) -> float:
     """Return the seconds in a text such as "1h30m" (see `grid.ipc.units`). Raises ConfigError."""
-    return _parsed(units.parse_duration, text)
-
-
-def _parsed(parse: Callable[[str], float], text: str) -> float:
     try:
-        return parse(text)
-    except ValueError as error:
-        message, _, hint = str(error).rpartition(": ")
-        raise ConfigError("usage", message, hint) from None
+        return units.parse_duration(text)
+    except ValueError:
+        raise ConfigError("usage", f"{text!r} is not a duration", units.DURATION_HINT) from None
 
 
 def parse_address(text: str) -> Address:
