@@ -45,7 +45,7 @@ from cli.display.text import (
 from grid.ipc import release
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.machines import Machine, Update
-from grid.ipc.answers.status import Status
+from grid.ipc.answers.status import News, Status
 from grid.ipc.phrases import bar, format_rate, plural
 from grid.peer.rest.times import in_words
 
@@ -87,7 +87,7 @@ def overview(
         tail += _updates(status.updates, width, height // 4)
         if news and (latest := status.news[-NEWS_MOST:]):
             tail.append([])
-            tail += [news_line(item.at_s, item.text) for item in latest[-max(height // 10, 1) :]]
+            tail += map(news_line, latest[-max(height // 10, 1) :])
         if footer:
             tail += [[], [(footer, "dim")]]
     # The summary line and the blank line after it take two lines.
@@ -143,18 +143,13 @@ def upgrade_line(updates: Sequence[Update]) -> str:
     return one_line(release.minimum_version_advice(names)) if names else ""
 
 
-def news_line(at_s: float, text: str) -> Line:
-    """Return the line for an event and its time. The loss of a machine is highlighted.
-
-    Peers up to release 0.11.0 send only an event's text, so the colour has to follow from that.
-    """
-    when = time.strftime("%H:%M:%S", time.localtime(at_s))
-    first, rest, more = one_line(text).partition(";")
-    return [
-        (f"{when} ", "dim"),
-        (first, "yellow" if first.endswith(" gone") else ""),
-        (rest + more, ""),
-    ]
+def news_line(news: News) -> Line:
+    """Return the line for an event and its time. The first clause of a loss is highlighted."""
+    when = time.strftime("%H:%M:%S", time.localtime(news.at_s))
+    first, rest, more = one_line(news.text).partition(";")
+    # Peers up to release 0.11.0 send only the text.
+    is_loss = first.endswith(" gone") if news.is_loss is None else news.is_loss
+    return [(f"{when} ", "dim"), (first, "yellow" if is_loss else ""), (rest + more, "")]
 
 
 def plain_machines(status: Status) -> Lines:
@@ -321,7 +316,8 @@ def _departure(peer: Machine) -> str:
         return ""
     text = f"leaves by {in_words(peer.until_s, time.time())}"
     # A peer of release 0.11.0 sends its reason only as text.
-    return "" if text in peer.idle_because else text
+    is_said = text in peer.idle_because if peer.is_draining is None else peer.is_draining
+    return "" if is_said else text
 
 
 def _condition(peer: Machine, jobs: Sequence[JobRow]) -> Cell:

@@ -26,7 +26,7 @@ from cli.display.overview import news_line, overview
 from cli.display.peer_log import Event, LogHandler
 from cli.display.ready import announce, offer_invite
 from dht.supervision import contained
-from grid.ipc.answers.status import Ready, Status
+from grid.ipc.answers.status import News, Ready, Status
 from grid.ipc.control_client import Client, ControlError, typed
 from grid.peer.home import NEVER, Home, JoinOptions
 from grid.platform import capacity, descriptors
@@ -77,7 +77,7 @@ class Report:
             offer_invite(str(event["invite"]), same_owner=True)
         elif event.get("text"):
             first, *others = str(event["text"]).splitlines()
-            console.say_line(news_line(time.time(), first))
+            console.say_line(news_line(News(time.time(), first, bool(event.get("is_loss")))))
             if others and (console.debug or not self._live):
                 # Further lines are indented, so that they can't be mistaken for separate log
                 # entries.

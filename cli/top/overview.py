@@ -78,7 +78,7 @@ class Overview(Page):
         self._jobs.show(jobs, JOBS)
         machines = sorted(status.peers, key=lambda peer: peer.state == "alive" or bool(peer.left))
         self._machines.show(machines, MachineRows(self._snapshot, self._history).columns())
-        news = [overview.news_line(item.at_s, item.text) for item in reversed(status.news)]
+        news = [overview.news_line(item) for item in reversed(status.news)]
         self.query_one(Pane).show(news)
         self.query_one(Graph).refresh()
         self.on_resize()

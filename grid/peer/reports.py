@@ -46,9 +46,9 @@ class Reports:
     _members: Members = field(init=False)
     _is_ready: trio.Event = field(default_factory=trio.Event)
 
-    def news(self, text: str) -> None:
+    def news(self, text: str, is_loss: bool) -> None:
         """Report a line about the grid's machines or jobs."""
-        self.report({"event": "news", "text": text})
+        self.report({"event": "news", "text": text, "is_loss": is_loss})
 
     async def ready(self, members: Members, disconnection: Disconnection) -> None:
         """Report that the peer is ready, with an invite if the options ask for one."""

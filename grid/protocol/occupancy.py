@@ -92,6 +92,8 @@ class Occupancy(codec.Struct, frozen=True):
     """The current load, or None if the machine doesn't measure it, or has only just begun to."""
     idle_because: Text | None = None
     """The reason why the machine doesn't help with some job, or "". It is None before 0.12.0."""
+    is_draining: bool | None = None
+    """True if the machine starts no tasks because `until_s` is near. It is None before 0.12.0."""
 
     @property
     def gpus_busy(self) -> float:

@@ -1,11 +1,18 @@
 """Tests that the way in which a message is shown follows from its fields, not from its wording."""
 
+from datetime import datetime
+
 import pytest
 
+from cli.display.overview import full_status, news_line
 from cli.peer_process.join_options import checked_invite
 from dht.core.invite import Invite
+from grid.ipc.answers.machines import Machine
+from grid.ipc.answers.status import News
 from grid.ipc.errors import CodedError
 from grid.peer.home import parse_duration, parse_size
+from grid.peer.members.inventory import add_resources
+from grid.protocol.occupancy import Occupancy
 
 EXPIRED = Invite(bytes(32), bytes(32), 1, ()).encode()
 
@@ -25,3 +32,32 @@ def test_an_error_has_a_separate_hint(parse, text, message, hint):
         parse(text)
     assert caught.value.message == message
     assert caught.value.hint.startswith(hint)
+
+
+@pytest.mark.parametrize(
+    ("text", "is_loss", "style"),
+    [
+        ("lap has vanished", True, "yellow"),
+        ("pi.py was submitted on gone", False, ""),
+        ("lap is gone; pi.py continues here", None, "yellow"),
+        ("lap is back", None, ""),
+    ],
+)
+def test_only_the_loss_of_a_machine_is_highlighted(text, is_loss, style):
+    assert news_line(News(0, text, is_loss))[1][1] == style
+
+
+@pytest.mark.parametrize(
+    ("reason", "is_draining"),
+    [
+        ("rests: it leaves by 09:30", True),  # That machine is in another time zone.
+        ("rests: paused", False),
+        ("rests: it leaves by 2050-01-31 17:30", None),
+        ("rests: paused", None),
+    ],
+)
+def test_a_departure_is_mentioned_once(reason, is_draining):
+    machine = Machine(id="ab" * 20, name="lap", idle_because=reason)
+    until_s = datetime(2050, 1, 31, 17, 30).timestamp()
+    add_resources(machine, Occupancy(until_s=until_s, is_draining=is_draining))
+    assert full_status(machine, []).count("leaves by") == 1

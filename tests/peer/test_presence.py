@@ -43,7 +43,7 @@ class World:
             cast(Any, node),
             cast(Any, mesh),
             cast(Any, jobs),
-            self.told.append,
+            lambda text, is_loss: self.told.append(text),
         )
         self.presence.met(LAP, "lap")
         self.presence.met(OLD, "old")
@@ -88,6 +88,7 @@ async def test_leader_that_vanishes_is_told_with_who_continues(
     world.answer = {OLD, LAP}
     assert await world.look() == ["lap is back"]
     assert world.presence.gone() == {}
+    assert [each.is_loss for each in world.presence.news] == [True, False]
 
 
 async def test_job_that_moves_while_its_machine_stays(
@@ -104,6 +105,7 @@ async def test_machines_that_vanish_alone_or_all_at_once(
     assert await world.look() == ["old is gone"]
     world.answer = set()
     assert await world.look() == ["lost contact with lap"]
+    assert [each.is_loss for each in world.presence.news] == [True, False]
     monkeypatch.setattr(presence, "GONE_SHOWN_S", LOOK_S)
     await world.look()
     assert world.presence.gone() == {}

@@ -42,6 +42,7 @@ class MachineChange(Struct):
     slots: SlotUse
     gpus_busy: float | None = None
     idle_because: str | None = None
+    is_draining: bool | None = None
 
 
 class Machine(Named):
@@ -93,6 +94,8 @@ class Machine(Named):
     """The number of those GPUs that running tasks use. It may be a fraction."""
     until_s: float | None = None
     """The time by which it leaves, if it is [borrowed](../operate/borrowed.md) and says so."""
+    is_draining: bool | None = None
+    """True if it starts no more tasks because that time is near, or null if it doesn't say."""
     leads: list[str] = []
     """The ids of up to eight running jobs that it leads."""
     sandbox: bool | None = None

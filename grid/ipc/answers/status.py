@@ -14,6 +14,8 @@ class News(Struct):
     """The time at which the event happened."""
     text: str
     """A description of the event, for people."""
+    is_loss: bool | None = None
+    """True if the event is that a machine is gone without having announced it."""
 
 
 class Metrics(Struct):

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from dht.address import format_address
 from dht.core.callbacks import Clock
@@ -20,7 +21,7 @@ from dht.core.identity import PeerId, peer_from_hex
 from dht.node import Contact, Node, Unanswered
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.machines import Check, Checks, Machine, Quarantined, Trust
-from grid.ipc.answers.status import News, Refused, Status
+from grid.ipc.answers.status import Refused, Status
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
 from grid.peer.control import Call
@@ -126,7 +127,7 @@ class GridCommands:
             jobs_known=self.jobs.archived.count_listed({row.id for row in known}),
             alone=self.disconnection.why(),
             updates=updates,
-            news=[News(wall_s - (now_s - at_s), text) for at_s, text in self.presence.news],
+            news=[replace(each, at_s=wall_s - (now_s - each.at_s)) for each in self.presence.news],
             metrics=self.profile.metrics,
             refused=Refused(**self.refused()),
         )

@@ -140,6 +140,7 @@ class Inventory:
             until_s=self.profile.options.until_s,
             load=self.load(),
             idle_because=self.profile.idle_because()[:TEXT_CHARS_MAX],
+            is_draining=self.profile.is_draining,
         )
 
     # ---- the whole grid ----
@@ -286,13 +287,17 @@ def add_resources(row: Machine, occupancy: Occupancy | None) -> None:
         row.memory_bytes, row.until_s = occupancy.memory_bytes, occupancy.until_s
         row.gpus = [Gpu(each.id, each.name, each.memory_bytes) for each in occupancy.gpus]
         row.gpus_busy = occupancy.gpus_busy
+        row.is_draining = occupancy.is_draining
 
 
 def change_of(occupancy: Occupancy) -> MachineChange:
     """Return the parts of a machine's row of `grid status` that change quickly."""
     slots = SlotUse(0 if occupancy.rests_because else occupancy.slots, occupancy.busy)
     return MachineChange(
-        slots, occupancy.gpus_busy if occupancy.gpus else None, occupancy.idle_because
+        slots,
+        occupancy.gpus_busy if occupancy.gpus else None,
+        occupancy.idle_because,
+        occupancy.is_draining,
     )
 
 

@@ -19,6 +19,7 @@ import trio
 from dht.core.identity import PeerId
 from dht.core.statements import NAME_CHARS_MAX
 from dht.ticks import next_tick
+from grid.ipc.answers.status import News
 from grid.ipc.phrases import plural
 from grid.protocol.job import CANCELLED, FINISHED, PENDING, JobId, first_leader
 
@@ -50,11 +51,16 @@ class Presence:
     """The machines that this peer reaches or has lost, and the recent events to show the user."""
 
     def __init__(
-        self, names: Names, node: Node, mesh: Mesh, jobs: JobRegistry, tell: Callable[[str], None]
+        self,
+        names: Names,
+        node: Node,
+        mesh: Mesh,
+        jobs: JobRegistry,
+        tell: Callable[[str, bool], None],
     ) -> None:
-        """`tell` is called with each line that is reported."""
+        """`tell` is called with the arguments of each call of the method `tell`."""
         self.name, self.names = names.name, names.series
-        self.news: deque[tuple[float, str]] = deque(maxlen=NEWS_MAX)
+        self.news: deque[News] = deque(maxlen=NEWS_MAX)
         """The recent lines, oldest first, each with its time on trio's clock."""
         self._node = node
         self._mesh = mesh
@@ -132,10 +138,13 @@ class Presence:
             self.tell(f"{self.name(peer)} has left")
         if quiet := sorted(lost - left - set(moved)):
             are_gone = f"{self.names(quiet)} {'is' if len(quiet) == 1 else 'are'} gone"
-            self.tell(are_gone if reached else f"lost contact with {self.names(quiet)}")
+            self.tell(
+                are_gone if reached else f"lost contact with {self.names(quiet)}", bool(reached)
+            )
         for peer, jobs in moved.items():
             what = "has left" if peer in left else "is gone"
-            self.tell("; ".join([f"{self.name(peer)} {what}", *jobs] if peer in lost else jobs))
+            parts = [f"{self.name(peer)} {what}", *jobs] if peer in lost else jobs
+            self.tell("; ".join(parts), is_loss=peer in lost - left)
 
     def _moved(self) -> dict[PeerId, list[str]]:
         """Report new and ended jobs, and return the texts about jobs that have a new leader.
@@ -188,10 +197,10 @@ class Presence:
         done, total = self._jobs.counted(job)
         return f" ({done}/{total})" if total else ""
 
-    def tell(self, text: str) -> None:
-        """Report one line to the user, and keep it for `grid status`."""
+    def tell(self, text: str, is_loss: bool = False) -> None:
+        """Report one line to the user, and keep it as `News` for `grid status`."""
         # Other members of the grid choose the names in the text. Line breaks are removed so that a
         # name can't forge additional lines.
         text = " ".join(text[:NEWS_CHARS_MAX].splitlines())
-        self.news.append((trio.current_time(), text))
-        self._notify_user(text)
+        self.news.append(News(trio.current_time(), text, is_loss))
+        self._notify_user(text, is_loss)

@@ -62,6 +62,8 @@ class Profile:
     `network/listening.py` assigns it once it has the mesh, which is built on this profile.
     """
     leaving: bool = False
+    is_draining: bool = False
+    """True if this borrowed machine starts no more tasks, because it leaves soon."""
     idle_because: Callable[[], str] = field(default=lambda: "")
     metrics: Metrics = field(default_factory=Metrics)
 

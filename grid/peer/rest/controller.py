@@ -55,6 +55,7 @@ class RestController:
         self.scripts = Scripts(self.neighbours, supervisor)
         self._reasons = Reasons(home.paused, profile.options, machine)
         self._slots, self._jobs = profile.slots, profile.jobs
+        self._profile = profile
         self._machine = machine
         self._supervisor = supervisor
         self._reason = Reason()
@@ -113,7 +114,8 @@ class RestController:
             self._slots.rest(*reason)
         # Leaders still count on a machine that had slots before `grid set --slots 0`.
         rests = bool(reason.text) or (self._slots.was_resized and not self._slots.total)
-        self.neighbours.announce(Resting(rests, bool(self._reasons.departure.text)))
+        self._profile.is_draining = bool(self._reasons.departure.text)
+        self.neighbours.announce(Resting(rests, self._profile.is_draining))
         for run in self._jobs.led.values():
             run.copies.set_departing(self.neighbours.departing)
             if isinstance(run, ReplicatedRun):
