@@ -172,11 +172,11 @@ def _lock(
         try:
             packages = resolver.resolve(Request(pins, complete=True))
         except PackError as error:
-            why = error.message
+            # The cause is uv's error, which names the unknown packages only in its text.
+            why, said = error.message, str(error.__cause__ or error)
         else:
             own += [wanted[each.name] for each in packages if not resolver.is_default(each)]
             return "".join(map(pinned.lock_line, filter(resolver.is_default, packages)))
-        said = why.rpartition("can't be resolved:")[2]
         unknown = [
             name
             for name in wanted

@@ -356,15 +356,19 @@ def _failure(peer: PeerId, errors: dict[str, Exception]) -> TransportError:
     return PeerUnreachable(peer, why or "no address is known for it", protocol)
 
 
-def brief(error: BaseException) -> str:
-    """Return a short description of `error`.
-
-    trio raises a generic error when all connection attempts fail. In that case, describe the first
-    attempt's error.
-    """
+def first_attempt(error: BaseException) -> BaseException:
+    """Unwrap the generic error that trio raises when all connection attempts have failed."""
     cause = error.__cause__
     if isinstance(error, OSError) and error.strerror is None and cause is not None:
-        return brief(cause.exceptions[0] if isinstance(cause, BaseExceptionGroup) else cause)
+        return first_attempt(
+            cause.exceptions[0] if isinstance(cause, BaseExceptionGroup) else cause
+        )
+    return error
+
+
+def brief(error: BaseException) -> str:
+    """Return a short description of `error`, or of its first connection attempt."""
+    error = first_attempt(error)
     if isinstance(error, OSError) and error.strerror:
         # trio's own text repeats the address. Errors of name resolution have other numbers.
         is_system = error.errno in errno.errorcode and not isinstance(error, socket.gaierror)

@@ -45,7 +45,7 @@ from grid.transport.acceptor import Acceptor
 from grid.transport.blob_reader import BlobReader
 from grid.transport.connections import Connections
 from grid.transport.connector import Connector
-from grid.transport.dialling import Dialler, Locate, brief
+from grid.transport.dialling import Dialler, Locate, first_attempt
 from grid.transport.duplicates import DuplicatePeers
 from grid.transport.errors import HandshakeError, PeerUnreachable
 from grid.transport.frames import DIAL_ME, MESSAGE, TWIN, Frame
@@ -288,7 +288,7 @@ class Mesh:
         return None
 
     async def knock(
-        self, address: Address, failed: Callable[[str], None] = lambda error: None
+        self, address: Address, failed: Callable[[BaseException], None] = lambda error: None
     ) -> Hello | None:
         """Return the hello of the member at `address`, or None. No connection is kept.
 
@@ -299,7 +299,7 @@ class Mesh:
             channel = await self._dialler.open(address, KNOCK)
             await channel.aclose()
         except (OSError, HandshakeError) as error:
-            failed(brief(error))
+            failed(first_attempt(error))
             return None
         return channel.hello
 

@@ -12,12 +12,11 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import re
 import threading
 import types
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from cloudpickle import cloudpickle
 
@@ -40,7 +39,18 @@ FUTURE_ADVICE = (
     "or give map a list that holds only futures, and use future.result() anywhere else"
 )
 
-_Step: TypeAlias = tuple[str, Any]
+
+class _Variable(NamedTuple):
+    """A global or a closure's variable that a function uses."""
+
+    name: str
+    description: str
+
+    def __str__(self) -> str:
+        return self.description
+
+
+_Step: TypeAlias = tuple[str | _Variable, Any]
 """One reference on the way to the offending object: its description, and the object it leads to."""
 
 
@@ -58,10 +68,11 @@ def explain(function: Any, error: Exception) -> str:
     words = "".join(f"{chain[at][0]}, which uses " for at in users)
     # The step after the last function or class is the variable that the user wrote.
     place, value = chain[users[-1] + 1 if users else 0]
-    variable = re.fullmatch(r"the global (\w+)|(\w+) from the enclosing function", place)
-    todo = advice(variable[1] or variable[2]) if variable else "create it in the task instead"
-    if variable and value is not chain[-1][1]:
-        todo = f"{variable[1] or variable[2]} is a {type_name(type(value))}; {todo}"
+    todo = "create it in the task instead"
+    if isinstance(place, _Variable):
+        todo = advice(place.name)
+        if value is not chain[-1][1]:
+            todo = f"{place.name} is a {type_name(type(value))}; {todo}"
     return f"it uses {words}{_culprit(chain, error, todo)}{_sharing_hint(chain)}"
 
 
@@ -135,7 +146,7 @@ def _search(value: Any, place: str) -> list[_Step]:
             if found is None or (type(found[1]) is threading.Condition and place):
                 break
             chain.append(found)
-            place, value = found
+            place, value = str(found[0]), found[1]
             seen.add(id(value))
     return chain
 
@@ -162,12 +173,13 @@ def _parts(value: Any, place: str) -> Iterator[_Step]:
         for name in cloudpickle._extract_code_globals(value.__code__):
             if name in value.__globals__:
                 part = own_variables.to_send(value.__module__, name, value.__globals__[name])
-                yield (
-                    (name if isinstance(part, types.FunctionType | type) else f"the global {name}"),
-                    part,
-                )
+                is_code = isinstance(part, types.FunctionType | type)
+                yield name if is_code else _Variable(name, f"the global {name}"), part
         for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
-            yield f"{name} from the enclosing function", cloudpickle._get_cell_contents(cell)
+            yield (
+                _Variable(name, f"{name} from the enclosing function"),
+                cloudpickle._get_cell_contents(cell),
+            )
         for part in value.__defaults__ or ():
             yield "the default of an argument", part
         yield from {**(value.__kwdefaults__ or {}), **vars(value)}.items()

@@ -317,7 +317,7 @@ class Resolver:
                     f"the dependencies ({without_credentials(names)}) can't be resolved: "
                     f"{error.message}",
                     error.hint,
-                ) from None
+                ) from error
         return [
             package.changed(index=origins[package.name])
             if package.files and origins.get(package.name)

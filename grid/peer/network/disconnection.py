@@ -10,8 +10,6 @@ machine, but a peer that refuses its connection sends it the signed revocation.
 
 from __future__ import annotations
 
-import errno
-import os
 import random
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -20,6 +18,7 @@ import trio
 
 from dht.address import Address, format_address
 from grid.peer.asking import for_each
+from grid.transport.dialling import brief
 
 if TYPE_CHECKING:
     from dht.node import Node
@@ -38,7 +37,6 @@ LOOK_S: Final = 0.01
 """A starting peer that has contacts looks for its first connection at intervals of `LOOK_S`, and
 for at most `FIRST_LINK_S`.
 """
-REFUSED: Final = os.strerror(errno.ECONNREFUSED).lower()
 
 
 @dataclass
@@ -51,7 +49,7 @@ class Disconnection:
     rng: random.Random
 
     def __post_init__(self) -> None:
-        self._errors: dict[Address, str] = {}
+        self._errors: dict[Address, BaseException] = {}
         """The error at each address of the last round of probes, if all of them failed."""
 
     def declare(self, wiring: Wiring) -> None:
@@ -66,7 +64,9 @@ class Disconnection:
             return f"can't reach {self.links.names(peers)}: {obstacle.why}"
         if self.node.contacts() or not self._errors:
             return ""
-        tried = [f"{format_address(at)} ({error})" for at, error in sorted(self._errors.items())]
+        tried = [
+            f"{format_address(at)} ({brief(error)})" for at, error in sorted(self._errors.items())
+        ]
         cause = (
             "the peers there are stopped"
             if self.are_others_stopped()
@@ -76,7 +76,7 @@ class Disconnection:
 
     def are_others_stopped(self) -> bool:
         """Return whether each known address leads to a machine on which no peer listens."""
-        return all(error == REFUSED for error in self._errors.values())
+        return all(isinstance(error, ConnectionRefusedError) for error in self._errors.values())
 
     async def why_at_start(self) -> str:
         """Like `why`, for a peer whose DHT has just tried its known addresses once."""
@@ -100,7 +100,7 @@ class Disconnection:
             return
         known = list(dict.fromkeys(self.node.known))
         chosen = self.rng.sample(known, min(len(known), KNOCKS_MAX))
-        errors = dict.fromkeys(chosen, "no answer")
+        errors: dict[Address, BaseException] = dict.fromkeys(chosen, TimeoutError("no answer"))
 
         async def knock(address: Address) -> None:
             if await self.mesh.knock(address, lambda error: errors.update({address: error})):
