@@ -61,6 +61,7 @@ SLICES: Final = 400
 """The number of equal slices into which the job's time is cut, to find what overlaps."""
 CALL_WIDTH_MAX: Final = 80
 
+# A trace has only the text of a task's error, in the format that release 0.11.0 sends and stores.
 _OUT_OF_MEMORY: Final = re.compile(rf"^[\w.]*MemoryError\b|{kinds.OUT_OF_MEMORY}", re.MULTILINE)
 _Spans = Iterable[PlacedSpan]
 _Transfers = list[PlacedSpan]

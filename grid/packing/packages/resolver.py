@@ -268,6 +268,7 @@ class Resolver:
             return self._compile_once(request, variables, "--universal")
         except PackError as error:
             # Only a conflict that names a marker can be another platform's problem.
+            # uv describes a conflict only as text.
             if not re.search(r"sys_platform|platform_|os_name|python_\w*version", error.message):
                 raise
         return self._compile_once(request, variables, "--no-universal")

@@ -207,6 +207,7 @@ class Installer:
         except EnvironmentFailed as error:
             # A build gets no credentials. If the machine's index wants some, PyPI may have the file
             # with the lock's hash.
+            # uv reports the HTTP status only as text.
             if not re.search(r"\b40[13] (Unauthorized|Forbidden)", str(error)):
                 raise
             await build()
@@ -242,6 +243,7 @@ class Installer:
                     ]
                     await tools.run(command, work, env, limits=self.build_limits)
             except EnvironmentFailed as error:
+                # uv names these packages only in its error's text.
                 names = _NO_WHEEL.findall(str(error))
                 more = [pin for pin in wheels if pin.name in names]
                 # A malicious wheel could fake uv's message that a package has no wheel, and leave

@@ -44,6 +44,7 @@ class IndexFailed(EnvironmentFailed):
         try:
             yield
         except EnvironmentFailed as error:
+            # uv has no codes for its errors.
             text = str(error)
             if _LACKING.search(text) or _UNREACHABLE.search(text):
                 raise cls(text, is_unreachable=not _LACKING.search(text)) from None

@@ -199,6 +199,7 @@ class InstallPlan:
         if not self.misfits:
             return error
         detail = str(error).removeprefix(CANT_BUILD)
+        # uv names the package only in its error's text.
         words = set(re.findall(r"[\w-]+", detail))
         name = next((name for name in self.misfits if name in words), next(iter(self.misfits)))
         return EnvironmentFailed(

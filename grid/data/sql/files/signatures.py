@@ -138,6 +138,7 @@ def _inflated_head(name: str, data: IO[bytes], codec: str) -> Any:
         with inflated(data, codec) as text:
             return text.read(HEAD_BYTES)
     except OSError as error:
+        # Arrow passes on only the text of zstd's error.
         if "too much memory" in str(error):
             raise SqlError(
                 f"{name} was made with zstd --long. To read it, type: pip install backports.zstd"

@@ -47,6 +47,7 @@ def explaining(chunk: Chunk) -> Iterator[None]:
         yield
     except (ValueError, OSError, pa.ArrowNotImplementedError) as error:
         reason = " ".join(str(error).split())
+        # Arrow has no type or code for an encoding error.
         if isinstance(error, UnicodeError) or "invalid UTF8" in reason:
             reason = "it is not UTF-8. Convert it with iconv"
         raise SqlError(f"can't read {chunk.file.name}: {reason}") from None

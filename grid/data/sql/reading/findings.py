@@ -60,6 +60,8 @@ def explained(
     """
     function = FUNCTIONS.get(kind, f"read_{kind}")
     why_text, remarks = {}, [*warnings(notes)]
+    # Workers of earlier releases send a file's delimiter only in this text, and could not unpickle
+    # a `Note` with another field.
     layouts = " ".join({note.text: None for note in notes if note.kind == "layout"})
     has_commas = "delim = ';'" in layouts or any(
         each.notation in (COMMA, EITHER) for each in readings.values()

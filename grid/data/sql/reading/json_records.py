@@ -74,6 +74,7 @@ class Scanner:
             try:
                 row, end = self._decode(text, at)
             except json.JSONDecodeError as error:
+                # The json module tells its errors apart only by their text.
                 is_cut = error.msg.startswith("Unterminated")
                 if not is_last and (is_cut or error.pos > len(text) - TOKEN_CHARS_MAX):
                     break

@@ -130,6 +130,7 @@ def _cursor(database: Database) -> Iterator[Any]:
         how = ""
         if "password" in said:
             how = ". Type: grid secret NAME, and end the URL with ?secret=NAME"
+        # The drivers tell the following causes apart only in their text.
         if "no such collation" in said:
             how = ". Only the file's own program has it. Read the tables behind the view instead"
         if (sandbox_info := current().setup.sandbox) is not None and (
@@ -211,6 +212,7 @@ def _as_utf8(batch: Any, not_utf8: dict[str, str]) -> Any:
         try:
             batch.column(number).validate(full=True)
         except pa.ArrowInvalid as error:
+            # Arrow has no type or code for an encoding error.
             if "UTF8" not in str(error):
                 raise
             batch = batch.set_column(number, name, repaired(name, batch.column(number)))

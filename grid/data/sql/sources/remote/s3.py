@@ -39,6 +39,7 @@ def size_and_version(place: Place, url: str) -> tuple[int, str] | None:
             # The answer to a HEAD request would not say why it failed.
             found = client.get(key, options={"range": (0, 1)}).meta
         except (FileNotFoundError, BaseError) as error:
+            # The client library gives S3's error code only as a part of its text.
             if "InvalidRange" in str(error):
                 return 0, ""
             # A user who may list only some folders is denied every name that has no object.

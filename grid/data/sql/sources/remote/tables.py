@@ -95,6 +95,7 @@ def _snapshot(kind: str, place: Place, files: Folder, takes_parts: bool) -> Tabl
             return delta.snapshot(lake, files)
         return iceberg.snapshot(lake, files, takes_parts)
     except SqlError as error:
+        # The library that reads the table names the missing file only in its error's text.
         if place.kind == "web" and "deletion_vector_" in str(error):
             raise SqlError(
                 f"{files.url} has deletion vectors, whose files a web server can't list. "
