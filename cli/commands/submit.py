@@ -52,6 +52,7 @@ from grid.ipc.control_client import (
     plain,
     typed,
 )
+from grid.ipc.phrases import WarningNote
 from grid.packing.commands import gnu_parallel
 from grid.packing.commands.command import Command
 from grid.packing.terms import Notes, OptionValues
@@ -153,7 +154,7 @@ class Job:
     def print_notes(self) -> None:
         """Print the collected notes to stderr."""
         for note in self.notes:
-            console.say(note, "yellow" if note.startswith("warning:") else "dim")
+            console.say(note, "yellow" if isinstance(note, WarningNote) else "dim")
 
 
 def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> Job:
@@ -327,7 +328,10 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
             elif name == "accepted":
                 accepted = typed(Accepted, data)
                 home.remember_job(accepted.job)
-                job.notes[:0] = accepted.notes or ()
+                job.notes[:0] = [
+                    WarningNote(note) if note.startswith("warning:") else note
+                    for note in accepted.notes or ()
+                ]
                 _report_detached(job, accepted, warning)
                 # A pipeline's script must not go on as if this job had been queued.
                 return GRID_FAILED if accepted.failure and (job.in_place or job.after) else 0
@@ -360,7 +364,7 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
         if warning:
             console.warn(warning)
         for note in job.notes:
-            if note.startswith("warning:"):
+            if isinstance(note, WarningNote):
                 console.alert(note)
         return
     for_people = is_terminal(sys.stderr)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from cli.errors import UsageError
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import warning_note
 from grid.packing.commands import items
 from grid.packing.commands.command import Command
 from grid.packing.commands.items import Items
@@ -46,8 +47,10 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
     if overrides and not any(map(LATER_COLUMN.search, program.words)):
         del texts[:-1]
         notes.append(
-            f"warning: only the last {option} counts: "
-            "for every combination of the lists, write {1} and {2} in the command"
+            warning_note(
+                f"only the last {option} counts: "
+                "for every combination of the lists, write {1} and {2} in the command"
+            )
         )
     order = [*(word.partition("=")[0] for word in line), *given]
     sources = [(option, given[option].pop(0)) for option in order if given.get(option)]

@@ -23,6 +23,7 @@ from cli.submitting.submit_options import SubmitFlags
 from grid.ipc.answers.following import Printed
 from grid.ipc.control_client import Client
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import warning_note
 from grid.packing.commands import gnu_parallel
 from grid.packing.commands.command import Command
 from grid.packing.terms import Notes, Words
@@ -152,8 +153,10 @@ def is_given_input(notes: Notes) -> bool:
     if select.select([sys.stdin], [], [], STDIN_SILENT_S)[0]:
         return True
     notes.append(
-        f"warning: stdin had no data for {STDIN_SILENT_S:g} s, so the command gets no input: "
-        "to wait for it, add --stdin -"
+        warning_note(
+            f"stdin had no data for {STDIN_SILENT_S:g} s, so the command gets no input: "
+            "to wait for it, add --stdin -"
+        )
     )
     return False
 

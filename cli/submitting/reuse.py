@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from cli.errors import UsageError
+from grid.ipc.phrases import warning_note
 from grid.packing.terms import Notes
 
 if TYPE_CHECKING:
@@ -47,9 +48,11 @@ def check_programs(
         return
     if reuse is not None and not kept and command.items:
         notes.append(
-            "warning: all commands run again, because --reuse can't tell what a program depends "
-            "on. To keep the finished ones, add: "
-            f"--keep-results-of {shlex.quote(command.program_name)}"
+            warning_note(
+                "all commands run again, because --reuse can't tell what a program depends "
+                "on. To keep the finished ones, add: "
+                f"--keep-results-of {shlex.quote(command.program_name)}"
+            )
         )
     for name in kept:
         if not runs(command.program.words, name):

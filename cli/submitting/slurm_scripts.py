@@ -15,7 +15,7 @@ from grid.ipc import release
 from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client, NoPeer
-from grid.ipc.phrases import series
+from grid.ipc.phrases import series, warning_note
 from grid.packing.commands import programs
 from grid.packing.commands.command import Command
 from grid.packing.commands.slurm.inputs import text_of
@@ -71,8 +71,10 @@ def adapt(
         machines = [] if flags.dry_run else _machines(flags.local, options.get("tags", ()))
         if "%" in str(flags.output):
             notes.append(
-                f"warning: --output {flags.output} names a folder for all of the job's files: "
-                "to name the file of each run, write #SBATCH --output in the script"
+                warning_note(
+                    f"--output {flags.output} names a folder for all of the job's files: "
+                    "to name the file of each run, write #SBATCH --output in the script"
+                )
             )
         if (dependency := lines.values.get("dependency")) and flags.dependency is None:
             known, is_complete = ([], False) if flags.local else dependencies.of_script(dependency)

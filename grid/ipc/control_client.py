@@ -168,7 +168,8 @@ def typed(kind: type[T], value: object) -> T:
 
 def plain(answer: object) -> Any:
     """Return an answer as the dicts and lists that are sent, stored and printed as JSON."""
-    return msgspec.to_builtins(answer, builtin_types=(bytes,))
+    # The hook converts a subclass of `str`, and raises TypeError for any other unknown type.
+    return msgspec.to_builtins(answer, builtin_types=(bytes,), enc_hook=str.__str__)
 
 
 def socket_address(home: StrPath) -> contextlib.AbstractContextManager[str]:

@@ -12,6 +12,20 @@ FULL, EMPTY = "█", "░"
 BAR_CHARS = 24
 
 
+class WarningNote(str):
+    """A note for the user that is highlighted, and is printed even with `--json`.
+
+    msgspec can't encode a subclass of `str`, so pass it through `control_client.plain` to send it.
+    """
+
+    __slots__ = ()
+
+
+def warning_note(text: str) -> str:
+    """Return a `WarningNote` that begins with "warning:"."""
+    return WarningNote(f"warning: {text}")
+
+
 def series(words: Iterable[str], most: int | None = None, conjunction: str = "and") -> str:
     """Return the words as a phrase, such as "a", "a and b" or "a, b and c", or "" for no words.
 

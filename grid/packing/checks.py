@@ -14,6 +14,7 @@ from itertools import islice
 from pathlib import Path
 
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import warning_note
 from grid.packing import locale
 from grid.packing.auto_files import SHOWN_MAX, FileCollector
 from grid.packing.terms import JobOptions, Notes, Sizes, Variables
@@ -87,8 +88,10 @@ def check_misplaced(options: list[str], modules: Iterable[Path], notes: Notes) -
         unknown = [option for option in options if not re.search(f"[\"']{option}[\"'=]", code)]
         if unknown and not PARSERS.search(code):
             notes.append(
-                f"warning: {', '.join(unknown)} went to the script, not to the grid: "
-                "put the grid's options before the script's name"
+                warning_note(
+                    f"{', '.join(unknown)} went to the script, not to the grid: "
+                    "put the grid's options before the script's name"
+                )
             )
 
 

@@ -23,6 +23,7 @@ from collections.abc import Container, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from grid.ipc.phrases import warning_note
 from grid.packing.tarball import first_bytes
 from grid.packing.terms import Notes
 from grid.platform import executables, loader
@@ -139,9 +140,11 @@ def neighbours(
         other = needed_as.get(os.path.realpath(path), path)
         if path in named and other != path:
             notes.append(
-                f"warning: {os.path.relpath(path, cwd)} is sent as a separate copy of the library "
-                f"{os.path.relpath(other, cwd)}, with its own variables; "
-                "load it by that name instead"
+                warning_note(
+                    f"{os.path.relpath(path, cwd)} is sent as a separate copy of the library "
+                    f"{os.path.relpath(other, cwd)}, with its own variables; "
+                    "load it by that name instead"
+                )
             )
     return [path for path in found if path not in sent]
 
@@ -188,8 +191,8 @@ def _search(compiled: list[str], cwd: Path) -> tuple[list[str], dict[str, Path]]
 def _warning(library: str, needer: Path, cwd: Path) -> str:
     name = os.path.relpath(needer, cwd)
     run_path = f"$ORIGIN/{os.path.relpath(os.path.dirname(library), needer.parent)}"
-    return (
-        f"warning: {name} needs {library}, which it finds only through an absolute path or "
+    return warning_note(
+        f"{name} needs {library}, which it finds only through an absolute path or "
         f"{loader.LIBRARY_PATH}, so the job can't load it unless each machine has its own copy; "
         f"to send it, link {name} with -Wl,-rpath,{shlex.quote(run_path.removesuffix('/.'))}"
     )

@@ -18,7 +18,7 @@ JobOptions: TypeAlias = Mapping[str, Any]
 NamedFiles: TypeAlias = dict[str, Path]
 """Maps each name in a tarball, a wheel or a model to the file on this machine."""
 Notes: TypeAlias = list[str]
-"""Remarks and warnings for the user. Each step of packing appends its own."""
+"""Remarks and warnings (see `warning_note`) for the user. Each step of packing appends its own."""
 OptionValues: TypeAlias = dict[str, Any]
 """`JobOptions` to which entries may be added."""
 OrderedSet: TypeAlias = dict[str, None]

@@ -21,7 +21,7 @@ from typing import Final
 
 from grid.ipc.errors import PackError
 from grid.ipc.patterns import RECOVERY_KEY, is_hidden
-from grid.ipc.phrases import first_few, format_size, plural
+from grid.ipc.phrases import first_few, format_size, plural, warning_note
 from grid.packing import auto_files, tarball, unsent
 from grid.packing.auto_files import FileCollector
 from grid.packing.terms import Sizes
@@ -55,8 +55,8 @@ def choose(
     """
     start = collector.script.parent if _holds_home(collector.cwd) else collector.cwd
     if _holds_home(start):
-        return {}, (
-            f"warning: {start} is or contains your home folder, so only the files that the job "
+        return {}, warning_note(
+            f"{start} is or contains your home folder, so only the files that the job "
             "names are sent. To send a whole project, submit from a folder of its own"
         )
     project = _Project(start)

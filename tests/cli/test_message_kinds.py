@@ -1,15 +1,22 @@
 """Tests that the way in which a message is shown follows from its fields, not from its wording."""
 
 from datetime import datetime
+from types import SimpleNamespace
 
 import pytest
+from msgspec import msgpack
 
+from cli.commands.submit import _report_detached
+from cli.display.console import console
 from cli.display.overview import full_status, news_line
 from cli.peer_process.join_options import checked_invite
 from dht.core.invite import Invite
+from grid.ipc.answers.following import Accepted
 from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.status import News
+from grid.ipc.control_client import plain
 from grid.ipc.errors import CodedError
+from grid.packing.commands.slurm.directives import Directives
 from grid.peer.home import parse_duration, parse_size
 from grid.peer.members.inventory import add_resources
 from grid.protocol.occupancy import Occupancy
@@ -61,3 +68,13 @@ def test_a_departure_is_mentioned_once(reason, is_draining):
     until_s = datetime(2050, 1, 31, 17, 30).timestamp()
     add_resources(machine, Occupancy(until_s=until_s, is_draining=is_draining))
     assert full_status(machine, []).count("leaves by") == 1
+
+
+def test_only_warnings_are_printed_with_json(monkeypatch, capsys):
+    monkeypatch.setattr(console, "json", True)
+    notes = ["warning: draft.txt is sent"]  # The file's name begins with "warning:".
+    Directives("job.sh", "#!/bin/sh\n#SBATCH --time=soon\n", notes)
+    _report_detached(SimpleNamespace(notes=notes), Accepted("ab" * 32, [], can_close=True), "")
+    assert capsys.readouterr().err == f"{notes[1]}\n"
+    assert notes[1].startswith("warning: job.sh")
+    assert msgpack.decode(msgpack.encode(plain(notes))) == notes

@@ -10,6 +10,7 @@ import os
 import re
 from typing import Final
 
+from grid.ipc.phrases import warning_note
 from grid.packing.commands.command import Command
 from grid.packing.terms import Notes, Words
 
@@ -91,11 +92,13 @@ def warnings(words: Words, command: Command | None) -> Notes:
     for pattern, text in known.items():
         for word in words:
             if match := re.search(pattern, word):
-                found.append(f"warning: {match[0]} reaches the command as plain text: {text}")
+                found.append(warning_note(f"{match[0]} reaches the command as plain text: {text}"))
                 break
     if has_items and " " in words[0] and not os.path.exists(words[0]):
         found.append(
-            "warning: the command is one word, and no shell splits it: "
-            """leave out its quotes, or write: sh -c 'PROGRAM "$1"' _ {}"""
+            warning_note(
+                "the command is one word, and no shell splits it: "
+                """leave out its quotes, or write: sh -c 'PROGRAM "$1"' _ {}"""
+            )
         )
     return found

@@ -32,7 +32,7 @@ from typing import Final
 from grid.api.commands import plan
 from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import format_size
+from grid.ipc.phrases import format_size, warning_note
 from grid.packing import (
     auto_files,
     borders,
@@ -354,7 +354,7 @@ def _about_conda(script: str, has_conda: bool) -> Notes:
         else "to send the packages with the job, type conda env export --from-history > "
         "environment.yml, and add -r environment.yml"
     )
-    return [f"warning: `{found[1]}` needs conda on each machine: {advice}"] if found else []
+    return [warning_note(f"`{found[1]}` needs conda on each machine: {advice}")] if found else []
 
 
 def _about_environment(program: Program, lock: str | None) -> Notes:
@@ -364,8 +364,11 @@ def _about_environment(program: Program, lock: str | None) -> Notes:
     if path is None or not (root := Path(path).parent.parent).joinpath("pyvenv.cfg").exists():
         return []
     return [
-        f"warning: {name} is in your virtual environment, which is not sent: add --with PACKAGE, "
-        f"or give its full path and type on each machine: grid set --share {shlex.quote(str(root))}"
+        warning_note(
+            f"{name} is in your virtual environment, which is not sent: add --with PACKAGE, "
+            "or give its full path and type on each machine: "
+            f"grid set --share {shlex.quote(str(root))}"
+        )
     ]
 
 
@@ -422,8 +425,10 @@ def _choose(
             )
         elif (group.fallback or group).label not in (each.replace("{}", "*") for each in own_paths):
             notes.append(
-                f"warning: too large to send automatically: {auto_files.listed([group])}; "
-                f"to send it, add {file_option(group)}"
+                warning_note(
+                    f"too large to send automatically: {auto_files.listed([group])}; "
+                    f"to send it, add {file_option(group)}"
+                )
             )
     if included:
         sent.append(auto_files.listed(included))

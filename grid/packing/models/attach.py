@@ -13,7 +13,7 @@ from typing import Final
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
 from grid.ipc.patterns import is_hidden
-from grid.ipc.phrases import first_few, format_size, plural
+from grid.ipc.phrases import first_few, format_size, plural, warning_note
 from grid.packing.models import hub, urls
 from grid.packing.submission import Submission
 from grid.packing.terms import InputPaths, NamedFiles, OrderedSet, Show
@@ -54,8 +54,10 @@ def attach(submission: Submission, staging: Path, show: Show) -> InputPaths:
                     path.write_text(commit)
                 if submission.options.get("network") and urls.MAIN not in revisions:
                     submission.notes.append(
-                        f"warning: with --network, the job asks the hub for the newest {model}: "
-                        f"load it with revision={next(iter(commits.values()))!r}"
+                        warning_note(
+                            f"with --network, the job asks the hub for the newest {model}: "
+                            f"load it with revision={next(iter(commits.values()))!r}"
+                        )
                     )
     except OSError as error:
         raise PackError(

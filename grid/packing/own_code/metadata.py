@@ -16,6 +16,7 @@ from typing import Final, TypeAlias
 from packaging.utils import canonicalize_name
 
 from grid.api.pickling.module_origin import editable_root
+from grid.ipc.phrases import warning_note
 from grid.packing.own_code.import_path import ImportPath, is_peergrid
 from grid.packing.terms import ImportSites, TomlTable
 from grid.worker.processes.indexes import without_credentials
@@ -56,8 +57,8 @@ def lacking(path: ImportPath, code: Collection[Path], texts: Texts) -> str:
     is_sent = any(file.is_relative_to(project.root) for file in code)
     if not is_sent or any(name.startswith(prefix) for name in texts):
         return ""
-    return (
-        f"warning: {project.name} is not installed and its version is dynamic, so the job can't "
+    return warning_note(
+        f"{project.name} is not installed and its version is dynamic, so the job can't "
         "look up its version or entry points: to install it, run uv sync or pip install -e ."
     )
 

@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING, Final
 from packaging.requirements import Requirement
 
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import series
+from grid.ipc.phrases import series, warning_note
 from grid.ipc.script_header import Header
 from grid.packing import project as projects
 from grid.packing.own_code.import_path import compiles
@@ -421,8 +421,10 @@ class _Chooser:
         self._notes.append(f"packages come from the environment {environment.environment.prefix}")
         if lacking := sorted(names - names_in(found)):
             self._notes.append(
-                f"warning: PyPI can't supply {series(lacking)} to the job; "
-                "if the job needs such a package, give its wheel or folder to --with"
+                warning_note(
+                    f"PyPI can't supply {series(lacking)} to the job; "
+                    "if the job needs such a package, give its wheel or folder to --with"
+                )
             )
         if self._named:
             found = self._add_named(found, keep_all=True)
@@ -503,9 +505,11 @@ class _Chooser:
             versions = [each.version for each in found if each.name == installed.name]
             if installed.name in owners and any(versions) and installed.version not in versions:
                 self._notes.append(
-                    f"warning: the job gets {installed.name} {versions[-1]}, "
-                    f"but {environment.environment.prefix} has {installed.version}; "
-                    "if the job needs that version, change the project's dependencies"
+                    warning_note(
+                        f"the job gets {installed.name} {versions[-1]}, "
+                        f"but {environment.environment.prefix} has {installed.version}; "
+                        "if the job needs that version, change the project's dependencies"
+                    )
                 )
 
     def _as_installed(self, found: Packages, environment: Installed) -> Packages:
@@ -569,8 +573,10 @@ class _Chooser:
                 resolver.python, resolver.interpreter = version, str(installed.environment.python)
             else:
                 self._notes.append(
-                    f"warning: jobs can't use Python {version}, so this uses {before}; "
-                    "no action is needed if the script works on that version"
+                    warning_note(
+                        f"jobs can't use Python {version}, so this uses {before}; "
+                        "no action is needed if the script works on that version"
+                    )
                 )
         elif self._project:
             try:

@@ -24,7 +24,7 @@ from typing import Final, TypeAlias
 from packaging.version import Version
 
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import series
+from grid.ipc.phrases import series, warning_note
 from grid.packing.own_code import misplaced
 from grid.packing.packages import pinned, provided, wheels
 from grid.packing.packages.choose import Choice, Wanted, choose
@@ -91,8 +91,10 @@ def ship(choice: Choice, staging: Path, peers_index: PeersIndex = None) -> Shipm
             shipment.python = Resolver.python
         if "linux-64" not in conda.lock.solutions:
             shipment.notes.append(
-                "warning: the conda packages don't exist for x86-64 Linux, "
-                "so such machines can't run the job"
+                warning_note(
+                    "the conda packages don't exist for x86-64 Linux, "
+                    "so such machines can't run the job"
+                )
             )
     return shipment
 

@@ -26,6 +26,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
+from grid.ipc.control_client import plain
 from grid.packing import notebook
 from grid.peer.control import Call
 from grid.protocol.job import CANCELLED, FAILED, FINISHED, SESSION_SCRIPT, JobKind, Outcome, job_id
@@ -122,7 +123,7 @@ async def run_attached(
     # own process.
     if services.refusal(spec):
         services = replace(services, slots=Slots(services.slots.pool, 0))
-    stream = await call.takeover({"notes": [*notes, *submissions.notes(spec, submission)]})
+    stream = await call.takeover({"notes": [*plain(notes), *submissions.notes(spec, submission)]})
     try:
         run = AttachedJob(job_id(signed.payload), spec, services, led.connect)
         run.stream = stream

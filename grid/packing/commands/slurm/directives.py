@@ -18,6 +18,7 @@ from typing import Any, Final
 from grid.api.commands.process import Notice
 from grid.api.commands.slurm.srun import formats
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import warning_note
 from grid.packing.commands import items
 from grid.packing.terms import Notes, Words
 
@@ -142,13 +143,13 @@ class Directives:
 
     def warn(self, name: str, text: str) -> None:
         """Add a warning that names the line of the option `name`, and continues with `text`."""
-        self.notes.append(f"warning: {self._places.get(name, self.script)} {text}")
+        self.notes.append(warning_note(f"{self._places.get(name, self.script)} {text}"))
 
     def _read(self, line: str, place: str) -> None:
         try:
             options = [*_options(shlex.split(line, comments=True))]
         except ValueError as error:
-            self.notes.append(f"warning: {place} is ignored: {str(error).lower()}: correct it")
+            self.notes.append(warning_note(f"{place} is ignored: {str(error).lower()}: correct it"))
             return
         for spelling, value, written in options:
             # A long option may be abbreviated, as long as only one option begins that way.
@@ -162,7 +163,9 @@ class Directives:
                 else:
                     self.ignored.append(written)
             except PackError as error:
-                self.notes.append(f"warning: {place}: {written} is ignored: {error}: {error.hint}")
+                self.notes.append(
+                    warning_note(f"{place}: {written} is ignored: {error}: {error.hint}")
+                )
 
 
 def _options(words: Words) -> Iterator[tuple[str, str, str]]:

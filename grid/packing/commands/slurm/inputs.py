@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final
 
 from grid.ipc.patterns import is_hidden
-from grid.ipc.phrases import first_few, format_size
+from grid.ipc.phrases import first_few, format_size, warning_note
 from grid.packing import checks
 from grid.packing.auto_files import SHOWN_MAX, FileCollector
 from grid.packing.commands import python_files
@@ -107,9 +107,11 @@ def find(
     if absolute := next(filter(ABSOLUTE.fullmatch, unseen), None):
         shown = re.sub(f"[{UNKNOWN}{INDEX}]", "*", absolute)
         notes.append(
-            f"warning: the job can't see {shown}, because only relative paths are sent: "
-            "make it relative, or share its folder on each machine with grid set --share. "
-            "To work in a shared folder, add --in-place"
+            warning_note(
+                f"the job can't see {shown}, because only relative paths are sent: "
+                "make it relative, or share its folder on each machine with grid set --share. "
+                "To work in a shared folder, add --in-place"
+            )
         )
     checks.check_variables(collector, {"env": {}} | options, notes)
     return [*paths, *(path for path in entries if path not in files)], sent
