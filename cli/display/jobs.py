@@ -256,3 +256,12 @@ def _place(job: JobRow, call: str) -> str:
     if state == "failed":
         return f"why: grid logs {call}"
     return f"{plural(files, 'file')}: grid result {call} -o ." if files else machines
+
+
+def is_quarantined(peer: Machine, jobs: Sequence[JobRow]) -> bool:
+    """Return True if an unfinished job has barred a machine for a wrong result."""
+    return any(
+        peer.id in (job.verify.quarantined or ())
+        for job in jobs
+        if job.verify and job.state in LIVE_STATES
+    )

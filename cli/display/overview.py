@@ -18,6 +18,7 @@ from cli.display import links, offers
 from cli.display.jobs import (
     LIVE_STATES,
     by_urgency,
+    is_quarantined,
     job_lines,
     owner_of,
     state_word,
@@ -339,11 +340,7 @@ def _condition(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
     if findings := peer.quarantined:
         job_id = short(findings[0].job)
         return f"quarantined by the owner of job {job_id} for a wrong result", "red"
-    if any(
-        peer.id in (job.verify.quarantined or ())
-        for job in jobs
-        if job.verify and job.state in LIVE_STATES
-    ):
+    if is_quarantined(peer, jobs):
         return "quarantined from a running job for a wrong result", "red"
     if copy := peer.copy:
         return f"a duplicate of this peer at {copy} was refused", "yellow"
