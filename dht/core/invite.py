@@ -244,7 +244,7 @@ def check_grant(
     """Raise `MembershipError` unless the terms are unexpired and signed by an entitled member."""
     inviter = verify_chain(grid, grant.chain, now_s, amendments)
     if grant.expires_s <= now_s:
-        raise MembershipError("the invite expired", "ask for a new one")
+        raise MembershipError("the invite expired: ask for a new one")
     if grant.owner and len(grant.owner) != 20:
         raise MembershipError("the invite does not name a valid owner")
     check_roles(
