@@ -3,7 +3,8 @@
 A script or a task that can't write fails with an exception of its own, or with whatever a library
 makes of it. The peer never unpickles that exception, so it sees only the text. The text alone
 proves nothing, because it may be about a database server or `grid://`. The disk must therefore
-confirm it.
+confirm it. The peer's own errors are not recognized by their wording. The store records each one
+that it raises for lack of room, and a failure counts only if it repeats one of those.
 """
 
 from __future__ import annotations
@@ -31,8 +32,7 @@ not fit may have been deleted since. A job with larger files is stopped before t
 `grid.worker.processes.watch`).
 """
 NO_SPACE: Final = (os.strerror(errno.ENOSPC), "disk is full")
-NO_ROOM_IN_STORE: Final = ("no room in ", "free some space and restart the peer")
-"""The peer's own words for a blob that doesn't fit into its store, which has a part of the disk."""
+"""The words of the operating system and of SQLite. A failed program gives nothing but text."""
 BROKEN: Final = tuple(map(os.strerror, (errno.EIO, errno.EROFS, errno.EDQUOT)))
 FULL: Final = "the disk is full: free some space on it"
 
@@ -43,8 +43,8 @@ class DiskError(PeerError):
     code = "disk"
 
 
-def blame_disk(folder: Path, failure: str) -> DiskError | None:
-    """Return an error if the disk of `folder` explains the text of a failure, or else None."""
+def blame_disk(folder: Path, store: BlobStore, failure: str) -> DiskError | None:
+    """Return an error if `store` or the disk of `folder` explains a failure's text, or None."""
     try:
         free = shutil.disk_usage(folder).free
         if any(words in failure for words in BROKEN):
@@ -54,8 +54,8 @@ def blame_disk(folder: Path, failure: str) -> DiskError | None:
         return DiskError(f"the disk can't be written: {error.strerror or error}")
     if free < FULL_BYTES:
         return DiskError(FULL)
-    believed = NO_ROOM_IN_STORE + (NO_SPACE if free < TIGHT_BYTES else ())
-    if any(words in failure for words in believed):
+    believed = NO_SPACE if free < TIGHT_BYTES else ()
+    if any(words in failure for words in (*store.refusals, *believed)):
         return DiskError("the disk has too little space for the job: free some space on it")
     return None
 

@@ -364,18 +364,20 @@ class JobData:
             allowed = min(self.quota.size or math.inf, own + max(0, room))
             if own + self._coming_bytes + size > allowed:
                 self._exceeded_quota = True
-                raise_it = "use grid set --scratch SIZE"
                 more = (
-                    raise_it
+                    "use grid set --scratch SIZE"
                     if allowed == self.quota.size
                     else "free some space and restart the peer"
                 )
                 limit = format_limit(int(allowed) >> 20 << 20)  # Round down to whole MiB.
-                raise RefusedError(
+                message = (
                     f"the job stored more than {limit} on {self.quota.machine}: "
                     "call grid.discard on data that it no longer needs, "
                     f"or {more} on that machine"
                 )
+                if allowed != self.quota.size:
+                    self.store.refusals.append(message)
+                raise RefusedError(message)
         self._coming_bytes += size
         try:
             yield
@@ -430,6 +432,9 @@ class JobData:
         # No error in a job's request may stop the peer, so every error is sent to the process.
         except Exception as error:
             reply = wire.Reply(message.id, error=f"{error}" or type(error).__name__)
+            # Input files are kept outside the store, which doesn't know of their errors.
+            if isinstance(error, StoreFull):
+                self.store.refusals.append(reply.error)
         finally:
             self._requests -= 1
         post(reply)

@@ -359,11 +359,12 @@ class ReplicatedRun(JobRun):
             await late_claims.await_claims(stages.values(), self.helpers, voters)
         if not self._can_move:
             return await super()._drive(place, scheduler, nursery)
-        place.runner.supervisor.blame_machine = partial(blame_disk, place.folder)
+        blame = partial(blame_disk, place.folder, self._services.store)
+        place.runner.supervisor.blame_machine = blame
         outcome = await super()._drive(place, scheduler, nursery)
         if outcome.state == FAILED and (written := self._execution.written) is not None:
             failure = f"{outcome.error}\n{written.last_stderr.decode(errors='replace')}"
-            if error := blame_disk(place.folder, failure):
+            if error := blame(failure):
                 self._discard_files(outcome.files)
                 self._exit_code = outcome.exit_code
                 raise error

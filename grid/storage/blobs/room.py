@@ -7,6 +7,7 @@ the store delete data that is not needed. A reservation never raises `used_bytes
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
@@ -15,6 +16,8 @@ from grid.storage.blobs.blob import StoreFull
 from grid.storage.blobs.disk import Disk, allocated, is_full
 
 T = TypeVar("T")
+REFUSALS_MAX = 1024
+"""The number of refusals that are remembered, which allows several for each running task."""
 
 
 class Room:
@@ -30,6 +33,7 @@ class Room:
         self.folder = folder
         self.quota_bytes = quota_bytes
         self.used_bytes = 0
+        self.refusals: deque[str] = deque(maxlen=REFUSALS_MAX)
         self._sources = sources
 
     def reserve(self, size: int) -> None:
@@ -45,7 +49,7 @@ class Room:
                 "by freeing space on that disk and restarting the peer, or wait for other jobs to "
                 "end"
             )
-            raise StoreFull(self.folder, size, reason)
+            raise self._refusal(size, reason)
         self.used_bytes += size
 
     def release(self, size: int) -> None:
@@ -97,4 +101,9 @@ class Room:
 
     def disk_full(self, size: int) -> StoreFull:
         """Return the error to raise when the disk itself has no space for `size` bytes."""
-        return StoreFull(self.folder, size, "the disk is full; free some space on it")
+        return self._refusal(size, "the disk is full; free some space on it")
+
+    def _refusal(self, size: int, reason: str) -> StoreFull:
+        error = StoreFull(self.folder, size, reason)
+        self.refusals.append(str(error))
+        return error

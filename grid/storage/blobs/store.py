@@ -120,6 +120,8 @@ class BlobStore:
         self._room = Room(
             root, quota_bytes, (self._partials.free, self._free_idle, self._free_spill_files)
         )
+        self.refusals = self._room.refusals
+        """The messages of this machine's recent errors about a lack of room (see `blame_disk`)."""
         self._room.used_bytes = self._partials.used_bytes
         self._small = SmallBlobs(self._layout.spill_files, self.disk, memory_bytes_max)
         for blob, status in self._layout.blobs():

@@ -705,7 +705,9 @@ class Helper:
             ) as workspace,
         ):
             self.unfit.pop(job, None)
-            workspace.runner.supervisor.blame_machine = partial(blame_disk, workspace.folder)
+            workspace.runner.supervisor.blame_machine = partial(
+                blame_disk, workspace.folder, self._services.store
+            )
             remote.attach(workspace.runner)
             remote.intake.leaders.append((first_leader(entry.spec), 1))
             # The leader may have changed while the workspace was being opened.
