@@ -328,9 +328,9 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
             elif name == "accepted":
                 accepted = typed(Accepted, data)
                 home.remember_job(accepted.job)
+                warnings = accepted.warnings or ()
                 job.notes[:0] = [
-                    WarningNote(note) if note.startswith("warning:") else note
-                    for note in accepted.notes or ()
+                    WarningNote(note) if note in warnings else note for note in accepted.notes or ()
                 ]
                 _report_detached(job, accepted, warning)
                 # A pipeline's script must not go on as if this job had been queued.

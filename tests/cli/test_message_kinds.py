@@ -20,6 +20,7 @@ from grid.packing.commands.slurm.directives import Directives
 from grid.peer.home import parse_duration, parse_size
 from grid.peer.members.inventory import add_resources
 from grid.protocol.occupancy import Occupancy
+from tests.e2e.grids import Grid
 
 EXPIRED = Invite(bytes(32), bytes(32), 1, ()).encode()
 
@@ -78,3 +79,11 @@ def test_only_warnings_are_printed_with_json(monkeypatch, capsys):
     assert capsys.readouterr().err == f"{notes[1]}\n"
     assert notes[1].startswith("warning: job.sh")
     assert msgpack.decode(msgpack.encode(plain(notes))) == notes
+
+
+@pytest.mark.slow
+def test_the_peers_warning_is_printed_with_json(tmp_path):
+    with Grid(tmp_path) as grid:
+        peer = grid.home().start()
+        done = peer("submit", "-d", "--json", "--script-on", "here", "--", "true")
+    assert "warning: --script-on doesn't say where commands run" in done.err

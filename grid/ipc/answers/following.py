@@ -33,6 +33,8 @@ class Accepted(Struct):
     """The job's state, as in `grid show`."""
     status: str | UnsetType = UNSET
     """The words that follow the job's name in a sentence, such as "is running on desk"."""
+    warnings: list[str] | UnsetType = UNSET
+    """Those of `notes` that are warnings."""
 
 
 class Copying(Struct):

@@ -40,7 +40,8 @@ from grid.ipc.answers.jobs import (
     Resolved,
     Started,
 )
-from grid.ipc.control_client import ControlError
+from grid.ipc.control_client import ControlError, plain
+from grid.ipc.phrases import WarningNote
 from grid.peer.archive.archive import BATCH_JOBS
 from grid.peer.commands.detaching import Detaching
 from grid.peer.commands.downloads import Download, Holders
@@ -184,7 +185,8 @@ class Commands:
         accepted = Accepted(job.hex(), copies, notes, not warning)
         if held is not None:
             accepted.status, more = await report(held, where, queue.starts.placer, self.queries)
-            accepted.state, accepted.notes = held.state, [*more, *notes]
+            accepted.state, accepted.notes = held.state, [*plain(more), *notes]
+            accepted.warnings = [str(note) for note in more if isinstance(note, WarningNote)]
         # The job may have failed while `report` waited for its start.
         shown = self.hosted.jobs.describe(job)
         accepted.failure = shown.error if shown.state == FAILED else ""

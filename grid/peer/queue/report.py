@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from grid.ipc.control_client import ControlError
-from grid.ipc.phrases import plural, series
+from grid.ipc.phrases import plural, series, warning_note
 from grid.peer.queue.placement import Placer
 from grid.protocol import queueing
 from grid.protocol.job import (
@@ -59,7 +59,7 @@ async def report(held: HostedJob, script_on: str, placer: Placer, queries: JobQu
         with trio.move_on_after(START_S), suppress(ControlError):
             explanation, _ = await queries.ask(held.job, "explain", {})
             # The first reason only repeats the status.
-            notes += [f"warning: {reason.text}" for reason in explanation.reasons[1:]]
+            notes += [warning_note(reason.text) for reason in explanation.reasons[1:]]
     return Report(_status(held, placer), notes)
 
 
@@ -99,18 +99,18 @@ def _ending(held: HostedJob, outcome: Outcome) -> str:
 def _placement_notes(placer: Placer, spec: JobSpec, script_on: str, *, waits: bool) -> list[str]:
     """Return the lines that tell a detached script's user where it can't run, and why."""
     if kind_of(spec) is not JobKind.SCRIPT:
-        text = "warning: --script-on doesn't say where commands run. To choose a machine, use --tag"
-        return [text] if script_on == "here" else []
+        text = "--script-on doesn't say where commands run. To choose a machine, use --tag"
+        return [warning_note(text)] if script_on == "here" else []
     anywhere = replace(spec, placement=Placement())
     elsewhere = [] if script_on or spec.options.replicas == 1 else placer.fitting(anywhere)
     if spec.placement is None:
         wanted = in_words(queueing.needs_of(spec)) or "a working slot"
         text = (
-            f"warning: no machine that may run the script has {wanted}, so the script doesn't "
+            f"no machine that may run the script has {wanted}, so the script doesn't "
             "queue and gets no reservation. Only its tasks wait for a machine that fits them"
         )
         has_choice = any(peer != first_leader(spec) for peer in elsewhere)
-        return [f"{text}. {ANYWHERE}" if has_choice else text]
+        return [warning_note(f"{text}. {ANYWHERE}" if has_choice else text)]
     if not waits or len(elsewhere) <= len(placer.fitting(spec)):
         return []
     if spec.placement.on:
