@@ -40,6 +40,15 @@ SECRET_TEXT: Final = re.compile(
     rb"|github_pat_\w{40}|glpat-[\w-]{20}|hf_[A-Za-z]{34}\b|xox[bp]-\d{9}|sk-(ant|proj)-[\w-]{40}"
 )
 """Matches private keys, and the access tokens whose issuers give them a fixed form."""
+INDEX_SETTINGS: Final = re.compile(
+    r"(pyproject|uv)\.toml|.*requirements.*\.(txt|in)|environment.*\.ya?ml"
+    r"|pip\.conf|Pipfile|.*\.lock"
+)
+"""Matches the names of files that may hold the URL of a private package index."""
+URL_PASSWORD: Final = re.compile(rb"https?://[^\s/:@]*:(?!\$)[^\s/@]+@")
+"""Matches a URL with a password, but not one with a variable such as `${TOKEN}` in its place.
+Other files are not searched for it, because code and manuals have such URLs as examples.
+"""
 SEARCHED_BYTES: Final = 16 << 10
 """This much of each file is searched for credentials. Files of keys are smaller."""
 
@@ -97,6 +106,8 @@ def is_secret(path: str) -> bool:
     if any(SECRET_NAME.fullmatch(Path(each).name) for each in (path, os.path.realpath(path))):
         return True
     head = tarball.first_bytes(path, SEARCHED_BYTES)
+    if INDEX_SETTINGS.fullmatch(Path(path).name) and URL_PASSWORD.search(head):
+        return True
     return head.startswith(RECOVERY_KEY.encode()) or bool(SECRET_TEXT.search(head))
 
 

@@ -58,6 +58,13 @@ def test_credentials_stay_even_in_a_named_folder(desk: Path, args: tuple[str, ..
     assert sent(desk, "", *args) == {"data/tokens.txt", "data/secrets.py"}
 
 
+def test_password_of_a_package_index_is_not_sent(desk: Path) -> None:
+    for name in ("uv.toml", "pyproject.toml", "requirements-dev.txt", "README.md"):
+        write(desk, f"part/{name}", 'index-url = "https://ann:hunter2@index.invalid/simple"')
+    write(desk, "part/requirements.txt", "-i https://ann:${TOKEN}@index.invalid:443/simple")
+    assert sent(desk) == {"part/README.md", "part/requirements.txt"}
+
+
 def test_the_home_folder_is_no_project(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     track(desk.parent, "diary", "desk/a")
     monkeypatch.setenv("HOME", str(desk.parent))
