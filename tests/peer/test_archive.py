@@ -17,7 +17,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from grid.peer.archive import archive, folders, index
+from grid.peer.archive import archive, folders, index, retention
 from grid.peer.archive.retention import FRESH_S, Retention, delete_pinned
 from grid.peer.job_registry import RECENT_JOBS, JobRegistry
 from grid.protocol import codec
@@ -318,6 +318,10 @@ async def test_unreadable_folder_is_set_aside_however_old(machine, damage, name,
     machine.start()
     assert (machine.home / "aside" / job.hex() / "stdout").read_bytes() == b"out"
     assert not machine.archive.was_removed(job)
+
+
+def test_forgetting_all_jobs_at_once_leaves_a_tombstone_for_each():
+    assert archive.TOMBSTONES_MAX >= retention.KEPT_JOBS_MAX
 
 
 async def test_tombstones_and_their_files_are_bounded(machine, monkeypatch):

@@ -56,8 +56,11 @@ LOADED_MAX: Final = 200
 """The number of ended jobs that stay in memory. The text that a job's tasks printed exists only in
 memory, so it is lost when the job is unloaded.
 """
-TOMBSTONES_MAX: Final = 10_000
-"""The number of tombstones that are kept. Each takes about 400 bytes of memory and 2 kB of disk."""
+TOMBSTONES_MAX: Final = 100_000
+"""The number of tombstones that are kept. Each takes about 400 bytes of memory and 2 kB of disk.
+
+One `grid forget` can remove all kept jobs, so this is no less than `retention.KEPT_JOBS_MAX`.
+"""
 NOTICE_BYTES_MAX: Final = 8_192
 """A larger notice is not kept. Only a job that has moved between dozens of machines has one."""
 BATCH_JOBS: Final = 250

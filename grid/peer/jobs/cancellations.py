@@ -5,6 +5,10 @@ the other side may not accept that branch. A machine that reaches no replica can
 This peer therefore remembers the jobs that its user has cancelled. Whenever it hears that one of
 them is running, it asks the leader again, which checks this machine's rights as it does for any
 other request.
+
+Each cancellation is on disk before it is attempted. Rewriting the whole list each time would make
+`grid cancel --all` take quadratic time, so the latest cancellations have a small file of their own.
+The whole list is written to a second file only when the small one is full.
 """
 
 from __future__ import annotations
@@ -19,14 +23,18 @@ from grid.ipc.answers.jobs import Cancelled
 from grid.ipc.control_client import ControlError
 from grid.protocol import codec
 from grid.protocol.job import JobId
-from grid.storage.disk import write_file
+from grid.storage.disk import sync_folder, write_file
 
 if TYPE_CHECKING:
     from dht.supervision import Nursery
     from grid.peer.jobs.queries import JobQueries
 
-REMEMBERED_MAX: Final = 256
-"""The number of most recently cancelled jobs that this peer remembers."""
+REMEMBERED_MAX: Final = 100_000
+"""The number of most recently cancelled jobs that this peer remembers, which is ten full queues.
+Each takes about 170 bytes of memory and 36 bytes of disk.
+"""
+LATEST_MAX: Final = 256
+"""The number of cancellations in the small file."""
 REFUSALS: Final = frozenset({"not-owner", "role"})
 """The error codes which say that this machine may not cancel the job."""
 DELAYS: Final = frozenset({"no-leader", "leader-unreachable", "not-final"})
@@ -34,18 +42,19 @@ DELAYS: Final = frozenset({"no-leader", "leader-unreachable", "not-final"})
 
 
 class Cancellations:
-    """The jobs that this machine's user has cancelled. They are kept in the file `path`."""
+    """The jobs that this machine's user has cancelled. `path` is the small file."""
 
     def __init__(self, path: Path, queries: JobQueries, nursery: Nursery) -> None:
         self._path, self._queries, self._nursery = path, queries, nursery
         self._is_forced = BoundedTable[bytes, bool](REMEMBERED_MAX)
         self._asking: set[JobId] = set()
-        with suppress(OSError, codec.CodecError):
-            self._is_forced.update(codec.decode(path.read_bytes(), list[tuple[bytes, bool]]))
+        self._whole_path = path.with_name(f"{path.name}.all")
+        self._latest = _read(path)
+        self._is_forced.update(_read(self._whole_path) | self._latest)
 
     async def cancel(self, job: JobId, force: bool) -> Cancelled:
         """Cancel a job, and return its state. Raises ControlError."""
-        self._is_forced.renew(job, force)
+        self._latest[job] = self._is_forced.renew(job, force)
         self._save()
         try:
             answer, _ = await self._queries.ask(job, "cancel", {"force": force})
@@ -74,9 +83,20 @@ class Cancellations:
     def _note(self, job: JobId, error: ControlError) -> None:
         if error.code in REFUSALS:
             self._is_forced.pop(job, None)
+            self._latest.pop(job, None)
             self._save()
 
     def _save(self) -> None:
         # A full disk must not keep the user from cancelling the job that has filled it.
         with suppress(OSError):
-            write_file(self._path, codec.encode(list(self._is_forced.items())))
+            if len(self._latest) > LATEST_MAX:
+                write_file(self._whole_path, codec.encode(list(self._is_forced.items())))
+                sync_folder(self._path.parent)
+                self._latest.clear()
+            write_file(self._path, codec.encode(list(self._latest.items())))
+
+
+def _read(path: Path) -> dict[bytes, bool]:
+    with suppress(OSError, codec.CodecError):
+        return dict(codec.decode(path.read_bytes(), list[tuple[bytes, bool]]))
+    return {}
