@@ -11,15 +11,17 @@ from __future__ import annotations
 
 import itertools
 import os
-from collections.abc import Callable
+import pickle
+from collections.abc import Callable, Iterable
 from fnmatch import fnmatchcase
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from grid.api.errors import tell
 from grid.api.folders.changes import Key
 
-NAMES_MAX: Final = 100_000
-"""The number of recent files and folders whose readers and writers are remembered."""
+BUCKETS: Final = 1 << 16
+BUCKET_NAMES_MAX: Final = 64
+"""The size of a table of uses. Its first bucket overflows at over 2 million files and folders."""
 USES_MAX: Final = 4
 """The number of recent readers, and of recent writers, that are remembered for each of them."""
 TOLD_MAX: Final = 3
@@ -42,8 +44,33 @@ class _Use(NamedTuple):
     """If the task wrote the file, this is the number of the first call that sees the change."""
 
 
-_Uses: TypeAlias = dict[str, list[_Use]]
-"""The latest uses of each file or folder."""
+class _Uses:
+    """A hash table of the latest uses of each file or folder.
+
+    A job may use millions of files, so each bucket is kept as a pickled dictionary. A use then
+    takes about 30 bytes besides its name, instead of several hundred.
+    """
+
+    def __init__(self) -> None:
+        self._buckets: dict[int, bytes] = {}
+        self.complete_from = 0
+        """The number of the first call that no forgotten use can have overlapped with."""
+
+    def get(self, place: str) -> Iterable[_Use]:
+        return map(_Use._make, self._bucket(place).get(place, ()))
+
+    def add(self, place: str, use: _Use) -> None:
+        bucket = self._bucket(place)
+        uses = [each for each in bucket.pop(place, ()) if each[:2] != use[:2]]
+        bucket[place] = [*uses[1 - USES_MAX :], tuple(use)]
+        if len(bucket) > BUCKET_NAMES_MAX:
+            del bucket[next(iter(bucket))]
+            self.complete_from = next(calls)
+        self._buckets[hash(place) % BUCKETS] = pickle.dumps(bucket)
+
+    def _bucket(self, place: str) -> dict[str, list[tuple[object, ...]]]:
+        data = self._buckets.get(hash(place) % BUCKETS)
+        return pickle.loads(data) if data else {}
 
 
 class Siblings:
@@ -51,10 +78,11 @@ class Siblings:
 
     def __init__(self, shown: Callable[[str], str]) -> None:
         self._shown = shown
-        self._readers: _Uses = {}
-        self._writers: _Uses = {}
+        self._readers = _Uses()
+        self._writers = _Uses()
         """The keys of both tables are files' names, and folders' names with a final slash."""
         self._told: set[str] = set()
+        self._is_incomplete = False
         self.is_log: Callable[[str, Key], bool] = lambda name, key: False
         """A function that returns True if the grid itself has written a file for a task."""
 
@@ -78,14 +106,25 @@ class Siblings:
         writer = _Use(key, name, next(calls))
         group = f"{os.path.dirname(name)}/" if is_new else ANY_FILE
         for place in (name, group):
-            _remember(self._writers, place, writer)
-            for reader in self._readers.get(place, ()):
+            self._writers.add(place, writer)
+            for reader in self._look_up(self._readers, place, key):
                 self._check(reader, writer, place)
 
     def _add_reader(self, place: str, reader: _Use) -> None:
-        _remember(self._readers, place, reader)
-        for writer in self._writers.get(place, ()):
+        self._readers.add(place, reader)
+        for writer in self._look_up(self._writers, place, reader.key):
             self._check(reader, writer, place)
+
+    def _look_up(self, table: _Uses, place: str, key: Key) -> Iterable[_Use]:
+        """Return the uses to compare with that of task `key`. Warn once if some may be missing."""
+        if key[0] < table.complete_from and not self._is_incomplete:
+            self._is_incomplete = True
+            tell(
+                "the tasks have used too many files for the grid to check all of them. A task that "
+                "reads what other tasks of its map write may get no warning: read such files only "
+                "in a later call"
+            )
+        return table.get(place)
 
     def _check(self, reader: _Use, writer: _Use, place: str) -> None:
         """Warn if the reader's task ran without seeing the change by the writer's task.
@@ -112,11 +151,3 @@ class Siblings:
             f"a task {what}, and did not see their changes. Tasks see the files as they were when "
             "the tasks were submitted: pass the data in results, or read it in a later call"
         )
-
-
-def _remember(table: _Uses, place: str, use: _Use) -> None:
-    uses = [each for each in table.pop(place, ()) if each[:2] != use[:2]]
-    table[place] = [*uses[1 - USES_MAX :], use]
-    if len(table) > NAMES_MAX:
-        for old in list(itertools.islice(table, NAMES_MAX // 2)):
-            del table[old]
