@@ -199,9 +199,9 @@ HELPER_STAGES_KEPT: Final = 32
 """A helper keeps this many of a job's latest stages even if it has none of their tasks. A grant of
 an older stage's tasks brings the stage's declaration and function again.
 """
-EXCEPTION_BYTES_MAX: Final = 384 << 10
-"""The largest pickled exception, which must fit into a message. For a larger exception, only its
-type and text are sent.
+EXCEPTION_INLINE_BYTES: Final = 384 << 10
+"""The largest pickled exception, with its task's files and output, that goes into a message or the
+job's log. A larger one travels as a blob.
 """
 TEXT_MAX: Final = 64 << 10
 """The longest traceback or error message that is passed on, in characters."""

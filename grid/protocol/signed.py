@@ -17,6 +17,7 @@ statement has its own signing domain, so that a signature cannot be reused for a
 
 from __future__ import annotations
 
+import struct
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -30,6 +31,11 @@ from grid.protocol.resources import Gpus, Resources
 DECLARATION_DOMAIN: Final = "grid/stage/1"
 GRANT_DOMAIN: Final = "grid/bundle/1"
 COMPLETION_DOMAIN: Final = "grid/completion/1"
+
+EXCEPTION_BLOB: Final = struct.Struct("<4x32sI")
+"""The hash and size of a blob that holds a large exception. No pickled exception is this short.
+Because of the leading zeros, a leader up to 0.11.0 treats it as an exception that can't be loaded.
+"""
 
 T = TypeVar("T")
 
@@ -182,8 +188,8 @@ def segment_name(first: int, digest: bytes) -> bytes:
 class TaskFailure(msgspec.Struct, array_like=True, frozen=True):
     """A report that the task numbered `index` failed. The leader decides whether to retry it.
 
-    `exception` is the pickled exception, or empty. `function` and `segment` are as in
-    `ResultRange`.
+    `exception` is the pickled exception, an `EXCEPTION_BLOB`, or empty. `function` and `segment`
+    are as in `ResultRange`.
     """
 
     stage: int

@@ -500,15 +500,15 @@ def post_body(
 ) -> None:
     """Send a frame to a process on this machine, and release `body`.
 
-    A large body is passed as a file, which then belongs to the process.
+    A large result is passed as a file, which then belongs to the process.
     """
-    if payloads.size_of(body) <= wire.INLINE_BYTES_MAX and not (
-        isinstance(body, FileSlice) and body.whole
+    if not isinstance(message, wire.Result) or (
+        payloads.size_of(body) <= wire.INLINE_BYTES_MAX
+        and not (isinstance(body, FileSlice) and body.whole)
     ):
         post(message, payloads.read(body))
         payloads.release(body)
         return
-    assert isinstance(message, wire.Result)
     if isinstance(body, FileSlice) and body.whole:
         # The file can be handed over only if nothing else uses it. Otherwise the process gets a
         # link to the file.

@@ -32,6 +32,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, get_args
 
 import trio
+from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
@@ -551,21 +552,30 @@ class EventRecorder(Recorder):
             failure.message[: limits.TEXT_MAX],
             failure.traceback[-limits.TEXT_MAX :],
         )
-        exception = exception if len(exception) <= limits.EXCEPTION_BYTES_MAX else b""
-        files = [each for each in self._blobs.get(stage, {}).pop(failure.index, ()) if each.is_file]
-        self._append(
-            TaskFailed(
-                stage,
-                failure.index,
-                failure.kind,
-                failure.type_name,
-                message,
-                traceback,
-                exception,
-                peer,
-                files=tuple(files) if self._has_room_for(files) else (),
-            )
+        index = failure.index
+        files = [each for each in self._blobs.get(stage, {}).pop(index, ()) if each.is_file]
+        failed = TaskFailed(
+            stage,
+            index,
+            failure.kind,
+            failure.type_name,
+            message,
+            traceback,
+            exception,
+            peer,
+            files=tuple(files) if self._has_room_for(files) else (),
         )
+
+        def event(stored: Stored | None) -> JobEvent:
+            if stored is None:
+                # This is recorded like a result that wasn't kept, so a replay runs the task again.
+                return RangeDone(stage, index, index + 1, index, None, peer)
+            return replace(failed, exception=b"", files=(*failed.files, stored))
+
+        if len(exception) <= limits.EXCEPTION_INLINE_BYTES:
+            self._append(failed)
+        else:
+            self._append(_Unstored(exception, len(exception), math.inf, event))
 
     def actor(self, event: ActorEvent, blobs: BlobSizes) -> None:
         self._append(_Uncopied(event, blobs) if blobs else event)

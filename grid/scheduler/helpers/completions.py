@@ -4,7 +4,7 @@ The script *declares* tasks to the leader, in stages. A peer that runs tasks for
 *helper*. The helper sends its results in signed, numbered *batches* (`Completion` messages). It
 repeats each batch until the leader acknowledges that batch. Each batch belongs to a *session*, a
 sequence of batches whose numbering starts at 1. A small result is contained in the batch. For a
-large result, the batch has only the hash of a blob, which the leader fetches.
+large result or exception, the batch has only the hash of a blob, which the leader fetches.
 
 - Each batch counts once, however often it is sent.
 - A helper may forget its results once they are acknowledged. But a later leader of the job will
@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId, short_id
-from grid.ipc import wire
+from grid.ipc import frames, wire
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol.errors import FencedError, NotLeadingError, RefusedError
 from grid.protocol.job import Stored
@@ -38,6 +38,7 @@ from grid.protocol.messages import Accepted
 from grid.protocol.reports import trace
 from grid.protocol.signed import (
     COMPLETION_DOMAIN,
+    EXCEPTION_BLOB,
     Completion,
     ResultRange,
     Signed,
@@ -146,7 +147,7 @@ class Completions:
         if not session.received.add(completion.number, completion.number + 1):
             self._acknowledge(key, session)
             return
-        batch = _Batch(key, session, completion.number, signed.key)
+        batch = _Batch(key, session, completion.number, signed.key, completion.epoch)
         allows = self._scheduler.granted.allows
         results = [
             result
@@ -161,13 +162,20 @@ class Completions:
         for result in results:
             if not result.blob:
                 self._complete(peer, result, result.inline, None, batch)
+        coming = [_Transfer(peer, result) for result in results if result.blob]
         for failure in completion.failures:
-            if allows(peer, failure.stage, failure.index, failure.index + 1):
-                self._fail(peer, failure, completion.epoch)
-        large = [result for result in results if result.blob]
-        if large:
+            lo, hi = failure.index, failure.index + 1
+            if not allows(peer, failure.stage, lo, hi):
+                continue
+            if len(failure.exception) != EXCEPTION_BLOB.size:
+                self._fail(peer, failure, batch.epoch)
+                continue
+            blob, size = EXCEPTION_BLOB.unpack(failure.exception)
+            if size <= frames.BODY_BYTES_MAX:
+                body = ResultRange(failure.stage, failure.function, lo, hi, lo, b"", blob, size, 0)
+                coming.append(_Transfer(peer, body, failure))
+        if coming:
             session.fetching += 1
-            coming = [_Transfer(peer, result) for result in large]
             self._transfers.update(dict.fromkeys(coming))
             self._nursery.start_soon(self._fetch, batch, coming)
         else:
@@ -349,22 +357,26 @@ class Completions:
             for coming in results:
                 if self._is_awaited(coming.result):
                     with coming.transfer:
-                        await self._fetch_one(coming.peer, batch, coming.result)
+                        await self._fetch_one(batch, coming)
                 del self._transfers[coming]
         batch.session.fetching -= 1
         self._end(batch)
 
-    async def _fetch_one(self, peer: PeerId, batch: _Batch, result: ResultRange) -> None:
+    async def _fetch_one(self, batch: _Batch, coming: _Transfer) -> None:
+        peer, result = coming.peer, coming.result
         try:
             path = await self._data.path(result.blob, result.size, [peer], trace.RESULTS)
         # The peer is gone, or it does not have the blob that it announced.
         except Exception as error:
             self._on_missing(peer, f"a result could not be fetched: {error}")
             return
-        body = payloads.whole_file(self._scheduler.spool.link(str(path)))
-        stored = Stored(result.blob, result.size, 0, result.size, (peer, self._scheduler.me))
-        self._on_fetched(peer, result.blob)
-        self._complete(peer, result, body, stored, batch)
+        if coming.failure:
+            self._fail(peer, replace(coming.failure, exception=path.read_bytes()), batch.epoch)
+        else:
+            body = payloads.whole_file(self._scheduler.spool.link(str(path)))
+            stored = Stored(result.blob, result.size, 0, result.size, (peer, self._scheduler.me))
+            self._on_fetched(peer, result.blob)
+            self._complete(peer, result, body, stored, batch)
         self._data.store.unpin(self._data.owner, result.blob)  # type: ignore[arg-type]
 
     def sweep(self) -> list[Arrival]:
@@ -409,6 +421,8 @@ class _Transfer:
 
     peer: PeerId
     result: ResultRange
+    failure: TaskFailure | None = None
+    """The task's failure, if the blob holds its exception instead of a result."""
     transfer: trio.CancelScope = field(default_factory=trio.CancelScope)
     since_s: float = field(default_factory=trio.current_time)
 
@@ -421,6 +435,7 @@ class _Batch:
     session: _Session
     number: int
     public_key: bytes
+    epoch: int
 
 
 class _Undeclared(NamedTuple):

@@ -341,7 +341,9 @@ class Replayer:
         """Settle tasks with their recorded result or failure, or start to fetch the result."""
         result = reuse.result
         if isinstance(result, TaskFailed):
-            where: Where = result.exception
+            # A large exception is stored in a blob, which is listed after the task's files.
+            stored = (each for each in result.files if not each.is_file)
+            where: Where = next(stored, result.exception)
             blobs: TaskBlobs = ((0, result.files),) if result.files else ()
         else:
             where, blobs = result.result, result.blobs
@@ -356,12 +358,13 @@ class Replayer:
             )
 
     def _settle(self, stage: StageState, reuse: Reuse, body: Payload) -> None:
-        """Settle tasks with their recorded outcome. `body` is the result, if there is one."""
+        """Settle tasks with their recorded outcome. `body` is the result or the exception."""
         result = reuse.result
         if isinstance(result, TaskFailed):
             texts = result.kind, result.type_name, result.message, result.traceback
             failure = wire.Failed(0, reuse.lo, *texts, elapsed_us=0, final=False)
-            self._scheduler.recorded_failure(stage, failure, result.exception, result.peer)
+            self._scheduler.recorded_failure(stage, failure, payloads.read(body), result.peer)
+            payloads.release(body)
         else:
             skip = reuse.source_first - result.first
             self._scheduler.recorded(stage, reuse.lo, reuse.hi, skip, body, result.peer)

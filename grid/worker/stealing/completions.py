@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from dht.core.identity import Identity
 from grid.ipc.ranges import RangeSet, StageRange, StageTasks, TaskRange
@@ -33,7 +34,14 @@ from grid.protocol.evidence import RECEIPT_DOMAIN, Receipt
 from grid.protocol.job import JobId
 from grid.protocol.messages import Completed
 from grid.protocol.reports.trace import UPLOAD, Span
-from grid.protocol.signed import COMPLETION_DOMAIN, Completion, ResultRange, TaskFailure, sign
+from grid.protocol.signed import (
+    COMPLETION_DOMAIN,
+    EXCEPTION_BLOB,
+    Completion,
+    ResultRange,
+    TaskFailure,
+    sign,
+)
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
 from grid.worker import result_hashes
@@ -312,8 +320,21 @@ class CompletionQueue:
             and len(failures) < FAILURES_MAX
             and inline_bytes < limits.COMPLETION_BYTES_MAX
         ):
-            failures.append(self._failures.popleft())
-            inline_bytes += len(codec.encode(failures[-1]))
+            failure = self._failures[0]
+            if (size := len(failure.exception)) > limits.EXCEPTION_INLINE_BYTES:
+                # Storing waits, and `renew` or `discard` may drop all failures meanwhile. This one
+                # therefore stays in the queue until then, and no other is taken out before it.
+                if failures:
+                    break
+                blobs.append(await self._store(failure.exception))
+                if discards != self._discards:
+                    return self._sign([], [], blobs)
+                if failure not in self._failures:
+                    break
+                failure = replace(failure, exception=EXCEPTION_BLOB.pack(blobs[-1], size))
+            self._failures.popleft()
+            failures.append(failure)
+            inline_bytes += len(codec.encode(failure))
         batch = self._sign(results, failures, blobs)
         for work in batch.ranges:
             self._stop_waiting(work)

@@ -364,7 +364,7 @@ class RemoteScheduler:
         self._stop_collecting_if_due()
 
     def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:
-        """Queue a task's failure for sending to the leader, cut down to the protocol's limits."""
+        """Queue a task's failure for sending to the leader. Long texts are shortened."""
         report = TaskFailure(
             stage,
             self.intake.functions[stage],
@@ -373,7 +373,7 @@ class RemoteScheduler:
             failure.type_name,
             failure.message[: limits.TEXT_MAX // _bytes_per_character(failure.message)],
             failure.traceback[-limits.TEXT_MAX // _bytes_per_character(failure.traceback) :],
-            exception if len(exception) <= limits.EXCEPTION_BYTES_MAX else b"",
+            exception,
             failure.elapsed_us,
             self._segment(stage, failure.index),
         )
@@ -554,7 +554,8 @@ class RemoteScheduler:
                         self.runner.spool.link(str(path)),
                         frame.skip,
                     )
-                worker.post(frame, message.body)
+                    path = None
+                worker.post(frame, path.read_bytes() if path else message.body)
                 return
 
     def _end_child(self, peer: PeerId, token: int, why: str) -> None:
