@@ -105,8 +105,8 @@ Read = tuple[int, str, int, bool, tuple[str, ...]]
 """
 AS_IS = "GRID_AS_IS"
 """This variable is in `Setup.env` if the job was submitted with `--as-is`."""
-FEWER_TASKS_FD, STOPPED_TASKS_FD = 3, 4
-"""These values of `Print.fd` mark a machine's notices about memory. A leader with a log adds each
+FEWER_TASKS_FD, STOPPED_TASKS_FD, WAITING_TASKS_FD = 3, 4, 5
+"""These values of `Print.fd` mark a machine's notices about limits. A leader with a log adds each
 to the script's stderr once. Any other leader shows it like a task's stderr.
 """
 RESERVED_BYTES = 1 << 44

@@ -288,7 +288,7 @@ class Scheduler(Dispatcher):
 
     def print_from(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
         """Take the output that task `index` of `stage` wrote on `peer`."""
-        if fd in (wire.FEWER_TASKS_FD, wire.STOPPED_TASKS_FD) and self.recorder.keeps:
+        if wire.FEWER_TASKS_FD <= fd <= wire.WAITING_TASKS_FD and self.recorder.keeps:
             text = data[: limits.TEXT_MAX].decode(errors="replace").removeprefix("grid: ")
             self.recorder.tell(f"memory {fd} {peer.hex()}", "".join(filter(str.isprintable, text)))
         elif not self.gate.intercepts_print(data):

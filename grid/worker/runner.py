@@ -62,6 +62,11 @@ _BUNDLES = attrgetter("bundles")
 OUTLASTED_S = 0.25
 """A dropped task is killed once it has run for this long, even if its stage's tasks are short."""
 
+TOO_MANY_WAITING = (
+    f"starts no more workers while {limits.WORKERS_BLOCKED_MAX} tasks and actors are waiting "
+    "there. If the job makes no progress, add a machine, nest calls less deeply or use fewer actors"
+)
+
 
 class TaskRunner:
     """The queue and the worker processes of one job on this machine."""
@@ -386,6 +391,8 @@ class TaskRunner:
                 return False
         elif demand.promised >= supervisor.starting[kind]:
             if self.blocked >= limits.WORKERS_BLOCKED_MAX:
+                if worker := next((each for each in self.workers if each.running), None):
+                    self.throttle.tell(worker, wire.WAITING_TASKS_FD, TOO_MANY_WAITING)
                 return False
             demand.awaits_exits = not supervisor.start_worker(kind)
         demand.promised += 1

@@ -141,17 +141,18 @@ class Throttle:
                     f"one has reached {format_size(largest)}. The most recently started tasks were "
                     f"stopped, and run again. To avoid such restarts, use {MEMORY_OPTION}"
                 )
-                self._tell(worker, wire.FEWER_TASKS_FD, text)
+                self.tell(worker, wire.FEWER_TASKS_FD, text)
             if task.has_effects:
                 text = (
                     "has stopped tasks that work in place or have pure=False, to free memory. They "
                     "run again, so their effects may happen twice"
                 )
-                self._tell(worker, wire.STOPPED_TASKS_FD, text)
+                self.tell(worker, wire.STOPPED_TASKS_FD, text)
                 self._print(worker, 2, "grid: this task was stopped to free memory, and runs again")
             worker.end("dropped")
 
-    def _tell(self, worker: WorkerHandle, fd: int, text: str) -> None:
+    def tell(self, worker: WorkerHandle, fd: int, text: str) -> None:
+        """Send a notice about this machine with a running task's output, once for each `fd`."""
         if fd not in self._told:
             self._told.add(fd)
             self._print(worker, fd, f"grid: {worker.child.machine} {text}")

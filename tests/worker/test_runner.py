@@ -633,6 +633,22 @@ async def test_small_map_of_known_code_with_new_values_is_one_bundle(make: Make)
 # ---- nested calls ----
 
 
+async def test_user_is_told_once_of_too_many_waiting_tasks(
+    make: Make, scheduler: FakeScheduler, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "WORKERS_BLOCKED_MAX", 2)
+    place = make()
+    child = await started(place, 10, 1)
+    child.say(wire.Waiting(blocked=True))
+    await settle()
+    assert not scheduler.prints
+    for blocked in (True, False, True):
+        place.children[1].say(wire.Waiting(blocked))
+        await settle()
+    (notice,) = scheduler.prints
+    assert b"starts no more workers" in notice
+
+
 async def test_blocked_worker_frees_its_slot_and_gives_its_bundles_back(
     make: Make, scheduler: FakeScheduler
 ) -> None:

@@ -68,7 +68,7 @@ class Reading(enum.IntEnum):
     TEMPORARY = 4
     """This number marks a `Temporary` on the wire."""
     READ_ANY = 5
-    """A subprocess ran on a machine without inotify, so it may have read any file."""
+    """Any file may have been read: a subprocess ran without inotify, or the reads are too many."""
     # Release 0.10.0 sends 6 for a program that may have missed any file.
     LOGGED = 7
     """A logging handler has written a file. The text has the handler's number and the name."""

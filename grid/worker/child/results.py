@@ -275,9 +275,7 @@ class Reporter:
 
     def _attach_reads(self, index: int, reads: Iterable[Read]) -> None:
         """Attach the reads that no earlier task of this bundle has reported."""
-        new = [read for read in reads if read not in self._sent_reads]
-        if new := new[: lookups.READS_MAX - len(self._sent_reads)]:
-            self._sent_reads.update(new)
+        if new := lookups.to_report(reads, self._sent_reads):
             self.attach(index, TaskEffects(reads=new))
 
     def _store_file(self, index: int, path: str, size: int) -> tuple[str, int] | None:

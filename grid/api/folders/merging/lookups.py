@@ -26,7 +26,7 @@ from grid.ipc import patterns
 from grid.platform import open_log
 
 READS_MAX: Final = 10_000
-"""The maximum number of reads that are reported for one bundle of tasks."""
+"""The maximum number of reads that are reported by name for one task."""
 TOLD_MAX: Final = 5
 """The number of files about which a connected process warns."""
 
@@ -49,6 +49,19 @@ def in_vain() -> Iterator[Read]:
             yield Read(Reading.LISTED, f"{glob.escape(path)}/*")
         elif kind == open_log.MATCHED:
             yield Read(Reading.LISTED, path)
+
+
+def to_report(reads: Iterable[Read], sent: set[Read]) -> list[Read]:
+    """Return a task's reads that are not in `sent`, and add them to it.
+
+    If there are too many, `READ_ANY` stands for the first ones, which are those of existing files.
+    """
+    new = [read for read in reads if read not in sent]
+    if len(new) > READS_MAX:
+        new[:-READS_MAX] = [Read(Reading.READ_ANY)]
+    if len(sent) < READS_MAX:
+        sent.update(new)
+    return new
 
 
 def receive(reads: Iterable[Read], key: Key, arrivals: Arrivals) -> None:

@@ -52,7 +52,7 @@ class _Uses:
     """
 
     def __init__(self) -> None:
-        self._buckets: dict[int, bytes] = {}
+        self._buckets: dict[int, bytearray] = {}
         self.complete_from = 0
         """The number of the first call that no forgotten use can have overlapped with."""
 
@@ -66,7 +66,8 @@ class _Uses:
         if len(bucket) > BUCKET_NAMES_MAX:
             del bucket[next(iter(bucket))]
             self.complete_from = next(calls)
-        self._buckets[hash(place) % BUCKETS] = pickle.dumps(bucket)
+        # `dumps` shrinks a larger buffer, so keeping its result would fragment the heap.
+        self._buckets[hash(place) % BUCKETS] = bytearray(pickle.dumps(bucket))
 
     def _bucket(self, place: str) -> dict[str, list[tuple[object, ...]]]:
         data = self._buckets.get(hash(place) % BUCKETS)
@@ -139,7 +140,7 @@ class Siblings:
             return
         name = self._shown(writer.name)
         if place == ANY_FILE:
-            what = f"ran a program that may have read files that other tasks changed, like {name!r}"
+            what = f"may have read files that other tasks changed, like {name!r}"
         elif not place.endswith("/"):
             what = f"read or looked for {name!r} while other tasks changed that file"
         elif fnmatchcase(writer.name, reader.name):

@@ -2,7 +2,15 @@
 
 import pytest
 
-from grid.api.folders.merging import siblings
+from grid.api.folders.effects import Read, Reading
+from grid.api.folders.merging import lookups, siblings
+
+
+def test_reads_beyond_the_limit_count_as_reads_of_any_file(monkeypatch):
+    monkeypatch.setattr(lookups, "READS_MAX", 2)
+    reads, sent = [Read(Reading.READ, name) for name in "abcd"], set()
+    assert lookups.to_report(reads[:3], sent) == [Read(Reading.READ_ANY), *reads[1:3]]
+    assert lookups.to_report(reads[2:], sent) == reads[3:]
 
 
 @pytest.mark.slow

@@ -29,7 +29,7 @@ SCRATCH = re.compile(r"several tasks (wrote|found \S+ missing and appended)")
 STAYS = re.compile(r"^.*not sent: .*", re.M)
 """Matches the line with which `grid submit` names the files that are not uploaded."""
 REPEATED = re.compile(r"a signal interrupted a call that the grid had paused")
-MAY_HAVE_READ = re.compile(r"ran a program that may have read")
+MAY_HAVE_READ = re.compile(r"may have read files")
 """Matches the warning of a machine without inotify, which can't tell what a program has read."""
 KEPT_VERSIONS = re.compile(r"(?:x\d+/)?grid-(?:versions|[0-9a-f]{8,})(?:/|$)")
 """Matches the paths at which the grid keeps the versions that it can't put in place."""
