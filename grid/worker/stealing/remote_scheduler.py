@@ -365,6 +365,10 @@ class RemoteScheduler:
 
     def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:
         """Queue a task's failure for sending to the leader. Long texts are shortened."""
+        is_large = len(exception) > limits.EXCEPTION_INLINE_BYTES
+        if is_large and self._lacks(self.leader, features.QUEUE):
+            # A leader before 0.12.0 takes no exception as a blob, so it gets the type and text.
+            exception = b""
         report = TaskFailure(
             stage,
             self.intake.functions[stage],
