@@ -50,3 +50,10 @@ def test_the_cancellations_of_an_earlier_release_are_kept(tmp_path):
     path.write_bytes(codec.encode(jobs[:-1]))
     trio.run(Cancellations(path, Queries(), None).cancel, *jobs[-1])
     assert trio.run(repeated_after_restart, path) == dict(jobs)
+
+
+def test_unreadable_list_is_set_aside_and_not_overwritten(tmp_path):
+    path = tmp_path / "jobs.cancelled"
+    path.write_bytes(b"torn")
+    trio.run(Cancellations(path, Queries(), None).cancel, *next(iter(JOBS.items())))
+    assert (tmp_path / "aside" / path.name).read_bytes() == b"torn"

@@ -23,6 +23,7 @@ from grid.ipc.answers.jobs import Cancelled
 from grid.ipc.control_client import ControlError
 from grid.protocol import codec
 from grid.protocol.job import JobId
+from grid.replication import aside
 from grid.storage.disk import sync_folder, write_file
 
 if TYPE_CHECKING:
@@ -97,6 +98,11 @@ class Cancellations:
 
 
 def _read(path: Path) -> dict[bytes, bool]:
-    with suppress(OSError, codec.CodecError):
-        return dict(codec.decode(path.read_bytes(), list[tuple[bytes, bool]]))
+    """Return the cancellations in a file of the home. An unreadable one is set aside."""
+    with suppress(OSError):
+        return aside.read(path.parent, path, _decode) or {}
     return {}
+
+
+def _decode(data: bytes) -> dict[bytes, bool]:
+    return dict(codec.decode(data, list[tuple[bytes, bool]]))
