@@ -288,8 +288,8 @@ def _patch(name: str) -> _Patch:
     if original is None:
         return _Patch(None)
     if isinstance(original, _Wrapper):
-        known: _Patch = original._patch
-        return known
+        existing_patch: _Patch = original._patch
+        return existing_patch
     patch = _Patch(original)
     wrapper = _installed[name] = (
         _BindingWrapper if hasattr(type(original), "__get__") else _Wrapper
@@ -302,8 +302,10 @@ def _patch(name: str) -> _Patch:
         getattr(original, "__module__", None),
         getattr(original, "__name__", attribute),
     )
-    homes = () if module == "__main__" else (f"{module}.{defined_as}", f"__main__.{attribute}")
-    for holder, alias in map(_locate, (*homes, *_ALIASES.get(name, ()))):
+    other_names = (
+        () if module == "__main__" else (f"{module}.{defined_as}", f"__main__.{attribute}")
+    )
+    for holder, alias in map(_locate, (*other_names, *_ALIASES.get(name, ()))):
         if _attribute(holder, alias) is original:
             setattr(holder, alias, wrapper)
     return patch

@@ -48,7 +48,7 @@ NOT_BY_PYTHON: Final = 1 << 41
 """Another such flag, which means that only the kernel has reported the call."""
 APPENDED_AGAIN: Final = "again"
 """The kind of a key in `seen` for a file that was opened for appending more than once."""
-_TELLING: Final = os.O_RDWR | os.O_TRUNC | os.O_APPEND | os.O_EXCL
+_WRITE_MODE_FLAGS: Final = os.O_RDWR | os.O_TRUNC | os.O_APPEND | os.O_EXCL
 """The open flags that show how a file is changed. An open without any of them, as in `Path.touch`,
 is left out of `opened`.
 """
@@ -126,10 +126,10 @@ def watch(setup: wire.Setup) -> int:
     if setup.base_snapshot:
         _root, _log = setup.code, open_log.path_for(setup.code)
     is_overlay = os.path.ismount(_root)
-    may_be_unpaused = bool(_root) and setup.role == "worker" and not is_overlay
-    is_unpaused = may_be_unpaused and exists(open_log.interrupted_path(_root))
+    may_skip_filter = bool(_root) and setup.role == "worker" and not is_overlay
+    skips_filter = may_skip_filter and exists(open_log.interrupted_path(_root))
     # A job that works in place has no files in its copy, so its programs are never paused.
-    if setup.base_snapshot and not setup.in_place and not is_unpaused:
+    if setup.base_snapshot and not setup.in_place and not skips_filter:
         watched = open_filter.Watched(
             pid=os.getpid(),
             root=os.path.realpath(setup.code),
@@ -145,8 +145,8 @@ def watch(setup: wire.Setup) -> int:
     if setup.placeholders:
         large_files.table = Table(setup.placeholders)
         large_files.overlays = large_files.table.overlays if is_overlay else None
-        large_files.is_unpaused = is_unpaused and setup.defers_inputs
-    if is_unpaused or not setup.placeholders:
+        large_files.is_unpaused = skips_filter and setup.defers_inputs
+    if skips_filter or not setup.placeholders:
         open_filter.disconnect()
     elif setup.defers_inputs and not open_filter.widen(open_filter.AT_START):
         raise OSError("the kernel refuses the seccomp filter that fetches the job's input files")
@@ -167,10 +167,10 @@ def record(kind: str, path: str, number: int = 0) -> None:
     if _script_log is not None:
         _script_log.add(Entry(kind, path[len(_root) + 1 :], number))
     else:
-        _see(kind, path, number)
+        _add_to_seen(kind, path, number)
 
 
-def _see(kind: str, path: str, number: int) -> None:
+def _add_to_seen(kind: str, path: str, number: int) -> None:
     # A lookup by the job's own code (number 0) overrides one by a library, whichever came first.
     if kind == open_log.SOUGHT and not number:
         seen.pop((kind, path), None)
@@ -231,14 +231,14 @@ def _before_write(path: str, flags: int) -> None:
         record(kind, path, size)
     if is_replaced and _script_log is not None:
         record(open_log.REPLACED, path)
-    elif flags & _TELLING and _script_log is None:
+    elif flags & _WRITE_MODE_FLAGS and _script_log is None:
         _add_flags(path, flags | WAS_EMPTY if flags & os.O_APPEND and size <= 0 else flags)
 
 
 def _add_flags(path: str, flags: int) -> None:
     if path.startswith(_root) and (len(opened) < PATHS_MAX or path in opened):
-        first, together = opened.get(path, (flags, 0))
-        opened[path] = first, together | flags
+        first_flags, all_flags = opened.get(path, (flags, 0))
+        opened[path] = first_flags, all_flags | flags
 
 
 def note_overwritten(path: str) -> None:
@@ -281,7 +281,7 @@ def _take(entry: Entry) -> None:
             _appends[name] = [entry]
         if number <= 0:
             _add_flags(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | WAS_EMPTY | NOT_BY_PYTHON)
-    _see(kind, path, number)
+    _add_to_seen(kind, path, number)
 
 
 def is_by_program(path: str) -> bool:
@@ -303,19 +303,19 @@ def pass_on_appends() -> None:
 def recall_appends(path: str) -> None:
     """If we couldn't see how a new file was opened, use what `pass_on_appends` saved for it."""
     if not sees_programs and path not in opened:
-        for entry in _passed_on().get(path[len(_root) + 1 :], ()):
+        for entry in _saved_appends().get(path[len(_root) + 1 :], ()):
             _take(entry)
 
 
 @functools.cache
-def _passed_on() -> _Appends:
-    found: _Appends = {}
+def _saved_appends() -> _Appends:
+    appends: _Appends = {}
     for entry in open_log.read(open_log.interrupted_path(_root), remove=False):
         # Each worker's entries for a name begin with its first append.
-        if entry.number <= 0 or entry.name not in found:
-            found[entry.name] = []
-        found[entry.name].append(entry)
-    return found
+        if entry.number <= 0 or entry.name not in appends:
+            appends[entry.name] = []
+        appends[entry.name].append(entry)
+    return appends
 
 
 def origins() -> dict[str, str]:
@@ -329,5 +329,5 @@ def forget() -> None:
         os.unlink(_log)
     for records in (opened, missing, read_first, seen):
         records.clear()
-    _passed_on.cache_clear()
+    _saved_appends.cache_clear()
     observer.forget()

@@ -51,7 +51,7 @@ ON_MACOS: Final = Notice("commands ran on macOS, whose programs may differ from 
 """A Mac sends this notice with each command's result, and the script counts them. Earlier releases
 print it once. They could not read a new field of the result, so the text must not change.
 """
-_SYSTEM: Final = ("/dev/", "/proc/", "/sys/")
+_SYSTEM_FOLDERS: Final = ("/dev/", "/proc/", "/sys/")
 
 
 class Outside:
@@ -70,7 +70,7 @@ class Outside:
         self._journal: Journal | None = None
         self._leftovers: Leftovers | None = None
         self._removed: set[str] = set()
-        self._loss = ""
+        self._lost_write_error = ""
         self._lock = threading.Lock()
 
     def begin(self, setup: wire.Setup, private: Private | None, journal: Journal | None) -> None:
@@ -100,13 +100,13 @@ class Outside:
 
         The script may never ask for that task's result, as is common with `apply_async`.
         """
-        self._loss = text
+        self._lost_write_error = text
         raise GridError(text)
 
     def note_loss(self, text: str) -> None:
         """Make a job with --as-is fail when its script ends, because a task's write is lost."""
         if self._setup is not None and wire.AS_IS in self._setup.env:
-            self._loss = text
+            self._lost_write_error = text
 
     def note(self, path: str) -> None:
         """Record that a task has opened the file at this absolute path for writing."""
@@ -116,7 +116,12 @@ class Outside:
             return
         if (
             path.startswith(
-                (f"{self._setup.code}/", f"{self._setup.spool}/", f"{sys.prefix}/", *_SYSTEM)
+                (
+                    f"{self._setup.code}/",
+                    f"{self._setup.spool}/",
+                    f"{sys.prefix}/",
+                    *_SYSTEM_FOLDERS,
+                )
             )
             or "/." in path
         ):
@@ -198,11 +203,11 @@ class Outside:
         The files are found through inotify events, which are read together with those of the job's
         folder. The caller must therefore have polled the job's folder first.
         """
-        new, self.new = self.new or TaskEffects(), None
+        effects, self.new = self.new or TaskEffects(), None
         if self._journal is not None:
-            new.leftovers += self._journal.take()
-        self.has_left_files |= bool(new.leftovers)
-        return new
+            effects.leftovers += self._journal.take()
+        self.has_left_files |= bool(effects.leftovers)
+        return effects
 
     def elsewhere(self, path: str) -> bool:
         """Return True if a task on another machine has left a file at or below `path`, and this
@@ -214,8 +219,8 @@ class Outside:
             or not (name := self._private.name(path))
         ):
             return False
-        below = (each[len(name) :] for each in self._leftovers.names(name))
-        return not all(exists(path + rest) for rest in below)
+        suffixes = (remote_name[len(name) :] for remote_name in self._leftovers.names(name))
+        return not all(exists(path + suffix) for suffix in suffixes)
 
     def left(self) -> list[str]:
         """Return the names of the files that would be delivered if the script ended now."""
@@ -229,22 +234,26 @@ class Outside:
 
         Raises GridError if a file is lost or can't be written.
         """
-        own = self.own()
-        if own or self._leftovers is not None:
+        local_files = self.own()
+        if local_files or self._leftovers is not None:
             leftovers, self._leftovers = self.leftovers(), None
-            leftovers.deliver(own, os.getcwd() if self._setup is None else self._setup.workdir)
-        if self._loss and self._setup is not None:
-            raise GridError(self._loss)
+            leftovers.deliver(
+                local_files, os.getcwd() if self._setup is None else self._setup.workdir
+            )
+        if self._lost_write_error and self._setup is not None:
+            raise GridError(self._lost_write_error)
 
     def own(self) -> dict[str, str]:
         """Return the files to deliver from this process's own sandbox, as a map of name to path."""
         private, leftovers = self._private, self._leftovers
         if private is None:
             return {}
-        own = {private.name(path): path for root in private.roots for path in private.files(root)}
+        paths_by_name = {
+            private.name(path): path for root in private.roots for path in private.files(root)
+        }
         return {
             name: path
-            for name, path in own.items()
+            for name, path in paths_by_name.items()
             if leftovers is None or not leftovers.is_scratch(name, path)
         }
 
@@ -256,7 +265,7 @@ class Outside:
         roots = (
             {}
             if self._private is None
-            else {start: root for root, start in self._private.roots.items()}
+            else {root_name: root for root, root_name in self._private.roots.items()}
         )
         return (
             roots.get("home", os.path.expanduser("~")) + name[4:]

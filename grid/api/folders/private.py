@@ -155,26 +155,28 @@ class Private:
 
         `enter` is called with each folder before that folder is listed.
         """
-        left = [path] if path in self.roots or self._is_own(path) else []
-        while left:
+        pending_paths = [path] if path in self.roots or self._is_own(path) else []
+        while pending_paths:
             with changes.skipping_unreadable():
-                mode = os.lstat(path := left.pop()).st_mode
+                mode = os.lstat(path := pending_paths.pop()).st_mode
                 if stat.S_ISREG(mode):
                     yield path
                 elif stat.S_ISDIR(mode):
                     enter(path)
-                    left += filter(self._is_own, (f"{path}/{name}" for name in os.listdir(path)))
+                    pending_paths += filter(
+                        self._is_own, (f"{path}/{name}" for name in os.listdir(path))
+                    )
 
     def has_files(self) -> bool:
         """Return True if the job has a file in a private folder, in `TMPDIR` or in shared memory.
 
         The files in ~/.cache count only if the job's own code has named that folder.
         """
-        others = [os.environ.get("TMPDIR", ""), SHARED_MEMORY]
+        other_folders = [os.environ.get("TMPDIR", ""), SHARED_MEMORY]
         if exists(self._marker(".cache")):
-            others.append(os.path.expanduser("~/.cache"))
+            other_folders.append(os.path.expanduser("~/.cache"))
         paths = [*self.roots]
-        for folder in others:
+        for folder in other_folders:
             with contextlib.suppress(OSError):
                 paths += [f"{folder}/{name}" for name in os.listdir(folder)]
         return any(any(self.files(path)) for path in paths)
@@ -303,16 +305,20 @@ class Journal:
                 for file in self._private.files(path, self._watch.follow_outside)
             }
             paths.update((path, None) for path in touched if path in self._versions)
-            if folders := tuple(f"{path}/" for path, is_folder in touched.items() if is_folder):
-                paths.update((path, None) for path in self._versions if path.startswith(folders))
-            found = [
+            if folder_prefixes := tuple(
+                f"{path}/" for path, is_folder in touched.items() if is_folder
+            ):
+                paths.update(
+                    (path, None) for path in self._versions if path.startswith(folder_prefixes)
+                )
+            leftovers = [
                 change for path in paths if self._is_free(path) for change in self._report(path)
             ]
-            return found + self._removals(touched)
+            return leftovers + self._removals(touched)
         finally:
             self._opened.update(path for path in self._held if exists(path))
-            for noted in (self._held, self._used, self._removed):
-                noted.clear()
+            for task_paths in (self._held, self._used, self._removed):
+                task_paths.clear()
             fcntl.lockf(self._fd, fcntl.LOCK_UN)
 
     def _removals(self, touched: dict[str, bool]) -> list[Leftover]:
@@ -333,18 +339,18 @@ class Journal:
         """
         if self._is_mine(path):
             return True
-        lock = path
+        lock_path = path
         # An exclusive lock can be taken only if no other worker holds the path.
-        while self._try_lock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB) and self._try_lock(
-            lock, fcntl.LOCK_UN
+        while self._try_lock(lock_path, fcntl.LOCK_EX | fcntl.LOCK_NB) and self._try_lock(
+            lock_path, fcntl.LOCK_UN
         ):
             path = os.path.dirname(path)
-            lock = f"{path}/"
+            lock_path = f"{path}/"
             if (
                 path in self._private.roots
                 or path == "/"
                 or path in self._used
-                or {path, lock} & self._held
+                or {path, lock_path} & self._held
             ):
                 return True
         return False
@@ -365,10 +371,10 @@ class Journal:
         """Yield the change for `path`, if there is one to report, and record it in the journal."""
         old, reported = self._versions.get(path), self._reported.get(path)
         new, data = self._compare(path, old)
-        is_known = (new == reported and path not in self._held) or (
+        is_already_reported = (new == reported and path not in self._held) or (
             new is old and new.held and not self._is_mine(path)
         )
-        if is_known or (old is None and new.size < 0):
+        if is_already_reported or (old is None and new.size < 0):
             return
         start = (
             reported.size
@@ -382,9 +388,9 @@ class Journal:
         repeated_bytes = new.size - start - sent_bytes
         if new.checksum >= 0 and 0 < repeated_bytes <= max(SMALL_BYTES, self._repeat_bytes // 4):
             with contextlib.suppress(OSError), open(path, "rb") as file:
-                whole = file.read(new.size)
-                if zlib.crc32(whole) == new.checksum:
-                    data = whole[start:]
+                content = file.read(new.size)
+                if zlib.crc32(content) == new.checksum:
+                    data = content[start:]
         costs = (0, 0) if new.size <= SMALL_BYTES else (sent_bytes, len(data) - sent_bytes)
         if new is not old or any(costs):
             os.write(self._fd, json.dumps([path, *costs, *new]).encode() + b"\n")

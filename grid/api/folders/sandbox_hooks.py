@@ -36,11 +36,11 @@ def _after_open(setup: wire.Setup, event: observer.Event) -> None:
     if isinstance(event.call.error, OSError):
         # A failure to explain the error must not replace the error that the job expects.
         with contextlib.suppress(Exception):
-            if text := _not_opened(event, event.call.error, setup):
+            if text := _failed_open_warning(event, event.call.error, setup):
                 outside_writes.current.warn(text)
 
 
-def _not_opened(event: observer.Event, error: OSError, setup: wire.Setup) -> str:
+def _failed_open_warning(event: observer.Event, error: OSError, setup: wire.Setup) -> str:
     """Return the warning for a failed `open`, or "" if the sandbox is not the likely cause."""
     assert setup.sandbox is not None
     path = os.fsdecode(event.given)

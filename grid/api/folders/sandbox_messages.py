@@ -44,18 +44,18 @@ _MISSING: Final = (
 )
 """A pattern for error messages about a file that can't be found or opened."""
 _WRITING: Final = r"(?i)cannot save|for writing|(cannot|unable to) create"
-_NAMELESS: Final = "unable to open database file|no such table"
+_MISSING_DATABASE: Final = "unable to open database file|no such table"
 """A pattern for SQLite's errors about a missing database, which don't name the file.
 
 If the sandbox hides a database file, SQLite tries to create an empty database at that path. If that
 succeeds, the first error is "no such table".
 """
-_SEARCHING: Final = "glob", "walk", "select"
+_SEARCH_FUNCTION_WORDS: Final = "glob", "walk", "select"
 """Some functions silently treat an unlistable folder as empty. Their names contain one of these
 words.
 """
-_ASKING: Final = "exists", "isdir", "isfile", "is_dir", "is_file"
-_ON_BEHALF: Final = "os", "genericpath", "glob", "pathlib"
+_EXISTENCE_TESTS: Final = "exists", "isdir", "isfile", "is_dir", "is_file"
+_PATH_HELPER_MODULES: Final = "os", "genericpath", "glob", "pathlib"
 """A lookup by one of these standard modules is attributed to the code that called the module."""
 ITEMS_MAX: Final = 32
 """Only this many items at the start of a list argument are searched for paths. A longer list
@@ -97,25 +97,23 @@ def hidden_path_message(
     is_file = "." in os.path.basename(path)[1:] and parent != "/"
     # If the file lies directly in the home directory or /tmp, suggest sharing just the file,
     # because the whole folder would expose too much.
-    is_alone = setup.sandbox is not None and parent in setup.sandbox.private
-    share = parent if is_file and not is_alone else path
-    what = share if by_folder else path
+    is_in_private_root = setup.sandbox is not None and parent in setup.sandbox.private
+    path_to_share = parent if is_file and not is_in_private_root else path
+    shown_path = path_to_share if by_folder else path
     return (
-        f"the sandbox on {setup.name} hides {what}: "
-        f"if that machine has this path, share it by typing there: {how_to_share(share, mode)}"
+        f"the sandbox on {setup.name} hides {shown_path}: "
+        f"if that machine has this path, share it by typing there: {how_to_share(path_to_share, mode)}"
     )
 
 
 def read_only(path: str, setup: wire.Setup) -> str:
     """Return the message for a path that is read-only in the sandbox."""
-    how = "write to a relative path, so that the file is returned"
+    advice = "write to a relative path, so that the file is returned"
     if not os.path.isabs(path) or path.startswith(os.path.dirname(setup.spool)):
-        return (
-            f"the sandbox keeps inputs and the machine's files read-only: {how}, and use a new name"
-        )
+        return f"the sandbox keeps inputs and the machine's files read-only: {advice}, and use a new name"
     folder = os.path.dirname(path).rstrip("/") or path
     return (
-        f"the sandbox on {setup.name} is read-only at {folder}: {how}, "
+        f"the sandbox on {setup.name} is read-only at {folder}: {advice}, "
         f"or make the folder writable by typing on that machine: {how_to_share(folder, ':rw')}"
     )
 
@@ -153,15 +151,18 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
             "the sandbox has these two folders on different mounts: use shutil.move or shutil.copy"
         )
     if name is None and re.search(_MISSING, f"{type(error).__name__} {text}"):
-        named = [
+        mentioned_paths = [
             *map(
                 os.path.expanduser, re.findall(r"""(?:^|[\s'"]|file://)(~?/[^\s'":,*\0]+)""", text)
             )
         ]
-        name = next((each for each in named if hides(each, setup.sandbox)), next(iter(named), None))
+        name = next(
+            (mention for mention in mentioned_paths if hides(mention, setup.sandbox)),
+            next(iter(mentioned_paths), None),
+        )
     if (
         name is None
-        and re.search(_NAMELESS, text)
+        and re.search(_MISSING_DATABASE, text)
         and ("table" not in text or outside_writes.current.left())
     ):
         return (
@@ -185,10 +186,10 @@ def is_job_code(frame: FrameType, setup: wire.Setup) -> bool:
     """Return True if a frame runs the job's own code, or the worker code that calls a task."""
     module, file = str(frame.f_globals.get("__name__")), str(frame.f_globals.get("__file__"))
     folders = setup.code + "/", os.path.dirname(setup.script) + "/"
-    is_own = (
+    is_job_file = (
         file.startswith(folders) and "site-packages" not in file and not module.startswith("grid.")
     )
-    return is_own or module in ("__main__", "grid.worker.child.tasks")
+    return is_job_file or module in ("__main__", "grid.worker.child.tasks")
 
 
 def entry_frame(call: patches.Call, setup: wire.Setup) -> FrameType | None:
@@ -210,18 +211,27 @@ def texts_from_job(call: patches.Call, setup: wire.Setup) -> list[str]:
     itself, or from the library call that led to it.
     """
     if (entry := entry_frame(call, setup)) is not None:
-        names, rest, keywords, values = inspect.getargvalues(entry)
-        given = [
+        names, varargs, keywords, values = inspect.getargvalues(entry)
+        arguments = [
             *map(values.get, names),
-            *values.get(rest or "", ()),
+            *values.get(varargs or "", ()),
             *values.get(keywords or "", {}).values(),
         ]
     elif call.frame is not None and is_job_code(call.frame, setup):
-        given = [*call.args, *call.kwargs.values()]
+        arguments = [*call.args, *call.kwargs.values()]
     else:
         return []
-    given += [item for each in given if isinstance(each, list | tuple) for item in each[:ITEMS_MAX]]
-    return [os.fsdecode(each) for each in given if isinstance(each, str | bytes | os.PathLike)]
+    arguments += [
+        item
+        for argument in arguments
+        if isinstance(argument, list | tuple)
+        for item in argument[:ITEMS_MAX]
+    ]
+    return [
+        os.fsdecode(argument)
+        for argument in arguments
+        if isinstance(argument, str | bytes | os.PathLike)
+    ]
 
 
 class Lookups:
@@ -240,15 +250,15 @@ class Lookups:
         if event.is_missing:
             self._check(event)
         elif event.call.error is None and S_ISDIR(event.call.result.st_mode):
-            outside_writes.current.use_folder(_if_absolute(event))
+            outside_writes.current.use_folder(_path_if_absolute(event))
 
     def _check(self, event: Event) -> None:
         if (
-            not (path := _if_absolute(event))
-            or (through := self._asked_through(event.call)) is None
+            not (path := _path_if_absolute(event))
+            or (helpers := self._helper_functions(event.call)) is None
         ):
             return
-        if outside_writes.current.elsewhere(path) and "makedirs" not in through:
+        if outside_writes.current.elsewhere(path) and "makedirs" not in helpers:
             raise GridError(hidden_path_message(path, self._setup)) from None
         if not hides(path, self._sandbox):
             return
@@ -256,24 +266,26 @@ class Lookups:
         # written there itself.
         if path in self._sandbox.private:
             outside_writes.current.warn(hidden_path_message(path, self._setup))
-        elif exists(path) or any(word in function for function in through for word in _SEARCHING):
+        elif exists(path) or any(
+            word in function for function in helpers for word in _SEARCH_FUNCTION_WORDS
+        ):
             raise GridError(hidden_path_message(path, self._setup)) from None
-        elif through and through[-1] in _ASKING:
+        elif helpers and helpers[-1] in _EXISTENCE_TESTS:
             outside_writes.current.warn(hidden_path_message(path, self._setup))
 
-    def _asked_through(self, call: patches.Call) -> list[str] | None:
+    def _helper_functions(self, call: patches.Call) -> list[str] | None:
         """Return the names of the standard functions between the job's code and `call`.
 
         The innermost function comes first. Return None if the call didn't come from the job's code.
         """
-        through: list[str] = []
+        helpers: list[str] = []
         for frame in call.callers():
-            if str(frame.f_globals.get("__name__")).partition(".")[0] not in _ON_BEHALF:
-                return through if is_job_code(frame, self._setup) else None
-            through.append(frame.f_code.co_name)
+            if str(frame.f_globals.get("__name__")).partition(".")[0] not in _PATH_HELPER_MODULES:
+                return helpers if is_job_code(frame, self._setup) else None
+            helpers.append(frame.f_code.co_name)
         return None
 
 
-def _if_absolute(event: Event) -> str:
+def _path_if_absolute(event: Event) -> str:
     """Return an event's path if it was given as an absolute one, and "" otherwise."""
     return event.path if event.path and os.path.isabs(event.given) else ""

@@ -94,10 +94,13 @@ class SavedFiles:
 
     def obstacle(self) -> str:
         """Return the reason why the files can't be saved at the moment, or "" if they can."""
-        own = outside_writes.current.own()
-        if sum(state.size for state in map(changes.state_of, own.values()) if state) > BYTES_MAX:
+        private_files = outside_writes.current.own()
+        if (
+            sum(state.size for state in map(changes.state_of, private_files.values()) if state)
+            > BYTES_MAX
+        ):
             return (
-                f"the files outside the job's folder ({listed(own)}) hold more than "
+                f"the files outside the job's folder ({listed(private_files)}) hold more than "
                 f"{BYTES_MAX >> 30} GiB; "
                 "use a relative path, or create temporary files with the tempfile module"
             )
@@ -123,22 +126,29 @@ class SavedFiles:
         }
         self._layer_builder.capture()
         self._copy.arrivals.forget()
-        now_ns, now, first = changes.now_ns(), changes.scan(self._copy.root), self._copy.first
+        now_ns, states, submitted_states = (
+            changes.now_ns(),
+            changes.scan(self._copy.root),
+            self._copy.first,
+        )
         changed = {
-            name: now.get(name)
-            for name in sorted(first.keys() | now.keys())
-            if first.get(name) != now.get(name) or self._layer_builder.version_of(name)
+            name: states.get(name)
+            for name in sorted(submitted_states.keys() | states.keys())
+            if submitted_states.get(name) != states.get(name)
+            or self._layer_builder.version_of(name)
         }
         origins = opens.origins()
-        found = removals(changed, first)
+        folder_changes = removals(changed, submitted_states)
         blobs: list[str] = []
-        known, self._chunks = self._chunks, {}
+        cached_chunks, self._chunks = self._chunks, {}
 
         def stored(path: str, version: int = 0) -> Change:
             # If the file has disappeared, `_store` raises the error.
             state = changes.state_of(path) or State(0)
-            whole = large_files.stored_as(path)
-            chunks = known.get((state, version)) or ([whole] if whole else _store(path))
+            whole_blob = large_files.stored_as(path)
+            chunks = cached_chunks.get((state, version)) or (
+                [whole_blob] if whole_blob else _store(path)
+            )
             # A file that was modified in the current clock tick could change again without getting
             # a new timestamp, so its chunks must not be reused.
             if state.changed_ns < now_ns:
@@ -151,14 +161,16 @@ class SavedFiles:
             if state is None:
                 continue
             if state.is_folder:
-                found.append(Change(name, FOLDER, state.mode))
+                folder_changes.append(Change(name, FOLDER, state.mode))
             elif state.is_link:
-                found.append(
+                folder_changes.append(
                     Change(name, LINK, state.mode, changes.target_of(path, self._copy.root))
                 )
             else:
                 file = stored(path, self._layer_builder.version_of(name))
-                found.append(file._replace(name=name, before=origins.get(name, "").encode()))
+                folder_changes.append(
+                    file._replace(name=name, before=origins.get(name, "").encode())
+                )
         private: dict[str, Change | None] = dict.fromkeys(self._private_before)
         for name, path in outside_writes.current.own().items():
             # Two copies of a task may run at once. The slower copy may still create and remove
@@ -168,16 +180,18 @@ class SavedFiles:
         leftovers = (
             outside_writes.current.leftovers().save(stored) if outside_writes.current.left() else []
         )
-        return Snapshot(found, positions, self._layer_builder.own, private, leftovers), blobs
+        return Snapshot(
+            folder_changes, positions, self._layer_builder.own, private, leftovers
+        ), blobs
 
     def restore(self, snapshot: Snapshot) -> None:
         """Restore the files, and the positions of open text files, from `snapshot`."""
         root, streams = self._copy.root, self._open()
-        wanted = {change.name for change in snapshot.changes}
+        saved_names = {change.name for change in snapshot.changes}
         for name in changes.scan(root):
             # The script created this file before the loop but had removed it by the time of the
             # checkpoint, so remove it again.
-            if name not in wanted and name not in self._copy.first:
+            if name not in saved_names and name not in self._copy.first:
                 changes.remove(self._copy.path(name))
         for change in snapshot.changes:
             if change.kind == WHOLE:
@@ -197,38 +211,44 @@ class SavedFiles:
 
         The stream is None if the file isn't open as a plain text file.
         """
-        names = open_inodes(self._copy.root)
-        if own := {path[1:]: f"/{name}" for name, path in outside_writes.current.own().items()}:
-            names |= {inode: own[path] for inode, path in open_inodes("/").items() if path in own}
-        if not names.keys() <= self._by_inode().keys():
+        names_by_inode = open_inodes(self._copy.root)
+        if private_names := {
+            path[1:]: f"/{name}" for name, path in outside_writes.current.own().items()
+        }:
+            names_by_inode |= {
+                inode: private_names[path]
+                for inode, path in open_inodes("/").items()
+                if path in private_names
+            }
+        if not names_by_inode.keys() <= self._by_inode().keys():
             self._streams.update(
                 thing for thing in gc.get_objects() if type(thing) is io.TextIOWrapper
             )
         streams = self._by_inode()
-        for inode in names:
+        for inode in names_by_inode:
             if inode in streams:
                 streams[inode].flush()
-        return [(name, streams.get(inode)) for inode, name in names.items()]
+        return [(name, streams.get(inode)) for inode, name in names_by_inode.items()]
 
     def _by_inode(self) -> dict[int, io.TextIOWrapper]:
-        found = {}
+        streams = {}
         for stream in self._streams:
             # A closed stream raises one of these errors.
             with contextlib.suppress(OSError, ValueError):
                 if type(getattr(stream.buffer, "raw", None)) is io.FileIO and stream.writable():
-                    found[os.fstat(stream.fileno()).st_ino] = stream
-        return found
+                    streams[os.fstat(stream.fileno()).st_ino] = stream
+        return streams
 
 
 def _restore_outside(snapshot: Snapshot) -> None:
     """Restore the files in the sandboxes' /tmp and home."""
-    own = outside_writes.current.own()
+    private_files = outside_writes.current.own()
     for name, change in snapshot.private.items():
         if change is not None:
             outside_writes.current.claim(path := outside_writes.current.path(name))
             _write(path, change)
-        elif name in own:
-            changes.remove(own[name])
+        elif name in private_files:
+            changes.remove(private_files[name])
     outside_writes.current.leftovers().restore(snapshot.leftovers, _write)
 
 
@@ -236,8 +256,8 @@ def _write(path: str, change: Change) -> None:
     """Write a file from the chunks in `change.data`. A writable file keeps its inode."""
     folder, name = os.path.split(path)
     # Only a file that was a stub has a chunk of more than the usual size.
-    if change.data and isinstance(whole := change.data[0], tuple) and whole[1] > CHUNK_BYTES:
-        changes.make(folder, change._replace(name=name, kind=DEFERRED, data=whole))
+    if change.data and isinstance(blob := change.data[0], tuple) and blob[1] > CHUNK_BYTES:
+        changes.make(folder, change._replace(name=name, kind=DEFERRED, data=blob))
         return
     for number, chunk in enumerate(change.data or [b""]):
         data = chunk if isinstance(chunk, bytes) else changes.read_blob(chunk)

@@ -98,8 +98,8 @@ def hold_paths_in(command: Any) -> None:
 
 def _path(word: str) -> str:
     """Return the absolute path in a command's word, up to the first wildcard, or "" if none."""
-    found = re.match(r"(?:[\w-]+=)?((?:~|\$HOME)?/[\w.][^*?[{$:\n]*)", word)
-    return os.path.normpath(os.path.expanduser(found[1].replace("$HOME", "~"))) if found else ""
+    match = re.match(r"(?:[\w-]+=)?((?:~|\$HOME)?/[\w.][^*?[{$:\n]*)", word)
+    return os.path.normpath(os.path.expanduser(match[1].replace("$HOME", "~"))) if match else ""
 
 
 def _words(command: Any) -> Iterator[str]:

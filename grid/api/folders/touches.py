@@ -221,9 +221,9 @@ class Touches:
             self.add(f"{name}/")
 
     def _before_matching(self, event: Event) -> None:
-        start, rest = patterns.split(event.path)
-        if (name := self._name(event, start)) is not None:
-            self.add(f"{name}/" if rest else name)
+        fixed_prefix, wildcard_part = patterns.split(event.path)
+        if (name := self._name(event, fixed_prefix)) is not None:
+            self.add(f"{name}/" if wildcard_part else name)
 
     def _is_imported_from(self, path: str) -> bool:
         return path in sys.path or exists(f"{path}/__init__.py")

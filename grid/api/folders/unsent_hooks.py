@@ -35,11 +35,11 @@ from grid.api.folders.observer import Action, Event
 from grid.ipc import patterns, wire
 from grid.platform import open_log
 
-_TASKS: Final = "grid.worker.child.tasks"
+_TASK_RUNNER_MODULE: Final = "grid.worker.child.tasks"
 """The module that calls a task's function. It counts as the job's own code, because the function
 may be `os.path.exists` itself.
 """
-_ASKING: Final = {
+_LOOKUP_HELPERS: Final = {
     "genericpath": None,
     "glob": ("glob",),
     "os": ("walk", "_walk", "fwalk", "_fwalk"),
@@ -49,7 +49,7 @@ _ASKING: Final = {
 """The standard library's functions that look up files on behalf of their caller, by module. A
 lookup by one of them counts as the caller's lookup. None stands for all functions of the module.
 """
-_INCIDENTAL: Final = ("grid", "importlib", "zipimport", "linecache", *_ASKING)
+_IGNORED_MODULES: Final = ("grid", "importlib", "zipimport", "linecache", *_LOOKUP_HELPERS)
 """The modules whose own lookups are mere steps of an import, of a search or of creating a file."""
 TOLD_MAX: Final = 5
 """The number of unsent files about which one process warns."""
@@ -100,11 +100,11 @@ def linked() -> list[str]:
     return [name.removeprefix(prefix) for name in entries if name.startswith(prefix)]
 
 
-def _asker(call: patches.Call) -> tuple[str, str]:
+def _calling_module(call: patches.Call) -> tuple[str, str]:
     """Return the name and the file of the module on whose behalf `call` is made."""
     for frame in call.callers():
         module = str(frame.f_globals.get("__name__"))
-        functions = _ASKING.get(module.partition(".")[0], ())
+        functions = _LOOKUP_HELPERS.get(module.partition(".")[0], ())
         if functions is not None and frame.f_code.co_name not in functions:
             return module, str(frame.f_globals.get("__file__"))
     return "", ""
@@ -112,13 +112,13 @@ def _asker(call: patches.Call) -> tuple[str, str]:
 
 def _is_asked_by_job(call: patches.Call, setup: wire.Setup) -> bool:
     """Return True if `call` comes from the job's own code and not from a library's probing."""
-    module, file = _asker(call)
-    return module in ("__main__", _TASKS) or file.startswith(setup.code + "/")
+    module, file = _calling_module(call)
+    return module in ("__main__", _TASK_RUNNER_MODULE) or file.startswith(setup.code + "/")
 
 
 def _is_asked_by_library(call: patches.Call) -> bool:
     """Return True if a library makes `call`, and might act on what it finds."""
-    return _asker(call)[0].partition(".")[0] not in _INCIDENTAL
+    return _calling_module(call)[0].partition(".")[0] not in _IGNORED_MODULES
 
 
 def _guard_oversized_folders(setup: wire.Setup) -> None:
@@ -127,13 +127,17 @@ def _guard_oversized_folders(setup: wire.Setup) -> None:
     Such a folder exists in the job's copy so that files can be written to it, but it would look
     empty.
     """
-    left = [os.path.normpath(os.path.join(setup.workdir, name)) for name in setup.unsent_folders]
+    oversized_folders = [
+        os.path.normpath(os.path.join(setup.workdir, name)) for name in setup.unsent_folders
+    ]
 
     def check(event: Event) -> None:
-        where = event.path
-        is_oversized = any(where == folder or where.startswith(folder + "/") for folder in left)
+        path = event.path
+        is_oversized = any(
+            path == folder or path.startswith(folder + "/") for folder in oversized_folders
+        )
         if is_oversized and not event.module.startswith("grid."):
-            raise unsent_messages.error(where, setup)
+            raise unsent_messages.error(path, setup)
 
     observer.subscribe(Action.LIST, before=check)
 
@@ -187,20 +191,24 @@ class _Names:
         If the pattern leads into a missing folder with unknown contents, it might match anything
         there. The result is then the pattern itself.
         """
-        start, rest = patterns.split(pattern)
-        if self.lacks(start) and self.lacks(pattern):
+        fixed_prefix, wildcard_part = patterns.split(pattern)
+        if self.lacks(fixed_prefix) and self.lacks(pattern):
             return [pattern]
         matches = patterns.matcher(pattern, whole=True)
-        names = self.all() if "/" in rest or "**" in rest else self._by_folder.get(start, ())
-        if not rest:
-            names = [start]
+        names = (
+            self.all()
+            if "/" in wildcard_part or "**" in wildcard_part
+            else self._by_folder.get(fixed_prefix, ())
+        )
+        if not wildcard_part:
+            names = [fixed_prefix]
         return [name for name in names if matches(name) and self.lacks(name)]
 
     def outermost(self, name: str) -> str:
         """Return the outermost missing folder above `name`, which one `--file` option can send."""
         parts = name.split("/")
-        above = ("/".join(parts[:count]) for count in range(1, len(parts)))
-        return next(filter(self.lacks, above), name)
+        ancestors = ("/".join(parts[:count]) for count in range(1, len(parts)))
+        return next(filter(self.lacks, ancestors), name)
 
 
 class _Unsent:
@@ -229,27 +237,29 @@ class _Unsent:
         names = self._lists[1]
         return [name for name in names.all() if not name.endswith("/") and names.is_absent(name)]
 
-    def _relative(self, where: str) -> str:
+    def _relative(self, path: str) -> str:
         """Make an absolute path relative to the job's folder. Return "" if it lies outside."""
-        start = f"{self._setup.code}/"
-        return where.removeprefix(start) if where.startswith(start) else ""
+        prefix = f"{self._setup.code}/"
+        return path.removeprefix(prefix) if path.startswith(prefix) else ""
 
     def review(self, path: str, is_pattern: bool) -> None:
         """Warn if a path that was missing, or a pattern that was listed, means an unsent file."""
         names, name = self._lists[1], self._relative(path)
         if not name or len(self._told) >= TOLD_MAX:
             return
-        found = names.matching(name) if is_pattern else [name]
-        known = [names.outermost(each.rstrip("/")) for each in found if names.has(each)]
-        if known:
-            missed = [os.path.join(self._setup.code, each) for each in dict.fromkeys(known)]
-            text = unsent_messages.missed(missed, self._setup, is_pattern)
+        matches = names.matching(name) if is_pattern else [name]
+        unsent_names = [names.outermost(match.rstrip("/")) for match in matches if names.has(match)]
+        if unsent_names:
+            missed_paths = [
+                os.path.join(self._setup.code, match) for match in dict.fromkeys(unsent_names)
+            ]
+            text = unsent_messages.missed(missed_paths, self._setup, is_pattern)
         elif folder := names.unknown_above(name):
-            missed = [os.path.join(self._setup.code, names.outermost(folder))]
-            text = unsent_messages.may_have_missed(missed[0], self._setup)
+            missed_paths = [os.path.join(self._setup.code, names.outermost(folder))]
+            text = unsent_messages.may_have_missed(missed_paths[0], self._setup)
         else:
             return
-        self._told.add(missed[0])
+        self._told.add(missed_paths[0])
         outside_writes.current.warn(text)
 
     def _refuse(self, name: str) -> None:
@@ -298,8 +308,8 @@ class _Unsent:
         """Forget the unsent names in a folder that the job removes. From then on, the job expects
         those files to be missing.
         """
-        if gone := self._relative(event.path):
-            if self._lists[1].lacks(gone):
+        if folder := self._relative(event.path):
+            if self._lists[1].lacks(folder):
                 opens.record(open_log.REMOVED, event.path)
-            for each in self._lists:
-                each.forget(gone)
+            for names in self._lists:
+                names.forget(folder)

@@ -47,10 +47,10 @@ def missed(paths: list[str], setup: wire.Setup, is_listing: bool) -> str:
         )
     # The working folder may hold anything, so sending all of it is no good advice.
     folder = os.path.dirname(names[0])
-    wanted = folder if os.path.basename(folder).strip(".") else names[0]
+    path_to_send = folder if os.path.basename(folder).strip(".") else names[0]
     return (
         f"the job listed a folder without {first_few(names, SHOWN_MAX)}, which you have not "
-        f"uploaded: if the job needs any of that, send it, as with --file {shlex.quote(wanted)}"
+        f"uploaded: if the job needs any of that, send it, as with --file {shlex.quote(path_to_send)}"
     )
 
 
@@ -105,18 +105,21 @@ def explain(error: BaseException, setup: wire.Setup) -> None:
         # directly in the user's own folders, as does a job that has no script path. Nothing had to
         # be sent, so advice about sending files would be wrong.
         return
-    for found in _chain(error):
-        notes = getattr(found, "__notes__", ())
-        for note in (_note(found, setup), sandbox_messages.note(found, setup, is_session(setup))):
+    for exception in _chain(error):
+        notes = getattr(exception, "__notes__", ())
+        for note in (
+            _note(exception, setup),
+            sandbox_messages.note(exception, setup, is_session(setup)),
+        ):
             if not note:
                 continue
             # The process that raised the error may already have added a more precise version of
             # this note. To avoid a duplicate, we skip the note if an existing one begins with the
             # same words. Python's notes are plain strings, and earlier releases send nothing else.
-            what = re.split(" on peer |; if|(?<=^the sandbox)", note)[0]
-            if not any(each.startswith(what) for each in notes):
+            opening_words = re.split(" on peer |; if|(?<=^the sandbox)", note)[0]
+            if not any(existing_note.startswith(opening_words) for existing_note in notes):
                 # `add_note` fails on a frozen exception.
-                vars(found)["__notes__"] = [*getattr(found, "__notes__", ()), note]
+                vars(exception)["__notes__"] = [*getattr(exception, "__notes__", ()), note]
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:
@@ -130,15 +133,15 @@ def _chain(error: BaseException | None) -> Iterator[BaseException]:
 def _note(error: BaseException, setup: wire.Setup) -> str:
     """Return advice if `error` is about a missing file, module or program, and "" otherwise."""
     if isinstance(error, ModuleNotFoundError) and error.name:
-        top = error.name.partition(".")[0]
+        package = error.name.partition(".")[0]
         # A package is sent or installed whole, so a part that is missing here doesn't exist.
-        if getattr(sys.modules.get(top), "__file__", None):
+        if getattr(sys.modules.get(package), "__file__", None):
             return ""
         # The advice names no package. The module may be the user's own, and a package of the same
         # name would then be a stranger's.
         return (
-            f"{top} was not sent with the job: if it is your own code, add the line "
-            f"`import {top}` to the script; otherwise declare its package with --with PACKAGE"
+            f"{package} was not sent with the job: if it is your own code, add the line "
+            f"`import {package}` to the script; otherwise declare its package with --with PACKAGE"
         )
     if not isinstance(error, OSError) or not (
         isinstance(error, FileNotFoundError) or NO_SUCH_FILE in str(error)
@@ -153,25 +156,27 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
             if "--file" in str(error)
             else "if the file was not sent with the job, send it with grid submit --file"
         )
-    text = os.fsdecode(name)
-    if _is_program(error, text):
-        return f"there is no program {text} on peer {setup.name}"
-    path = os.path.relpath(os.path.join(setup.workdir, text), setup.workdir)
-    if os.path.isabs(text) and not os.path.abspath(text).startswith(
+    given_path = os.fsdecode(name)
+    if _is_program(error, given_path):
+        return f"there is no program {given_path} on peer {setup.name}"
+    path = os.path.relpath(os.path.join(setup.workdir, given_path), setup.workdir)
+    if os.path.isabs(given_path) and not os.path.abspath(given_path).startswith(
         os.path.abspath(setup.code or setup.workdir) + "/"
     ):
-        how = (
+        advice = (
             "use a relative path, because files beside the script are sent with the job "
             "and files written there are returned to you"
         )
         if is_session(setup):
-            how = "grid.connect() doesn't send your files, so use grid:// (grid put PATH grid://)"
+            advice = (
+                "grid.connect() doesn't send your files, so use grid:// (grid put PATH grid://)"
+            )
         state = (
             "out of reach"
-            if setup.sandbox is not None and sandbox_messages.hides(text, setup.sandbox)
+            if setup.sandbox is not None and sandbox_messages.hides(given_path, setup.sandbox)
             else "not"
         )
-        return f"{text} is {state} on peer {setup.name}: {how}"
+        return f"{given_path} is {state} on peer {setup.name}: {advice}"
     note = f"{path} {_not_sent(path, setup)}"
     return (
         f"{note}; if the script writes it: close it before the call"

@@ -63,9 +63,9 @@ def claim_instance(work: str, count_max: int) -> None:
     global is_allowed
     os.makedirs(work, exist_ok=True)
     locks = os.open(f"{work}/.watchers", os.O_WRONLY | os.O_CREAT, 0o600)
-    for place in range(count_max):
+    for offset in range(count_max):
         with contextlib.suppress(OSError):
-            fcntl.lockf(locks, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, place)
+            fcntl.lockf(locks, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, offset)
             return
     is_allowed = False
 
@@ -107,8 +107,8 @@ class Watch:
         """
         for name in names:
             path = os.path.join(self._root, name)
-            if (number := self._events.watch(path, self._kinds | self._extra_kinds)) is not None:
-                self._folders[number] = name
+            if (watch_id := self._events.watch(path, self._kinds | self._extra_kinds)) is not None:
+                self._folders[watch_id] = name
             elif self.active and os.path.isdir(path):
                 self._has_all_watches = False
 
@@ -130,22 +130,22 @@ class Watch:
     def _follow_marker(self, path: str) -> None:
         """Watch a marker file. If it is locked, the peer is already walking the folder."""
         marker = os.open(path, os.O_RDONLY | os.O_CREAT, 0o600)
-        self._markers.add(number := self._events.watch(path, ATTRIB | CLOSE_WRITE))
-        if number is None:
+        self._markers.add(watch_id := self._events.watch(path, ATTRIB | CLOSE_WRITE))
+        if watch_id is None:
             # The user's watches are used up, so any listing may be part of an unseen walk.
             self._has_all_watches = False
             self.listings.walks.add(None)
         try:
             fcntl.flock(marker, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except OSError:
-            self.listings.walks.add(number)
+            self.listings.walks.add(watch_id)
         finally:
             os.close(marker)
 
     def follow_outside(self, folder: str) -> None:
         """Start to watch a folder outside the root. Its changes are collected in `elsewhere`."""
-        if (number := self._events.watch(folder, FINISHED | MODIFY)) is not None:
-            self._outside[number] = folder
+        if (watch_id := self._events.watch(folder, FINISHED | MODIFY)) is not None:
+            self._outside[watch_id] = folder
         elif os.access(folder, os.R_OK):
             self._unwatchable[folder] = True
 
@@ -167,48 +167,48 @@ class Watch:
         """Return the events since the last `take`. Each key is a path relative to the root, and its
         value is the bitwise OR of that path's event masks.
         """
-        missed = not self.active
-        found: dict[str, int] = {FOLDERS: 0} if missed else {}
-        for number, mask, name in self._events.take():
+        has_missed_events = not self.active
+        masks: dict[str, int] = {FOLDERS: 0} if has_missed_events else {}
+        for watch_id, mask, name in self._events.take():
             if mask & OVERFLOW:
-                missed = True
-                found[FOLDERS] = 0
-            elif number in self._markers:
-                self._on_marker_event(number, mask)
-            elif number in self._outside:
-                self._on_outside_event(number, mask, name)
-            elif number in self._folders:
-                self._on_folder_event(number, mask, name, found)
+                has_missed_events = True
+                masks[FOLDERS] = 0
+            elif watch_id in self._markers:
+                self._on_marker_event(watch_id, mask)
+            elif watch_id in self._outside:
+                self._on_outside_event(watch_id, mask, name)
+            elif watch_id in self._folders:
+                self._on_folder_event(watch_id, mask, name, masks)
         self.listings.conclude()
         self.elsewhere |= self._unwatchable
-        if missed:
+        if has_missed_events:
             self.elsewhere |= dict.fromkeys(self._outside.values(), True)
-        return found
+        return masks
 
-    def _on_marker_event(self, number: int, mask: int) -> None:
+    def _on_marker_event(self, watch_id: int, mask: int) -> None:
         """Track the peer's walks. It touches a marker before a walk, and closes it afterwards."""
         if mask & ATTRIB:
-            self.listings.walks.add(number)
+            self.listings.walks.add(watch_id)
         else:
-            self.listings.walks.discard(number)
+            self.listings.walks.discard(watch_id)
 
-    def _on_outside_event(self, number: int, mask: int, name: str) -> None:
+    def _on_outside_event(self, watch_id: int, mask: int, name: str) -> None:
         if mask & WATCH_ENDED:
-            del self._outside[number]
+            del self._outside[watch_id]
         elif name:
-            path = f"{self._outside[number]}/{name}"
+            path = f"{self._outside[watch_id]}/{name}"
             is_moved_folder = bool(mask & IS_FOLDER and mask & (MOVED | DELETE))
             self.elsewhere[path] = self.elsewhere.get(path) or is_moved_folder
 
-    def _on_folder_event(self, number: int, mask: int, name: str, found: dict[str, int]) -> None:
+    def _on_folder_event(self, watch_id: int, mask: int, name: str, masks: dict[str, int]) -> None:
         """Record an event below the root. `name` is "" if it concerns the watched folder itself."""
         if mask & WATCH_ENDED:
-            del self._folders[number]
+            del self._folders[watch_id]
             return
-        path = os.path.join(self._folders[number], name).rstrip("/")
+        path = os.path.join(self._folders[watch_id], name).rstrip("/")
         if mask & ATTRIB and not path:
             # The root's own attributes, such as its permissions, can affect every file.
-            found[FOLDERS] = 0
+            masks[FOLDERS] = 0
             return
         if mask & READ:
             self.listings.note_read(path, is_folder=bool(mask & IS_FOLDER))
@@ -221,5 +221,5 @@ class Watch:
         elif mask & CLOSE_UNWRITTEN:
             self.closed.add(path)
         elif name and mask & self._kinds and not is_listing:
-            found.setdefault(path, READ_FIRST if mask & READ else 0)
-            found[path] |= mask & ~READ if peer_is_walking else mask
+            masks.setdefault(path, READ_FIRST if mask & READ else 0)
+            masks[path] |= mask & ~READ if peer_is_walking else mask
