@@ -324,10 +324,10 @@ class Outside:
             self.note_loss(notice.text)
         limit = FOLDERS_MAX if notice.machine else WARNINGS_MAX
         # Folders, machines and other warnings are counted apart, so that none crowd out others.
-        known = self._known.setdefault((bool(notice.machine), notice.is_about_machine), set())
-        if notice in known or len(known) >= limit:
+        reported = self._known.setdefault((bool(notice.machine), notice.is_about_machine), set())
+        if notice in reported or len(reported) >= limit:
             return
-        known.add(notice)
+        reported.add(notice)
         if self._is_worker:
             self.unsent().notices.append(notice)
         else:

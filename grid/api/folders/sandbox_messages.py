@@ -98,22 +98,24 @@ def hidden_path_message(
     # If the file lies directly in the home directory or /tmp, suggest sharing just the file,
     # because the whole folder would expose too much.
     is_in_private_root = setup.sandbox is not None and parent in setup.sandbox.private
-    path_to_share = parent if is_file and not is_in_private_root else path
-    shown_path = path_to_share if by_folder else path
+    share = parent if is_file and not is_in_private_root else path
+    shown_path = share if by_folder else path
     return (
         f"the sandbox on {setup.name} hides {shown_path}: "
-        f"if that machine has this path, share it by typing there: {how_to_share(path_to_share, mode)}"
+        f"if that machine has this path, share it by typing there: {how_to_share(share, mode)}"
     )
 
 
 def read_only(path: str, setup: wire.Setup) -> str:
     """Return the message for a path that is read-only in the sandbox."""
-    advice = "write to a relative path, so that the file is returned"
+    fix = "write to a relative path, so that the file is returned"
     if not os.path.isabs(path) or path.startswith(os.path.dirname(setup.spool)):
-        return f"the sandbox keeps inputs and the machine's files read-only: {advice}, and use a new name"
+        return (
+            f"the sandbox keeps inputs and the machine's files read-only: {fix}, and use a new name"
+        )
     folder = os.path.dirname(path).rstrip("/") or path
     return (
-        f"the sandbox on {setup.name} is read-only at {folder}: {advice}, "
+        f"the sandbox on {setup.name} is read-only at {folder}: {fix}, "
         f"or make the folder writable by typing on that machine: {how_to_share(folder, ':rw')}"
     )
 

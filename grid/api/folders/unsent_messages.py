@@ -47,10 +47,10 @@ def missed(paths: list[str], setup: wire.Setup, is_listing: bool) -> str:
         )
     # The working folder may hold anything, so sending all of it is no good advice.
     folder = os.path.dirname(names[0])
-    path_to_send = folder if os.path.basename(folder).strip(".") else names[0]
+    to_send = folder if os.path.basename(folder).strip(".") else names[0]
     return (
         f"the job listed a folder without {first_few(names, SHOWN_MAX)}, which you have not "
-        f"uploaded: if the job needs any of that, send it, as with --file {shlex.quote(path_to_send)}"
+        f"uploaded: if the job needs any of that, send it, as with --file {shlex.quote(to_send)}"
     )
 
 

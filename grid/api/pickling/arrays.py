@@ -102,9 +102,14 @@ class Arrays:
             return False
         groups = [group for group in _crossing(self._seen) if _overlaps(group)]
         if groups and self._frames:
-            apart = {_layout_of(each) for each in _arrays_in(self._frames)}
-            rest = [each.array for group in groups for each in group if each.layout not in apart]
-            groups = [group for group in _crossing(rest) if _overlaps(group)]
+            pandas_layouts = {_layout_of(each) for each in _arrays_in(self._frames)}
+            other_arrays = [
+                each.array
+                for group in groups
+                for each in group
+                if each.layout not in pandas_layouts
+            ]
+            groups = [group for group in _crossing(other_arrays) if _overlaps(group)]
         for group in groups:
             self._join(group)
         return bool(self._places)
@@ -114,15 +119,15 @@ class Arrays:
 
         If all are read-only, no task could notice that they are separate, so nothing is done.
         """
-        if not any(_is_tensor(each.array) or each.array.flags.writeable for each in group):
+        if not any(_is_tensor(member.array) or member.array.flags.writeable for member in group):
             return
-        for each in group:
-            if not _can_share(each.array):
-                text = _APART.format(type(each.array).__name__)
+        for member in group:
+            if not _can_share(member.array):
+                text = _APART.format(type(member.array).__name__)
                 warn(text, about=text)
                 return
-        if places := _pack([each.array for each in group]):
-            self._places.update(zip((each.layout for each in group), places, strict=True))
+        if places := _pack([member.array for member in group]):
+            self._places.update(zip((member.layout for member in group), places, strict=True))
         else:
             warn(_SCATTERED, about=_SCATTERED)
 
@@ -184,38 +189,43 @@ def _overlaps(group: list[_Member]) -> bool:
     """Return True if two arrays have an item in common. The columns of a table have none."""
     if (numpy := sys.modules.get("numpy")) is None:
         return True
-    earlier: list[Any] = []
+    earlier_arrays: list[Any] = []
     for member in group:
         # The memory is never read, so it may be on a GPU.
         array = member.layout.as_array()
         try:
-            if any(numpy.shares_memory(array, each, max_work=OVERLAP_WORK_MAX) for each in earlier):
+            if any(
+                numpy.shares_memory(array, other, max_work=OVERLAP_WORK_MAX)
+                for other in earlier_arrays
+            ):
                 return True
         except RuntimeError:
             return True
-        earlier = [*earlier[1 - COMPARED_MAX :], array]
+        earlier_arrays = [*earlier_arrays[1 - COMPARED_MAX :], array]
     return False
 
 
 def _arrays_in(value: Any) -> list[Any]:
-    found: list[Any] = []
+    arrays: list[Any] = []
 
     def note(part: Any) -> Any:
         if is_array := isinstance(part, sys.modules["numpy"].ndarray):
-            found.append(part)
-        is_named = isinstance(part, type | types.FunctionType) and part.__module__ == "__main__"
-        return fingerprint.by_address(part) if is_array or is_named else NotImplemented
+            arrays.append(part)
+        is_script_code = (
+            isinstance(part, type | types.FunctionType) and part.__module__ == "__main__"
+        )
+        return fingerprint.by_address(part) if is_array or is_script_code else NotImplemented
 
     fingerprint.dump(value, fingerprint.Policy(note), len)
-    return found
+    return arrays
 
 
 def _view_of(array: Any) -> View:
     layout = _layout_of(array)
     if not _is_tensor(array):
-        shown = without_padding(array.dtype).itemsize
-        if shown < layout.item_bytes:
-            return View(layout, shown, array.dtype)
+        field_bytes = without_padding(array.dtype).itemsize
+        if field_bytes < layout.item_bytes:
+            return View(layout, field_bytes, array.dtype)
     return View(layout, layout.item_bytes)
 
 
@@ -230,8 +240,12 @@ def _pack(arrays: list[Any]) -> list[_Place]:
 
 def _reduce_view(array: Any, place: _Place) -> Reduced:
     buffer, layout = place
-    made = type(array), (array.shape, array.dtype, buffer, layout.address, layout.strides)
-    return made if array.flags.writeable else (*made, False, None, None, type(array).setflags)
+    reduction = type(array), (array.shape, array.dtype, buffer, layout.address, layout.strides)
+    return (
+        reduction
+        if array.flags.writeable
+        else (*reduction, False, None, None, type(array).setflags)
+    )
 
 
 def reduce_tensor(value: Any, shared: _Place | None = None) -> Reduced | None:
@@ -253,13 +267,15 @@ def reduce_tensor(value: Any, shared: _Place | None = None) -> Reduced | None:
     count = (end - start) // layout.item_bytes
     strides = tuple(step // layout.item_bytes for step in layout.strides)
     load = functools.partial(torch.frombuffer, dtype=data.dtype, count=count, offset=start)
-    made = CallOnLoad(torch.as_strided, CallOnLoad(load, buffer), layout.shape, strides)
+    tensor = CallOnLoad(torch.as_strided, CallOnLoad(load, buffer), layout.shape, strides)
     # A clone has storage of its own, which can be resized. It would fill an expanded tensor out.
-    made = CallOnLoad(torch.detach if shared or end - start < data.nbytes else torch.clone, made)
+    tensor = CallOnLoad(
+        torch.detach if shared or end - start < data.nbytes else torch.clone, tensor
+    )
     if not value.is_cpu:
-        made = CallOnLoad(operator.methodcaller("to", value.device), made)
+        tensor = CallOnLoad(operator.methodcaller("to", value.device), tensor)
     if value.requires_grad:
-        made = CallOnLoad(operator.methodcaller("requires_grad_"), made)
+        tensor = CallOnLoad(operator.methodcaller("requires_grad_"), tensor)
     if value.grad_fn is None:
-        return made.reduced
-    return *made.reduced, _warn_of_backward, None, None, type(value).register_hook
+        return tensor.reduced
+    return *tensor.reduced, _warn_of_backward, None, None, type(value).register_hook

@@ -76,22 +76,25 @@ class ClassTable:
 
     def key(self, class_: type) -> bytes:
         """Add a class to the table if it is new, and return its key."""
-        known = self._keys.get(class_)
-        if known is None:
+        digest = self._keys.get(class_)
+        if digest is None:
             data = cloud_dumps(class_)
-            known = hashlib.blake2b(data, digest_size=16).digest()
-            self._rows[known] = (identify(class_), data)
-            known = self._keys.setdefault(class_, known)
+            digest = hashlib.blake2b(data, digest_size=16).digest()
+            self._rows[digest] = (identify(class_), data)
+            digest = self._keys.setdefault(class_, digest)
             if self._capture is not None:
                 self._watched.append((class_, self._capture(class_)))
-        return known
+        return digest
 
     def dump(self, keys: Iterable[bytes]) -> bytes:
         """Return the classes with these keys as one pickle for a segment's header.
 
         The same set of keys always gives the same bytes.
         """
-        order = tuple(sorted(keys))
-        if self._dumped[0] != order:
-            self._dumped = order, pickle.dumps({key: self._rows[key] for key in order}, 5)
+        sorted_keys = tuple(sorted(keys))
+        if self._dumped[0] != sorted_keys:
+            self._dumped = (
+                sorted_keys,
+                pickle.dumps({key: self._rows[key] for key in sorted_keys}, 5),
+            )
         return self._dumped[1]

@@ -61,17 +61,17 @@ def identify(thing: Any) -> str:
     """
     with _names_lock:
         with cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
-            known: str | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS.get(thing)
-            if known is None and _namespace:
+            identifier: str | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS.get(thing)
+            if identifier is None and _namespace:
                 name = f"{thing.__module__}\0{getattr(thing, '__qualname__', thing.__name__)}"
                 occurrence = _occurrences.get(name, 0)
                 _occurrences[name] = occurrence + 1
-                seen = f"{_namespace}\0{name}\0{occurrence}".encode("utf-8", "surrogatepass")
-                known = hashlib.blake2b(seen, digest_size=16).hexdigest()
-                cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS[thing] = known
-                cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID[known] = thing
+                hash_input = f"{_namespace}\0{name}\0{occurrence}".encode("utf-8", "surrogatepass")
+                identifier = hashlib.blake2b(hash_input, digest_size=16).hexdigest()
+                cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS[thing] = identifier
+                cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID[identifier] = thing
                 _own.add(thing)
-        return known or str(cloudpickle._get_or_create_tracker_id(thing))
+        return identifier or str(cloudpickle._get_or_create_tracker_id(thing))
 
 
 # ---- called by pickles ----
@@ -99,15 +99,17 @@ def class_at(key: bytes) -> type:
     """Return the class that has this key in the segment being loaded. Unpickle it only if
     necessary.
     """
-    known = main_module.loaded_classes.get(key)
-    if known is not None and _contents.get(known) == key and loading.states is None:
-        name: str = known.__qualname__
-        main_module.define_class(name if known.__module__ == "__main__" else "", known)
-        return known
+    cached_class = main_module.loaded_classes.get(key)
+    if cached_class is not None and _contents.get(cached_class) == key and loading.states is None:
+        name: str = cached_class.__qualname__
+        main_module.define_class(
+            name if cached_class.__module__ == "__main__" else "", cached_class
+        )
+        return cached_class
     identity, data = loading.classes[key]
-    own = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identity)
-    if own is not None and own in _own and loading.states is None:
-        return own  # type: ignore[no-any-return]
+    local_class = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identity)
+    if local_class is not None and local_class in _own and loading.states is None:
+        return local_class  # type: ignore[no-any-return]
     class_: type = pickle.loads(data)
     main_module.loaded_classes[key] = class_
     _contents[class_] = key
@@ -120,10 +122,10 @@ def find_class(identity: str, make: Any, arguments: Args, name: str = "") -> Any
 
     `name` is the class's name in the `__main__` module, or "" if it has none there.
     """
-    known = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identity)
-    found = _create(make, arguments) if known is None else known
-    main_module.define_class(name, found, known is not None)
-    return found
+    existing = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identity)
+    class_ = _create(make, arguments) if existing is None else existing
+    main_module.define_class(name, class_, existing is not None)
+    return class_
 
 
 def _create(make: Any, arguments: Args) -> Any:
@@ -136,10 +138,10 @@ def _create(make: Any, arguments: Args) -> Any:
     if make is not cloudpickle._make_skeleton_class:
         return make(*arguments)
     metaclass, _, bases = arguments[:3]
-    places = [(base.__mro__, "__init_subclass__") for base in types.resolve_bases(bases)]
-    places += [(metaclass.__mro__, "__new__"), (metaclass.__mro__, "__init__")]
+    hook_lookups = [(base.__mro__, "__init_subclass__") for base in types.resolve_bases(bases)]
+    hook_lookups += [(metaclass.__mro__, "__new__"), (metaclass.__mro__, "__init__")]
     with contextlib.ExitStack() as restore:
-        for owners, name in places:
+        for owners, name in hook_lookups:
             for owner in owners:
                 if _is_done_already(owner, hook := vars(owner).get(name)):
                     type.__delattr__(owner, name)
@@ -156,11 +158,13 @@ def _is_done_already(owner: type, hook: Any) -> bool:
     is_copy = owner in cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS and owner not in _own
     if not is_copy or not isinstance(function, types.FunctionType):
         return False
-    used = map(function.__globals__.get, cloudpickle._extract_code_globals(function.__code__))
+    used_globals = map(
+        function.__globals__.get, cloudpickle._extract_code_globals(function.__code__)
+    )
     return not any(
-        isinstance(each, types.ModuleType)
-        or (callable(each) and getattr(each, "__module__", None) != function.__module__)
-        for each in used
+        isinstance(value, types.ModuleType)
+        or (callable(value) and getattr(value, "__module__", None) != function.__module__)
+        for value in used_globals
     )
 
 
@@ -168,9 +172,11 @@ def find_definition(identity: str, make: Any, arguments: Args) -> Any:
     """Return the type parameter or NewType with this identifier. If there is none, create it with
     `make(*arguments)`.
     """
-    known = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identity)
+    existing = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identity)
     return (
-        cloudpickle._lookup_class_or_track(identity, make(*arguments)) if known is None else known
+        cloudpickle._lookup_class_or_track(identity, make(*arguments))
+        if existing is None
+        else existing
     )
 
 

@@ -65,16 +65,18 @@ def same_items(
         return ()
     if old.kind != new.kind or not len(old.items) == len(new.items) == message.count:
         return ()
-    same = []
-    for at, items in enumerate(zip(old.items, new.items, strict=True), message.first):
+    same_ranges = []
+    for index, items in enumerate(zip(old.items, new.items, strict=True), message.first):
         if _alike(*items, old_states, new_states):
-            same.append((at, at + 1))
+            same_ranges.append((index, index + 1))
         elif differing == []:
-            before, now = (_arguments(item, new.kind) for item in items)
-            for key in {**now, **before}:
-                if not _alike(before.get(key), now.get(key), old_states, new_states):
+            old_arguments, new_arguments = (_arguments(item, new.kind) for item in items)
+            for key in {**new_arguments, **old_arguments}:
+                if not _alike(
+                    old_arguments.get(key), new_arguments.get(key), old_states, new_states
+                ):
                     differing.append(key)
-    return tuple(same)
+    return tuple(same_ranges)
 
 
 def _arguments(item: Any, kind: int) -> dict[int | str, Any]:
@@ -122,8 +124,8 @@ class Comparer:
 
     def _answer(self) -> None:
         with contextlib.suppress(ChannelClosed):
-            while asked := self._asked.get():
-                message, body = asked
+            while request := self._asked.get():
+                message, body = request
                 differing: list[int | str] = []
                 stage, ranges = self.stage_of(message.stage), same_items(message, body, differing)
                 text = _in_words(differing[0], stage) if differing and stage else ""

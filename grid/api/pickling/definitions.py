@@ -69,34 +69,36 @@ class _Snapshot:
             for value in self.definitions.values()
             if isinstance(value, type)
         ]
-        known = before if before is not None and before.same_definitions(self) else None
+        reusable_snapshot = before if before is not None and before.same_definitions(self) else None
         self._used: set[str]
-        if known is None:
+        if reusable_snapshot is None:
             codes = (code for value in self.definitions.values() for code in _codes(value, 0))
             self._used = mentioned(codes)
         else:
-            self._used = known._used
-        used = self._used
-        looks_names_up = not used.isdisjoint({*main_module.LOOKUPS, main_module.SUBCLASSES})
-        others = {
+            self._used = reusable_snapshot._used
+        used_names = self._used
+        looks_names_up = not used_names.isdisjoint({*main_module.LOOKUPS, main_module.SUBCLASSES})
+        other_globals = {
             name: value
             for name, value in values.items()
             if name[:2] != "__" and name not in self.definitions
         }
         imported = {
-            name: found for name, value in others.items() if (found := _import_name(name, value))
+            name: import_name
+            for name, value in other_globals.items()
+            if (import_name := _import_name(name, value))
         }
         self.data = {
             name: value
-            for name, value in others.items()
+            for name, value in other_globals.items()
             if name not in imported
-            and (looks_names_up or name in used or type(value) is LazyImport)
+            and (looks_names_up or name in used_names or type(value) is LazyImport)
         }
         self._watched = {**self.definitions, **self.data}
         # A value that failed to pickle is not tried again until its name is rebound.
         missing: Missing = {
-            name: why
-            for name, why in (before._omitted_data if before else {}).items()
+            name: reason
+            for name, reason in (before._omitted_data if before else {}).items()
             if before and self.data.get(name) is before.data[name]
         }
         self._pickled = _dump_values(
@@ -106,29 +108,37 @@ class _Snapshot:
         self._mutable = {
             name: self.data[name] for name in self._pickled if type(self.data[name]) not in SCALARS
         }
-        named = [each for each in self.definitions.values() if main_module.name_of(each)]
-        self._memo = {id(each): (index, each) for index, each in enumerate(named)}
+        named_definitions = [
+            each for each in self.definitions.values() if main_module.name_of(each)
+        ]
+        self._memo = {id(each): (index, each) for index, each in enumerate(named_definitions)}
         """A pickler's memo with the definitions to which data refers by name alone."""
         self._confirmed: object = None
         """The last result of `_fingerprint` for which the data was found to match `_pickled`."""
         self._dumped: tuple[bytes, Missing, bytes] = (
-            known._dumped if known else _dump_definitions(self.definitions)
+            reusable_snapshot._dumped if reusable_snapshot else _dump_definitions(self.definitions)
         )
-        definitions, refused, code = self._dumped
-        missing.update(refused)
-        for name, why in refused.items() if main_module.SUBCLASSES in used else ():
+        definitions, omitted_definitions, code = self._dumped
+        missing.update(omitted_definitions)
+        for name, reason in (
+            omitted_definitions.items() if main_module.SUBCLASSES in used_names else ()
+        ):
             if getattr(values[name], "__base__", object) is not object:
                 loss = f"in tasks, __subclasses__() lacks the class {name}"
                 warn(
-                    f"{loss}, which can't be sent: {why}. "
+                    f"{loss}, which can't be sent: {reason}. "
                     "If tasks need that class, define it in a module that the script imports",
                     about=loss,
                 )
         rest = Rest(
-            imported, _submodules(imported.values(), used), self._pickled, definitions, missing
+            imported,
+            _submodules(imported.values(), used_names),
+            self._pickled,
+            definitions,
+            missing,
         )
-        lacking = _users_of(missing, self.definitions)
-        names = tuple(name for name in self.definitions if name not in lacking)
+        unusable_names = _users_of(missing, self.definitions)
+        names = tuple(name for name in self.definitions if name not in unusable_names)
         script = Script(_describe(values), names, pickle.dumps(tuple(rest), 5), code)
         if (
             before is not None
@@ -172,11 +182,15 @@ class _Snapshot:
 
     def unchanged(self) -> bool:
         """Return True if neither the pickled data nor a class has been changed in place."""
-        if (now := self._fingerprint()) != self._confirmed:
-            if _dump_values(self._mutable, {}) != {at: self._pickled[at] for at in self._mutable}:
+        if (fingerprint := self._fingerprint()) != self._confirmed:
+            if _dump_values(self._mutable, {}) != {
+                name: self._pickled[name] for name in self._mutable
+            }:
                 return False
-            self._confirmed = now
-        return all(same_objects(_attributes_of(each), before) for each, before in self._classes)
+            self._confirmed = fingerprint
+        return all(
+            same_objects(_attributes_of(class_), attributes) for class_, attributes in self._classes
+        )
 
 
 class Definitions:
@@ -201,10 +215,10 @@ class Definitions:
         if module is not None:
             return module.script
         values = main_module.namespace()
-        last = self._last
-        if last is None or not last.same_bindings(values) or not last.unchanged():
-            last = self._last = _Snapshot(dict(values), last)
-        return last.script
+        snapshot = self._last
+        if snapshot is None or not snapshot.same_bindings(values) or not snapshot.unchanged():
+            snapshot = self._last = _Snapshot(dict(values), snapshot)
+        return snapshot.script
 
     def changed(self, state: Script | None) -> bool:
         """Return True if the snapshot `state` is out of date.
@@ -213,11 +227,11 @@ class Definitions:
         such modifications only if a global was added, removed or rebound, or if `state` is not the
         latest snapshot.
         """
-        last = self._last
+        snapshot = self._last
         if (
-            last is not None
-            and last.script is state
-            and last.same_bindings(main_module.namespace())
+            snapshot is not None
+            and snapshot.script is state
+            and snapshot.same_bindings(main_module.namespace())
         ):
             return False
         return self.capture() is not state
@@ -264,14 +278,17 @@ def _import_name(name: str, value: Any) -> ImportName | None:
     if isinstance(value, types.ModuleType):
         return (value.__name__, "") if value.__name__ in sys.modules else None
     try:
-        home, own_name = getattr(value, "__module__", None), getattr(value, "__name__", None)
+        defining_module, defined_name = (
+            getattr(value, "__module__", None),
+            getattr(value, "__name__", None),
+        )
     # A proxy's `__getattr__` may raise anything.
     except Exception:
-        home = own_name = None
-    for module_name in (home, type(value).__module__):
+        defining_module = defined_name = None
+    for module_name in (defining_module, type(value).__module__):
         module = sys.modules.get(module_name) if isinstance(module_name, str) else None
         if module is not None and module_name != "__main__":
-            for attribute in (own_name, name):
+            for attribute in (defined_name, name):
                 if isinstance(attribute, str) and getattr(module, attribute, module) is value:
                     return module_name, attribute  # type: ignore[return-value]
     return None
@@ -317,25 +334,25 @@ def _users_of(missing: Iterable[str], definitions: Namespace) -> set[str]:
     """Return the names in `missing`, plus the names of all definitions that use them directly or
     indirectly.
     """
-    found = set(missing)
-    if found:
-        used = {name: mentioned(_codes(value, 0)) for name, value in definitions.items()}
-        while more := {
+    affected_names = set(missing)
+    if affected_names:
+        names_used_by = {name: mentioned(_codes(value, 0)) for name, value in definitions.items()}
+        while new_users := {
             name
-            for name, names in used.items()
-            if name not in found and not found.isdisjoint(names)
+            for name, names in names_used_by.items()
+            if name not in affected_names and not affected_names.isdisjoint(names)
         }:
-            found |= more
-    return found
+            affected_names |= new_users
+    return affected_names
 
 
 def _describe(values: Namespace) -> Namespace:
     """Return the module attributes of `__main__`, such as `__file__`, in a form that is valid on
     every machine.
     """
-    found = {name: paths.portable_file(values[name]) for name in _ATTRIBUTES if name in values}
+    attributes = {name: paths.portable_file(values[name]) for name in _ATTRIBUTES if name in values}
     spec = values.get("__spec__")
-    return {**found, "__spec__": spec.name} if spec is not None else found
+    return {**attributes, "__spec__": spec.name} if spec is not None else attributes
 
 
 # ---- pickling ----
@@ -364,14 +381,14 @@ def _dump_values(data: Namespace, missing: Missing) -> dict[str, bytes]:
     """Pickle each data global separately. For each failure, add the name and the reason to
     `missing`.
     """
-    found = {}
+    pickles = {}
     for name, value in data.items():
         try:
-            found[name] = dump(value, VALUE_BYTES_MAX, main_module.DATA)
+            pickles[name] = dump(value, VALUE_BYTES_MAX, main_module.DATA)
         except Exception as error:
             # A user's pickling methods may raise anything.
             missing[name] = str(error)
-    return found
+    return pickles
 
 
 def _dump_definitions(definitions: Namespace) -> tuple[bytes, Missing, bytes]:

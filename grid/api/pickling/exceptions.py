@@ -131,12 +131,12 @@ def _place(trace: types.TracebackType, with_names: bool) -> Place:
         names = {*frame.f_locals, *frame.f_globals}
     if end is None or column is None or end_column is None or (line, column) > (end, end_column):
         end, column, end_column = line, -1, -1
-    where = line, end, column, end_column
+    position = line, end, column, end_column
     return Place(
         paths.portable_file(code.co_filename),
         code.co_name,
         code.co_qualname,
-        *where,
+        *position,
         tuple(sorted(names)),
     )
 
@@ -166,9 +166,14 @@ def _frame(*entry: Any) -> tuple[types.FrameType, int]:
             node.col_offset, node.end_col_offset = max(0, place.column), max(0, place.end_column)
     code = compile(tree, place.file, "eval").co_consts[0]
     code = code.replace(co_name=place.name, co_qualname=place.qualified_name)
-    at = (place.line, place.end_line, place.column, place.end_column)
+    wanted_position = (place.line, place.end_line, place.column, place.end_column)
     index = next(
-        (2 * index for index, position in enumerate(code.co_positions()) if position == at), -1
+        (
+            2 * index
+            for index, position in enumerate(code.co_positions())
+            if position == wanted_position
+        ),
+        -1,
     )
     generator = types.FunctionType(
         code, {name: None for name in place.names if name != "__builtins__"}
@@ -222,12 +227,14 @@ def reduce_exception(error: BaseException, dumps: Callable[[Any], bytes]) -> Any
                 None,
                 _settle,
             )
-    given = (error.message, error.exceptions) if isinstance(error, BaseExceptionGroup) else ()
-    held = {name: part(value) for name, value in vars(error).items()}
+    new_arguments = (
+        (error.message, error.exceptions) if isinstance(error, BaseExceptionGroup) else ()
+    )
+    attributes = {name: part(value) for name, value in vars(error).items()}
     return (
         _make,
-        (kind, given),
-        (chain, (tuple(map(part, error.args)), held, _members(error, part))),
+        (kind, new_arguments),
+        (chain, (tuple(map(part, error.args)), attributes, _members(error, part))),
         None,
         None,
         _settle,
@@ -247,7 +254,7 @@ def _members(error: BaseException, part: Callable[[Any], Any]) -> dict[tuple[int
     `obj` of an AttributeError is never sent, because the error message needs only that object's
     `repr` and `dir`.
     """
-    found = {}
+    members = {}
     for depth, base in enumerate(type(error).__mro__):
         if base not in (BaseException, BaseExceptionGroup, object):
             for name, descriptor in vars(base).items():
@@ -257,12 +264,12 @@ def _members(error: BaseException, part: Callable[[Any], Any]) -> dict[tuple[int
                     except AttributeError:
                         continue
                     if value is not None:
-                        found[depth, name] = (
+                        members[depth, name] = (
                             LeftBehind(value)
                             if base is AttributeError and name == "obj"
                             else part(value)
                         )
-    return found
+    return members
 
 
 def _part(value: Any, dumps: Callable[[Any], bytes]) -> Any:
@@ -284,8 +291,8 @@ def _make(kind: type[BaseException], arguments: Args) -> BaseException:
     """Create an empty exception without calling the constructor of its class. Pickles call this
     function by name.
     """
-    own = next(base for base in kind.__mro__ if not base.__flags__ & _HEAP_TYPE)
-    error: BaseException = own.__new__(kind, *arguments)
+    builtin_base = next(base for base in kind.__mro__ if not base.__flags__ & _HEAP_TYPE)
+    error: BaseException = builtin_base.__new__(kind, *arguments)
     return error
 
 
@@ -294,18 +301,18 @@ def _settle(error: BaseException, state: Any) -> None:
 
     The class's own `__setattr__` is bypassed, because some exceptions are frozen.
     """
-    (cause, context, suppressed, trace), own = state
+    (cause, context, suppressed, trace), contents = state
     set_attribute = BaseException.__setattr__
-    # `own` has three parts if `_make` created the exception, and two if the exception's class has
+    # `contents` has three parts if `_make` created the exception, and two if the exception's class has
     # its own pickling method.
-    if len(own) == 3:
-        arguments, held, members = own
+    if len(contents) == 3:
+        arguments, attributes, members = contents
         set_attribute(error, "args", arguments)
-        vars(error).update(held)
+        vars(error).update(attributes)
         for (depth, name), value in members.items():
             vars(type(error).__mro__[depth])[name].__set__(error, value)
     else:
-        state, notes = own
+        state, notes = contents
         if state is not None:
             error.__setstate__(state)
         if notes is not None:
@@ -341,10 +348,10 @@ def adopt(error: BaseException) -> BaseException:
     task had been a local call.
     """
     handled = sys.exception()
-    seen = {id(one) for one in _contexts(handled)}
-    first = [one for one in _contexts(error) if id(one) not in seen]
-    if handled is not None and first and first[-1].__context__ is None:
-        BaseException.__setattr__(first[-1], "__context__", handled)
+    handled_ids = {id(link) for link in _contexts(handled)}
+    task_chain = [link for link in _contexts(error) if id(link) not in handled_ids]
+    if handled is not None and task_chain and task_chain[-1].__context__ is None:
+        BaseException.__setattr__(task_chain[-1], "__context__", handled)
     return error
 
 
@@ -368,9 +375,9 @@ def tidy(error: BaseException | None) -> None:
     exception groups are treated in the same way.
     """
     seen: set[int] = set()
-    left = [error]
-    while left:
-        error = left.pop()
+    pending_errors = [error]
+    while pending_errors:
+        error = pending_errors.pop()
         if error is not None and id(error) not in seen:
             seen.add(id(error))
             BaseException.__setattr__(
@@ -378,9 +385,9 @@ def tidy(error: BaseException | None) -> None:
             )
             if isinstance(error.__cause__, RemoteTraceback) and not isinstance(error, TaskError):
                 BaseException.__setattr__(error, "__cause__", None)
-            left += [error.__cause__, error.__context__]
+            pending_errors += [error.__cause__, error.__context__]
             if isinstance(error, BaseExceptionGroup):
-                left += error.exceptions
+                pending_errors += error.exceptions
 
 
 def watch_uncaught() -> None:
@@ -418,7 +425,7 @@ def show_relative_paths(folder: str) -> None:
     the user.
     """
     global _renames_files
-    _renames_files, work = True, os.getcwd()
+    _renames_files, workdir = True, os.getcwd()
 
     def rename(call: patches.Call, path: Any) -> None:
         if (
@@ -426,7 +433,7 @@ def show_relative_paths(folder: str) -> None:
             and isinstance(path, str)
             and path.startswith(folder + os.sep)
         ):
-            call.result = call.result.replace(path, os.path.relpath(path, work), 1)
+            call.result = call.result.replace(path, os.path.relpath(path, workdir), 1)
 
     def in_frame(call: patches.Call) -> None:
         rename(call, getattr(call.argument(1, "frame_summary"), "filename", None))

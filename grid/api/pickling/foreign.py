@@ -56,21 +56,21 @@ def reduce_object(value: Any) -> Any:
     """
     if isinstance(value, ctypes.CDLL):
         # A subclass may have a constructor with other parameters, so that is not called.
-        made = CallOnLoad(object.__new__, type(value))
+        instance = CallOnLoad(object.__new__, type(value))
         load = functools.partial(ctypes.CDLL.__init__, **_options(value._FuncPtr))
         state = {name: part for name, part in vars(value).items() if name not in _MADE_BY_LOADING}
-        return *_after(made, CallOnLoad(load, made, value._name)), state
+        return *_after(instance, CallOnLoad(load, instance, value._name)), state
     # A function keeps its library alive through `_objects`.
-    kept = value._objects.values() if isinstance(value._objects, dict) else ()
-    library = next((part for part in kept if isinstance(part, ctypes.CDLL)), None)
+    referents = value._objects.values() if isinstance(value._objects, dict) else ()
+    library = next((part for part in referents if isinstance(part, ctypes.CDLL)), None)
     if library is None or "__name__" not in vars(value):
         return NotImplemented
-    made = CallOnLoad(ctypes.CDLL.__getitem__, library, value.__name__)
+    instance = CallOnLoad(ctypes.CDLL.__getitem__, library, value.__name__)
     parts = {name: getattr(value, name) for name in ("restype", "argtypes", "errcheck")}
     # A `restype` of None means void. The other parts are None only if they were never set.
     parts = {name: part for name, part in parts.items() if part is not None or name == "restype"}
     return _after(
-        made, *(CallOnLoad(setattr, made, *item) for item in (parts | vars(value)).items())
+        instance, *(CallOnLoad(setattr, instance, *item) for item in (parts | vars(value)).items())
     )
 
 
@@ -79,14 +79,14 @@ def reduce_type(kind: Any) -> Reduced | None:
 
     Return None for any other class, including a subclass of such a type.
     """
-    own = vars(kind)
+    attributes = vars(kind)
     make: Any
     arguments: Args
-    if kind.__base__ is ctypes._Pointer and "_type_" in own:
+    if kind.__base__ is ctypes._Pointer and "_type_" in attributes:
         make, arguments = ctypes.POINTER, (kind._type_,)
     elif kind.__base__ is ctypes.Array:
         make, arguments = operator.mul, (kind._type_, kind._length_)
-    elif kind.__base__ is _ctypes._CFuncPtr and "_argtypes_" in own:
+    elif kind.__base__ is _ctypes._CFuncPtr and "_argtypes_" in attributes:
         make = (
             ctypes.PYFUNCTYPE
             if kind._flags_ & _ctypes._FUNCFLAG_PYTHONAPI

@@ -34,11 +34,13 @@ def annotations_of(thing: Any) -> Namespace:
     """
     annotate = getattr(thing, "__annotate__", None)
     if type(annotate) is types.FunctionType:
-        named = map(annotate.__globals__.get, annotate.__code__.co_names)
-        if lazy_imports.LazyImport in map(type, named):
+        named_globals = map(annotate.__globals__.get, annotate.__code__.co_names)
+        if lazy_imports.LazyImport in map(type, named_globals):
             # annotationlib evaluates annotations even to get strings, so it gets no globals.
-            blind = types.FunctionType(annotate.__code__, {}, closure=annotate.__closure__)
-            return evaluate(blind)
+            without_globals = types.FunctionType(
+                annotate.__code__, {}, closure=annotate.__closure__
+            )
+            return evaluate(without_globals)
     try:
         return thing.__annotations__  # type: ignore[no-any-return]
     except NameError:
@@ -97,16 +99,16 @@ def add_looked_up(function: types.FunctionType, slots: Namespace) -> None:
     This sets the `NEEDS_ALL_GLOBALS` marker if necessary. It also adds the globals that are named
     in string annotations, and the modules that are named in formula strings.
     """
-    used = slots["__globals__"]
+    sent_globals = slots["__globals__"]
     # A helper that lists subclasses is often imported, so its code is not in the pickle.
-    helpers = [each for each in used.values() if type(each) is types.FunctionType]
+    helpers = [value for value in sent_globals.values() if type(value) is types.FunctionType]
     if not LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(function.__code__)) or any(
         SUBCLASSES in code.co_names
-        for each in (function, *helpers)
-        for code in nested(each.__code__)
+        for value in (function, *helpers)
+        for code in nested(value.__code__)
     ):
         slots[NEEDS_ALL_GLOBALS.decode()] = True
-    add_named_in_text(function, slots.get("__annotations__") or {}, used)
+    add_named_in_text(function, slots.get("__annotations__") or {}, sent_globals)
 
 
 def add_named_in_text(

@@ -43,9 +43,9 @@ class Layout(NamedTuple):
     @property
     def bounds(self) -> tuple[int, int]:
         """The lowest address of the items, and the address after the highest."""
-        reach = [(count - 1) * step for count, step in zip(self.shape, self.strides, strict=True)]
-        start = self.address + sum(each for each in reach if each < 0)
-        return start, self.address + sum(each for each in reach if each > 0) + self.item_bytes
+        spans = [(count - 1) * step for count, step in zip(self.shape, self.strides, strict=True)]
+        start = self.address + sum(span for span in spans if span < 0)
+        return start, self.address + sum(span for span in spans if span > 0) + self.item_bytes
 
     @property
     def axes(self) -> list[tuple[int, int]]:
@@ -101,15 +101,17 @@ def pack(views: list[View], owner: Any) -> tuple[Any, list[Layout]] | None:
     """
     layouts = [view.layout for view in views]
     start, end = _bounds(layouts)
-    dense = [view.layout.bounds for view in views if view.layout.is_dense and view.fields is None]
-    if not _uncovered(dense, start, end):
+    dense_bounds = [
+        view.layout.bounds for view in views if view.layout.is_dense and view.fields is None
+    ]
+    if not _uncovered(dense_bounds, start, end):
         return _memory_at(start, end, owner), _from_zero(layouts)
     if (numpy := sys.modules.get("numpy")) is None:
         return None
     packed = _without_gaps(_from_zero(layouts))
     _, size = _bounds(packed)
-    shown = sum(view.layout.as_array().size * view.shown_bytes for view in views)
-    if size > GROWTH_MAX * shown + SLACK_BYTES:
+    visible_bytes = sum(view.layout.as_array().size * view.shown_bytes for view in views)
+    if size > GROWTH_MAX * visible_bytes + SLACK_BYTES:
         return None
     buffer = numpy.zeros(size, "u1")
     for view, place in zip(views, packed, strict=True):
@@ -160,29 +162,29 @@ def _without_gaps(layouts: list[Layout]) -> list[Layout]:
     """Try each stride as a period, from the shortest to the longest, and cut its gaps out."""
     period = 0
     for _ in range(CUTS_MAX):
-        longer = [step for each in layouts for step, _ in each.axes if step > period]
-        if not longer:
+        longer_strides = [step for layout in layouts for step, _ in layout.axes if step > period]
+        if not longer_strides:
             break
-        period = min(longer)
+        period = min(longer_strides)
         gaps = _gaps(layouts, period)
-        layouts = _from_zero([_cut(each, period, gaps) for each in layouts])
+        layouts = _from_zero([_cut(layout, period, gaps) for layout in layouts])
         period -= sum(map(len, gaps))
     return layouts
 
 
 def _gaps(layouts: list[Layout], period: int) -> list[range]:
     """Return the longest unused ranges modulo `period`, trimmed so that items stay aligned."""
-    used = []
-    for each in layouts:
+    used_bounds = []
+    for layout in layouts:
         # A stride's drift is how far one step moves an address modulo the period.
-        drifts = tuple(step - round(step / period) * period for step in each.strides)
-        low, high = each._replace(strides=drifts).bounds
+        drifts = tuple(step - round(step / period) * period for step in layout.strides)
+        low, high = layout._replace(strides=drifts).bounds
         start = low % period
         end = start + high - low
         # The second range is the part that wraps around.
-        used += [(start, end), (0, end - period)]
-    alignment = max(math.gcd(each.item_bytes, ALIGNMENT_BYTES_MAX) for each in layouts)
-    gaps = [gap[len(gap) % alignment :] for gap in _uncovered(used, 0, period)]
+        used_bounds += [(start, end), (0, end - period)]
+    alignment = max(math.gcd(layout.item_bytes, ALIGNMENT_BYTES_MAX) for layout in layouts)
+    gaps = [gap[len(gap) % alignment :] for gap in _uncovered(used_bounds, 0, period)]
     return sorted(gaps, key=len)[-CUTS_MAX:]
 
 

@@ -35,9 +35,9 @@ class Statement(str):
 
 def declare(code: types.CodeType) -> Any:
     """Run an import statement, and return what it binds. Pickles call this function by name."""
-    bound: Any = {}
-    exec(code, bound)
-    return bound.popitem()[1]
+    namespace: Any = {}
+    exec(code, namespace)
+    return namespace.popitem()[1]
 
 
 def describe(placeholder: Any) -> tuple[str, Statement]:
@@ -61,9 +61,9 @@ def peek(value: Any, modules: Container[str] = sys.modules) -> Any:
     name, _ = describe(value)
     parent, _, attribute = name.rpartition(".")
     if parent in modules:
-        found = vars(importlib.import_module(parent)).get(attribute, value)
-        if found is not value:
-            return peek(found, modules)
+        target = vars(importlib.import_module(parent)).get(attribute, value)
+        if target is not value:
+            return peek(target, modules)
     return importlib.import_module(name) if name in modules else value
 
 
@@ -80,9 +80,9 @@ def submodules(values: Iterable[Any], names: set[str]) -> list[Statement]:
     if not prefixes:
         return []
     # A name moves from one collection to the other when it is imported.
-    known = {*sys.lazy_modules, *sys.modules}  # type: ignore[attr-defined]
+    module_names = {*sys.lazy_modules, *sys.modules}  # type: ignore[attr-defined]
     return sorted(
         Statement(f"import {name}")
-        for name in known
+        for name in module_names
         if name.startswith(prefixes) and name.rpartition(".")[2] in names
     )

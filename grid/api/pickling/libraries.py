@@ -15,10 +15,10 @@ def generic_parts(kind: type) -> tuple[Any, Any] | None:
     Such a library makes the class once in each process. A copy would be a second class, for which
     `isinstance` is false.
     """
-    own = vars(kind)
-    found = own.get("__pydantic_generic_metadata__") or {}
-    origin: Any = found.get("origin") or own.get("__origin__") or kind.__base__
-    args = found.get("args") or own.get("__args__")
+    attributes = vars(kind)
+    metadata = attributes.get("__pydantic_generic_metadata__") or {}
+    origin: Any = metadata.get("origin") or attributes.get("__origin__") or kind.__base__
+    args = metadata.get("args") or attributes.get("__args__")
     if not kind.__name__.endswith("]") or not args:
         return None
     args = args[0] if len(args) == 1 else args

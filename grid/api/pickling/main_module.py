@@ -212,7 +212,7 @@ class TaskMain(types.ModuleType):
             return
         rest = Rest(*pickle.loads(self.script.rest))
         self.missing = rest.missing
-        outer, self.existing_ids = self.existing_ids, set()
+        outer_ids, self.existing_ids = self.existing_ids, set()
         self.definitions = rest.definitions
         try:
             for name in rest.submodules:
@@ -230,7 +230,7 @@ class TaskMain(types.ModuleType):
                 self.script.names, f"it can't be loaded in this worker: {error}"
             )
         finally:
-            self.existing_ids = outer
+            self.existing_ids = outer_ids
 
     def _load_definitions(self) -> None:
         """Load the script's functions and classes, unless they are loaded already.
@@ -256,8 +256,8 @@ class TaskMain(types.ModuleType):
 
 
 def _imported(module: str, attribute: str) -> Any:
-    found = importlib.import_module(module)
-    return getattr(found, attribute) if attribute else found
+    loaded_module = importlib.import_module(module)
+    return getattr(loaded_module, attribute) if attribute else loaded_module
 
 
 def current() -> TaskMain | None:
@@ -348,11 +348,11 @@ def name_of(thing: Any) -> str:
         return ""
     if kind.__reduce__ is not _DEFAULT_REDUCE:
         try:
-            own = thing.__reduce__()
+            reduction = thing.__reduce__()
         except Exception:
             # A user's `__reduce__` may raise anything.
             return ""
-        return own if isinstance(own, str) and values.get(own) is thing else ""
+        return reduction if isinstance(reduction, str) and values.get(reduction) is thing else ""
     if not is_bare(thing) or constant_name(thing):
         return ""
     return next((name for name, value in values.items() if value is thing), "")
@@ -397,9 +397,9 @@ def define(name: str, make: Function, arguments: Args) -> Any:
     if module.existing_ids is not None and name in module.named:
         module.existing_ids.add(id(module.named[name]))
         return module.named[name]
-    made = make(*arguments)
-    module.named[name] = _dict_of(module)[name] = made
-    return made
+    definition = make(*arguments)
+    module.named[name] = _dict_of(module)[name] = definition
+    return definition
 
 
 def define_class(name: str, class_: type, known: bool = True) -> None:
@@ -489,6 +489,8 @@ def settle_function(function: types.FunctionType, state: tuple[Namespace, Namesp
     if needs_all_globals and module is not None:
         module.needs_all_globals = True
     if INITIALIZED in (values := function.__globals__):
-        sent = state[1]["__globals__"]
-        state[1]["__globals__"] = {name: sent[name] for name in sent if name not in values}
+        sent_globals = state[1]["__globals__"]
+        state[1]["__globals__"] = {
+            name: sent_globals[name] for name in sent_globals if name not in values
+        }
     cloudpickle._function_setstate(function, state)

@@ -110,9 +110,9 @@ def to_send(module: Any, name: str, value: Any) -> Any:
     """Return the object to pickle for a global variable: its value, or else its name."""
     if values and is_own(module, name, value):
         return _Name(module, name)
-    if _thread.imported is not None and (home := _home(module, name, value)):
+    if _thread.imported is not None and (owner := _home(module, name, value)):
         _thread.imported.append((module, name))
-        return _Name(home, name, is_imported=True)
+        return _Name(owner, name, is_imported=True)
     return value
 
 
@@ -130,13 +130,20 @@ def _home(module: Any, name: str, value: Any) -> str:
     """Return the name of another module that has this mutable value under the same name, or ""."""
     if issubclass(type(value), _COPIED + _BY_NAME):
         return ""
-    unfit = {module, "__main__", "__mp_main__", *cloudpickle.list_registry_pickle_by_value()}
-    homes = [
+    excluded_modules = {
+        module,
+        "__main__",
+        "__mp_main__",
+        *cloudpickle.list_registry_pickle_by_value(),
+    }
+    owners = [
         home
         for home, other in list(sys.modules.items())
-        if type(other) is types.ModuleType and vars(other).get(name) is value and home not in unfit
+        if type(other) is types.ModuleType
+        and vars(other).get(name) is value
+        and home not in excluded_modules
     ]
-    return min(homes, key=lambda home: (len(home), home), default="")
+    return min(owners, key=lambda home: (len(home), home), default="")
 
 
 def release() -> None:

@@ -45,15 +45,15 @@ def set_folders(script: str, work: str) -> None:
     """Record the script's folder and the working folder of this process. Pass "" for a folder that
     the process doesn't have.
     """
-    given = [
-        (folder.rstrip(os.sep), mark)
-        for folder, mark in ((script, _SCRIPT), (work, _WORK))
+    roots = [
+        (folder.rstrip(os.sep), token)
+        for folder, token in ((script, _SCRIPT), (work, _WORK))
         if folder.strip(os.sep)
     ]
-    behind_links = [(os.path.realpath(folder), mark) for folder, mark in given]
-    _roots[:] = sorted([*given, *behind_links], key=lambda root: -len(root[0]))
+    resolved_roots = [(os.path.realpath(folder), token) for folder, token in roots]
+    _roots[:] = sorted([*roots, *resolved_roots], key=lambda root: -len(root[0]))
     _folders.clear()
-    _folders.update({mark: folder for folder, mark in given})
+    _folders.update({token: folder for folder, token in roots})
     _portable_file.cache_clear()
     resolve.cache_clear()
 
@@ -77,11 +77,11 @@ def portable(value: Any) -> Any:
     the working folder. Return any other value unchanged.
     """
     if type(value) is str:
-        for folder, mark in _roots:
+        for folder, token in _roots:
             if value.startswith(folder) and (
                 len(value) == len(folder) or value[len(folder)] == os.sep
             ):
-                return PortablePath(mark + value[len(folder) :])
+                return PortablePath(token + value[len(folder) :])
     return value
 
 
@@ -101,9 +101,9 @@ def portable_file(path: Any) -> Any:
 
 @functools.lru_cache(maxsize=1024)
 def _portable_file(path: str, search: tuple[str, ...]) -> Any:
-    found = portable(path)
-    if found is not path:
-        return found
+    portable_path = portable(path)
+    if portable_path is not path:
+        return portable_path
     for folder in sorted(
         {entry.rstrip(os.sep) for entry in search if os.path.isabs(entry)}, key=len, reverse=True
     ):
@@ -117,11 +117,11 @@ def resolve(text: str) -> str:
     """Replace the token at the start of `text` with this process's folder. Return the text
     unchanged if there is no such folder.
     """
-    mark = text[: text.find("}") + 1]
-    rest = text[len(mark) :]
-    if mark in _folders:
-        return _folders[mark] + rest
-    if mark == _PATH:
+    token = text[: text.find("}") + 1]
+    rest = text[len(token) :]
+    if token in _folders:
+        return _folders[token] + rest
+    if token == _PATH:
         for entry in sys.path:
             path = entry.rstrip(os.sep) + rest
             if os.path.exists(path):
@@ -162,8 +162,8 @@ def set_secrets(values: list[str]) -> None:
 
 def set_proxies(variables: dict[str, str]) -> None:
     """Record this machine's proxy variables, whose passwords must not appear in any pickle."""
-    found = [(name, value) for name, value in variables.items() if "@" in value]
-    _proxies[:] = sorted(found, key=lambda pair: (-len(pair[1]), pair[0]))
+    with_passwords = [(name, value) for name, value in variables.items() if "@" in value]
+    _proxies[:] = sorted(with_passwords, key=lambda pair: (-len(pair[1]), pair[0]))
     _encode_searched()
 
 
@@ -244,7 +244,7 @@ def _rewrite_strings(data: bytes) -> bytes:
     import pickletools
 
     operations = list(pickletools.genops(data))
-    ends = [at for _, _, at in operations[1:]]
+    ends = [offset for _, _, offset in operations[1:]]
     parts: list[bytes] = []
     for (operation, argument, start), end in zip(operations, [*ends, len(data)], strict=True):
         if operation.name in _STRING_OPCODES:

@@ -119,15 +119,15 @@ def _file_of(code: types.CodeType) -> Any:
     the plain name.
     """
     name = code.co_filename
-    found = paths.portable_file(name)
-    if found is not name or name not in linecache.cache or os.path.exists(name):
-        return found
+    portable_name = paths.portable_file(name)
+    if portable_name is not name or name not in linecache.cache or os.path.exists(name):
+        return portable_name
     lines = linecache.getlines(name)
-    known = _sources.get(name)
-    if known is None or known.lines is not lines:
+    source = _sources.get(name)
+    if source is None or source.lines is not lines:
         # All functions of a cell share one `_Source`, so that a pickle holds the source only once.
-        known = _sources[name] = _Source(name, lines)
-    return known if lines else name
+        source = _sources[name] = _Source(name, lines)
+    return source if lines else name
 
 
 def _reduce_code(code: types.CodeType) -> Any:
@@ -135,13 +135,13 @@ def _reduce_code(code: types.CodeType) -> Any:
     # Pickle writes a shared object only once. Two fields may share one tuple in this process. In a
     # process that unpickled the code, the same fields may have separate tuples. Copying the tuples
     # gives the same bytes in both cases.
-    copied = list(parts)
-    for at, part in enumerate(parts):
+    fields = list(parts)
+    for index, part in enumerate(parts):
         if type(part) is tuple:
-            copied[at] = (*part,)
+            fields[index] = (*part,)
     # Field 10 is `co_filename`, through which tracebacks and `inspect` find the source.
-    copied[10] = _file_of(code)
-    return make, tuple(copied)
+    fields[10] = _file_of(code)
+    return make, tuple(fields)
 
 
 def _reduce_cell(cell: types.CellType) -> Any:
@@ -150,20 +150,20 @@ def _reduce_cell(cell: types.CellType) -> Any:
 
 
 def _reduce_type_parameter(parameter: Any) -> Any:
-    made = reducers.reduce_type_parameter(parameter)
+    reduction = reducers.reduce_type_parameter(parameter)
     return (
-        (classes.find_definition, (classes.identify(parameter), *made))
-        if made
+        (classes.find_definition, (classes.identify(parameter), *reduction))
+        if reduction
         else parameter.__reduce__()
     )
 
 
 def _reduce_path(path: Any) -> Any:
     text = str(path)
-    found = paths.portable(text)
-    if found is text and not paths.needs_rewriting(os.fsencode(text)):
+    portable_text = paths.portable(text)
+    if portable_text is text and not paths.needs_rewriting(os.fsencode(text)):
         return path.__reduce__()
-    return type(path), (found,)
+    return type(path), (portable_text,)
 
 
 class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -299,9 +299,9 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 del attributes[name]
         if isinstance(obj, tuple(foreign.NAMELESS_TYPES)):
             foreign.prepare_class(attributes)
-        registered = attributes.get("_abc_impl")
-        if registered:
-            registered.sort(key=lambda class_: (class_.__module__, class_.__qualname__))
+        virtual_subclasses = attributes.get("_abc_impl")
+        if virtual_subclasses:
+            virtual_subclasses.sort(key=lambda class_: (class_.__module__, class_.__qualname__))
         return (
             classes.find_class,
             (identity, make, arguments, name),
@@ -352,27 +352,34 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return function_state.make_annotate, (function_state.evaluate(func),)
         self.by_value.append(func)
         is_main = self._table is None and func.__globals__ is main_module.namespace()
-        used: main_module.Namespace = {}
+        sent_globals: main_module.Namespace = {}
         if not is_main or self.part is not main_module.DEFINITIONS:
             values = func.__globals__
-            used = {
+            sent_globals = {
                 name: own_variables.to_send(values.get("__name__"), name, values[name])
                 for name in cloudpickle._extract_code_globals(func.__code__)
                 if name in values
             }
-        state = function_state.state_of(func, used)
-        code, base, *others = self._function_getnewargs(func)
+        state = function_state.state_of(func, sent_globals)
+        code, base_globals, *others = self._function_getnewargs(func)
         for name in ("__file__", "__path__"):
-            if name in base:
-                base[name] = _portable(base[name])
-        settle = cloudpickle._function_setstate
+            if name in base_globals:
+                base_globals[name] = _portable(base_globals[name])
+        set_state = cloudpickle._function_setstate
         if is_main:
             if self._globals is None:
-                self._globals = main_module.Globals(base)
+                self._globals = main_module.Globals(base_globals)
             if self.part is not main_module.DEFINITIONS:
                 function_state.add_looked_up(func, state[1])
-            base, settle = self._globals, main_module.settle_function
-        return cloudpickle._make_function, (code, base, *others), state, None, None, settle
+            base_globals, set_state = self._globals, main_module.settle_function
+        return (
+            cloudpickle._make_function,
+            (code, base_globals, *others),
+            state,
+            None,
+            None,
+            set_state,
+        )
 
 
 def _classes_in(value: Any, copies_generics: bool = False) -> list[type]:
@@ -412,8 +419,8 @@ def cloud_dumps(value: Any) -> bytes:
     pickler = CloudPickler(out)
     pickler.dump(value)
     if pickler.arrays.join():
-        out, joined = io.BytesIO(), pickler.arrays
+        out, packed_arrays = io.BytesIO(), pickler.arrays
         pickler = CloudPickler(out)
-        pickler.arrays = joined
+        pickler.arrays = packed_arrays
         pickler.dump(value)
     return paths.relocatable(out.getvalue())

@@ -47,9 +47,10 @@ def futures_in(item: Pickled) -> list[Any]:
 
 def filled(item: Pickled, segments: list[bytes], refs: BlobNames = ()) -> Pickled:
     """Return `item` with one of `segments` for each future. `refs` names their blobs."""
-    each = iter(segments)
+    remaining_segments = iter(segments)
     buffers = [
-        memoryview(next(each)) if type(view.obj) is FutureBuffer else view for view in item.buffers
+        memoryview(next(remaining_segments)) if type(view.obj) is FutureBuffer else view
+        for view in item.buffers
     ]
     return Pickled(item.parts, buffers, (*item.refs, *refs), item.classes)
 

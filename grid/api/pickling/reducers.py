@@ -110,8 +110,10 @@ def reduce_dispatcher(function: Any) -> Reduced:
     """Reduce a `functools.singledispatch` function to its default implementation, its attributes
     and its registered implementations.
     """
-    made = ("__wrapped__", "register", "dispatch", "registry", "_clear_cache")
-    attributes = {name: value for name, value in vars(function).items() if name not in made}
+    generated_names = ("__wrapped__", "register", "dispatch", "registry", "_clear_cache")
+    attributes = {
+        name: value for name, value in vars(function).items() if name not in generated_names
+    }
     state = attributes, list(function.registry.items())
     return functools.singledispatch, (function.__wrapped__,), state, None, None, _settle_dispatcher
 
@@ -172,9 +174,9 @@ def _make_new_type(name: str, qualname: str, module: str, supertype: Any) -> Any
 
 
 def _make_type_parameter(kind: Any, arguments: Args, options: Kwargs, module: str) -> Any:
-    made = kind(*arguments, **options)
-    made.__module__ = module
-    return made
+    parameter = kind(*arguments, **options)
+    parameter.__module__ = module
+    return parameter
 
 
 # ---- methods ----
@@ -252,14 +254,14 @@ def _reduce_match(match: re.Match[Any]) -> Reduced:
             "take the groups that you need, and pass those instead"
         )
     for start, end in ((match.pos, match.endpos), (match.start(), match.endpos), match.span()):
-        for how in ("search", "match", "fullmatch"):
-            found = getattr(match.re, how)(match.string, start, end)
+        for method in ("search", "match", "fullmatch"):
+            rematch = getattr(match.re, method)(match.string, start, end)
             if (
-                found is not None
-                and found.regs == match.regs
-                and found.lastindex == match.lastindex
+                rematch is not None
+                and rematch.regs == match.regs
+                and rematch.lastindex == match.lastindex
             ):
-                return getattr(match.re, how), (match.string, start, end)
+                return getattr(match.re, method), (match.string, start, end)
     raise TypeError(
         "cannot pickle this re.Match: take the groups that you need, and pass those instead"
     )
@@ -310,8 +312,8 @@ def _cursor(names: tuple[str, ...]) -> Any:
     import sqlite3
 
     quoted = (name.replace('"', '""') for name in names)
-    with contextlib.closing(sqlite3.connect(":memory:")) as base:
-        return base.execute("select " + ", ".join(f'0 as "{name}"' for name in quoted))
+    with contextlib.closing(sqlite3.connect(":memory:")) as database:
+        return database.execute("select " + ", ".join(f'0 as "{name}"' for name in quoted))
 
 
 # ---- constants ----
@@ -329,8 +331,8 @@ def reduce(value: Any, table: Mapping[type, _Reducer]) -> Reduced:
     if SENTINEL and isinstance(value, SENTINEL):
         make = functools.partial(SENTINEL, repr=repr(value))
         return make, (value.__name__,), (None, {"__module__": "__main__"})
-    found = table.get(type(value))
-    reduced: Reduced = found(value) if found is not None else value.__reduce_ex__(5)
+    reducer = table.get(type(value))
+    reduced: Reduced = reducer(value) if reducer is not None else value.__reduce_ex__(5)
     return (
         (object.__new__, (type(value),), vars(value) or None)
         if isinstance(reduced, str)
@@ -408,26 +410,26 @@ def constant_name(value: Any) -> ImportName | None:
         return _sentinel_names[id(value)][1]
     if kind.__module__ == "__main__":
         return None
-    known = _constants.get(kind)
-    if known is None:
-        known = _constants[kind] = _names_in(
+    names_by_id = _constants.get(kind)
+    if names_by_id is None:
+        names_by_id = _constants[kind] = _names_in(
             {kind.__module__: sys.modules.get(kind.__module__)}, kind
         )
-    return min(known[id(value)]) if id(value) in known else None
+    return min(names_by_id[id(value)]) if id(value) in names_by_id else None
 
 
 def _names_in(modules: Mapping[str, Any], kind: type) -> _NamesById:
     """Find the globals of type `kind` in `modules`, ignoring instances of subclasses. Return a map
     from each object's `id` to its (module, name) pairs.
     """
-    found: _NamesById = {}
+    names_by_id: _NamesById = {}
     for module_name, module in modules.items():
         for name, member in (
             list(vars(module).items()) if isinstance(module, types.ModuleType) else ()
         ):
             if type(member) is kind:
-                found.setdefault(id(member), []).append((module_name, name))
-    return found
+                names_by_id.setdefault(id(member), []).append((module_name, name))
+    return names_by_id
 
 
 def reduce_singleton(value: Any, classes: Callable[[Any], list[type]]) -> Reduced | None:
@@ -442,23 +444,27 @@ def reduce_singleton(value: Any, classes: Callable[[Any], list[type]]) -> Reduce
     """
     kind = type(value)
     if kind not in _singletons:
-        module, found = str(kind.__module__), {}
+        module, names_by_id = str(kind.__module__), {}
         while module not in ("", "__main__", "builtins") and not is_own_module(module):
-            found.update(_names_in({module: sys.modules.get(module)}, kind))
+            names_by_id.update(_names_in({module: sys.modules.get(module)}, kind))
             module = module.rpartition(".")[0]
-        _singletons[kind] = {address: (names[0], None) for address, names in found.items()}
-    known = _singletons[kind]
-    name, only = known.get(id(value), (None, False))
+        _singletons[kind] = {address: (names[0], None) for address, names in names_by_id.items()}
+    candidates = _singletons[kind]
+    name, is_singleton = candidates.get(id(value), (None, False))
     if name is None or getattr(sys.modules.get(name[0]), name[1], None) is not value:
         return None
-    if only is None:
+    if is_singleton is None:
         # `classes` pickles the value, which calls this function again. This entry ends the
         # recursion.
-        known[id(value)] = name, False
-        homes = [class_.__module__ for class_ in classes(value) if class_.__module__ != "__main__"]
-        only = any(home in sys.modules and not is_own_module(home) for home in homes)
-        known[id(value)] = name, only
-    return (_find_constant, name) if only else None
+        candidates[id(value)] = name, False
+        class_modules = [
+            class_.__module__ for class_ in classes(value) if class_.__module__ != "__main__"
+        ]
+        is_singleton = any(
+            owner in sys.modules and not is_own_module(owner) for owner in class_modules
+        )
+        candidates[id(value)] = name, is_singleton
+    return (_find_constant, name) if is_singleton else None
 
 
 def _find_constant(module: str, name: str) -> Any:

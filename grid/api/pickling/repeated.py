@@ -34,18 +34,18 @@ _known: dict[types.CodeType, tuple[list[Any], tuple[int, int], bytes]] = {}
 
 def dumps(function: Function) -> bytes:
     """Return the same as `cloud_dumps(function)`."""
-    if type(function) is not types.FunctionType or (found := _ingredients(function)) is None:
+    if type(function) is not types.FunctionType or (ingredients := _ingredients(function)) is None:
         return cloud_dumps(function)
     # A pickle lists the imported submodules that it uses, and omits the variables of set-ups.
     context = len(sys.modules), len(own_variables.values)
-    known = _known.get(function.__code__)
-    if known is not None and known[1] == context and same_objects(known[0], found):
-        return known[2]
+    cached = _known.get(function.__code__)
+    if cached is not None and cached[1] == context and same_objects(cached[0], ingredients):
+        return cached[2]
     data = cloud_dumps(function)
     if len(_known) >= PICKLES_MAX:
         _known.clear()
     if len(data) <= PICKLE_BYTES_MAX:
-        _known[function.__code__] = found, context, data
+        _known[function.__code__] = ingredients, context, data
     return data
 
 
@@ -54,31 +54,31 @@ def _ingredients(function: types.FunctionType) -> list[Any] | None:
 
     The result refers to none of the script's functions, so it doesn't keep its globals alive.
     """
-    found: list[Any] = []
+    ingredients: list[Any] = []
     parts: list[Any] = [function]
     positions: dict[int, int] = {}
-    script = main_module.namespace()
+    script_globals = main_module.namespace()
     for part in parts:
         kind = type(part)
         if kind in _PLAIN:
-            found.append(part)
+            ingredients.append(part)
         elif len(parts) > PARTS_MAX:
             return None
         elif kind is tuple:
-            found += tuple, len(part)
+            ingredients += tuple, len(part)
             parts += part
-        elif kind is types.FunctionType and part.__globals__ is script:
+        elif kind is types.FunctionType and part.__globals__ is script_globals:
             if id(part) not in positions:
                 positions[id(part)] = len(positions)
                 parts += _parts_of(part)
             # A wrapper can take the name of an importable function, and is then pickled by name.
             is_named = part.__module__ != "__main__" and _is_pickled_by_name(part)
-            found += kind, positions[id(part)], is_named
+            ingredients += kind, positions[id(part)], is_named
         elif (kind is type and part in SCALARS) or _is_pickled_by_name(part):
-            found.append(part)
+            ingredients.append(part)
         else:
             return None
-    return found
+    return ingredients
 
 
 def _is_pickled_by_name(part: Any) -> bool:
@@ -92,9 +92,9 @@ def _parts_of(function: types.FunctionType) -> list[Any]:
     values, code = function.__globals__, function.__code__
     annotations = function_state.annotations_of(function)
     names = cloudpickle._extract_code_globals(code)
-    used = {name: values[name] for name in names if name in values}
-    function_state.add_named_in_text(function, annotations, used)
-    tables = used, annotations, vars(function), function.__kwdefaults__ or {}
+    used_globals = {name: values[name] for name in names if name in values}
+    function_state.add_named_in_text(function, annotations, used_globals)
+    tables = used_globals, annotations, vars(function), function.__kwdefaults__ or {}
     return [
         code,
         function.__name__,

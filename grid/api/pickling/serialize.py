@@ -153,8 +153,8 @@ class SegmentWriter:
             self.count -= len(self._run)
             self.size -= self._run_size
             self._run_size = 0
-            run, self._run = self._run, []
-            self.add_batch(run)
+            scalars, self._run = self._run, []
+            self.add_batch(scalars)
 
     def add_batch(self, values: Sequence[Any]) -> None:
         """Add all values of a range or of a sequence of scalars, as a single pickle."""
@@ -213,15 +213,15 @@ class SegmentWriter:
             + len(classes)
             + size_of(self._parts)
         )
-        table: list[bytes] = []
+        buffer_table: list[bytes] = []
         tail: list[Buffer] = []
         for view in self._buffers:
             padding = -end % ALIGNMENT
-            table.append(BUFFER.pack(end + padding, view.nbytes))
+            buffer_table.append(BUFFER.pack(end + padding, view.nbytes))
             tail += (bytes(padding), view)
             end += padding + view.nbytes
         padding = -end % ALIGNMENT
-        front = b"".join((head, *self._rows, *table, classes))
+        front = b"".join((head, *self._rows, *buffer_table, classes))
         # A small segment is joined into one part. A large segment stays in parts, to avoid a copy.
         if end < 4 * OUT_OF_BAND_BYTES:
             return [b"".join((front, *self._parts, *tail, bytes(padding)))], end + padding
@@ -283,23 +283,23 @@ def read_tables(
     and length of the pickled classes. The chunk table has one row for each pickle of items.
     """
     try:
-        magic, kind, flags, chunks, buffers, classes_length = HEAD.unpack_from(view)
+        magic, kind, flags, chunk_count, buffer_count, classes_length = HEAD.unpack_from(view)
         if magic != MAGIC:
             raise SegmentError(f"these bytes are not a segment: they begin with {magic!r}")
-        tables = HEAD.size + CHUNK.size * chunks
-        start = tables + BUFFER.size * buffers
-        rows = list(CHUNK.iter_unpack(view[HEAD.size : tables]))
+        buffer_table_start = HEAD.size + CHUNK.size * chunk_count
+        classes_start = buffer_table_start + BUFFER.size * buffer_count
+        rows = list(CHUNK.iter_unpack(view[HEAD.size : buffer_table_start]))
         out_of_band = (
             [
                 view[offset : offset + length]
-                for offset, length in BUFFER.iter_unpack(view[tables:start])
+                for offset, length in BUFFER.iter_unpack(view[buffer_table_start:classes_start])
             ]
-            if buffers
+            if buffer_count
             else []
         )
     except struct.error as error:
         raise SegmentError(f"these {len(view)} bytes are not a segment: {error}") from error
-    return kind, flags, rows, out_of_band, start, classes_length
+    return kind, flags, rows, out_of_band, classes_start, classes_length
 
 
 def chunks_of(
@@ -312,10 +312,16 @@ def chunks_of(
     """
     view = memoryview(data)
     kind, _, rows, out_of_band, start, classes_length = read_tables(view)
-    at, area, chunks = start + classes_length, 0, []
-    for length, count, buffers in rows:
-        chunks.append((view[at : at + length], count, out_of_band[area : area + buffers]))
-        at, area = at + length, area + buffers
+    offset, first_buffer, chunks = start + classes_length, 0, []
+    for length, count, buffer_count in rows:
+        chunks.append(
+            (
+                view[offset : offset + length],
+                count,
+                out_of_band[first_buffer : first_buffer + buffer_count],
+            )
+        )
+        offset, first_buffer = offset + length, first_buffer + buffer_count
     return kind, view[start : start + classes_length], chunks
 
 
@@ -332,7 +338,7 @@ def load_segment(
     if flags & HAS_FILES:
         # The last chunk holds file changes instead of an item.
         rows.pop()
-    before = loading.classes
+    outer_classes = loading.classes
     if classes_length:
         loading.classes = pickle.loads(view[start : start + classes_length])
         start += classes_length
@@ -349,7 +355,7 @@ def load_segment(
         items = _load_chunks(view, start, rows, out_of_band, lo, hi, is_result and kind != STORED)
         return Segment(kind, items, bool(flags & HAS_REFS))
     finally:
-        loading.classes = before
+        loading.classes = outer_classes
 
 
 def _load_chunks(
@@ -369,31 +375,37 @@ def _load_chunks(
     """
     loads = pickle.loads
     items: list[Any] = []
-    index = area = 0
-    for length, count, buffers in rows:
-        after = index + (count or 1)
-        if after > lo and (hi is None or index < hi):
+    index = first_buffer = 0
+    for length, count, buffer_count in rows:
+        end_index = index + (count or 1)
+        if end_index > lo and (hi is None or index < hi):
             chunk = view[start : start + length]
             try:
                 value = (
-                    loads(chunk, buffers=out_of_band[area : area + buffers])
-                    if buffers
+                    loads(chunk, buffers=out_of_band[first_buffer : first_buffer + buffer_count])
+                    if buffer_count
                     else loads(chunk)
                 )
             except Exception as error:
-                what, kind = _RESULT if is_result else _ARGUMENT
-                unloadable.explain(error, what, chunk, out_of_band[area : area + buffers], kind)
+                what, error_type = _RESULT if is_result else _ARGUMENT
+                unloadable.explain(
+                    error,
+                    what,
+                    chunk,
+                    out_of_band[first_buffer : first_buffer + buffer_count],
+                    error_type,
+                )
                 raise
             if not count:
                 items.append(value)
-            elif index < lo or (hi is not None and after > hi):
+            elif index < lo or (hi is not None and end_index > hi):
                 items.extend(value[max(lo - index, 0) : None if hi is None else hi - index])
             else:
                 # We avoid `+=`, which would perform an addition if `value` were a numpy array.
                 items.extend(value)
         start += length
-        area += buffers
-        index = after
+        first_buffer += buffer_count
+        index = end_index
     return items
 
 
@@ -425,8 +437,8 @@ class ResultWriter(SegmentWriter):
         Return False if the latest result is small, or if another of its size would not fit. Buffers
         that a later task could change are copied.
         """
-        latest, self._held_bytes = self.size - self._held_bytes, self.size
-        if not OUT_OF_BAND_BYTES <= latest <= GATHERED_BYTES_MAX - self.size:
+        latest_bytes, self._held_bytes = self.size - self._held_bytes, self.size
+        if not OUT_OF_BAND_BYTES <= latest_bytes <= GATHERED_BYTES_MAX - self.size:
             return False
         keep_freed_memory(2 * GATHERED_BYTES_MAX)
         self._parts = list(map(bytes, self._parts))
@@ -461,9 +473,9 @@ class ResultWriter(SegmentWriter):
         if (item.size if isinstance(item, Pickled) else len(item)) < size_min:
             self.add_pickled(item)
             return None
-        alone = ResultWriter(table=self._table)
-        alone.add_pickled(item)
-        return alone
+        separate_writer = ResultWriter(table=self._table)
+        separate_writer.add_pickled(item)
+        return separate_writer
 
 
 def dump_results(values: Iterable[Any]) -> list[Buffer]:

@@ -48,12 +48,12 @@ def _reduce_records(value: Any) -> Any:
         return operator.getitem, (numpy.asarray(value), ())
     if type(value) is numpy.ndarray:
         # Unlike `astype`, this leaves no uninitialized bytes between the fields.
-        empty = value.shape, dtype, "F" if value.flags.fnc else "C"
-        return numpy.zeros, empty, value.astype(packed), None, None, numpy.copyto
+        zeros_arguments = value.shape, dtype, "F" if value.flags.fnc else "C"
+        return numpy.zeros, zeros_arguments, value.astype(packed), None, None, numpy.copyto
     copy = value.astype(packed)
     # A subclass without `__array_finalize__` loses attributes that its own pickle may need.
-    lost = getattr(value, "__dict__", {}).keys() - getattr(copy, "__dict__", {}).keys()
-    if lost and type(value).__reduce__ is not numpy.ndarray.__reduce__:
+    lost_attributes = getattr(value, "__dict__", {}).keys() - getattr(copy, "__dict__", {}).keys()
+    if lost_attributes and type(value).__reduce__ is not numpy.ndarray.__reduce__:
         return None
     return operator.methodcaller("astype", dtype), (copy,)
 

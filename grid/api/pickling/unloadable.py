@@ -128,7 +128,7 @@ class _Tracer(pickle._Unpickler):
         the place of each new object, and we only note which object holds the failed one.
         """
         target, *arguments = self.stack[-count:]
-        rest = len(self.stack) - count
+        stack_base = len(self.stack) - count
         failed_before = bool(self.holders)
         if not failed_before:
             try:
@@ -136,12 +136,12 @@ class _Tracer(pickle._Unpickler):
                 return
             except Exception:
                 pass
-        made = thing = target if opcode == pickle.BUILD[0] else _Unbuilt(target)
+        result = thing = target if opcode == pickle.BUILD[0] else _Unbuilt(target)
         state = arguments[0]
         # A function or class gets its state from a call with the arguments (object, state).
         if opcode == pickle.REDUCE[0] and len(state) == 2 and _sets_state(target):
             thing, state = state
-        self.stack[rest:] = [made]
+        self.stack[stack_base:] = [result]
         if failed_before:
             self.note(thing, state)
         else:
@@ -198,5 +198,5 @@ def _describe(what: str, holders: list[_Holder], error: str) -> str:
     if kinds:
         place += f", a {type_name(kinds[-1])}"
     cause = f"{error} in a {type_name(kinds[0])}" if len(kinds) > 1 else error
-    todo = advice(variable) if variable else ADVICE
-    return f"{place}, which can't be unpickled ({cause}): {todo}"
+    remedy = advice(variable) if variable else ADVICE
+    return f"{place}, which can't be unpickled ({cause}): {remedy}"

@@ -107,9 +107,9 @@ def note_read(
     `whole` says whether those bytes are the entire blob, and `holders` lists the ids of machines
     that have the blob. If `prefetch` is true, the blob is fetched before the task starts.
     """
-    noted = BlobRead(name)
-    noted.read, noted.prefetch = (name, size, whole, holders), prefetch
-    note_ref(noted)
+    blob_read = BlobRead(name)
+    blob_read.read, blob_read.prefetch = (name, size, whole, holders), prefetch
+    note_ref(blob_read)
 
 
 class Pickled:
@@ -245,17 +245,17 @@ def pickle_value(
     return item
 
 
-def _needs_attention(before: Any, part: Any) -> bool:
+def _needs_attention(previous: Any, part: Any) -> bool:
     """Return True if a part of a pickle refers to `__main__` or has a string to be rewritten.
 
     The content of large bytes or a large bytearray can do neither, and searching it would take
-    longer than sending it. The pickler writes such content as a part of its own. The part `before`
+    longer than sending it. The pickler writes such content as a part of its own. The part `previous`
     then ends with an opcode and the content's length. A full frame could end so by chance, but it
     has at least 64 KiB.
     """
     size = len(part).to_bytes(8, "little")
     headers = pickle.BINBYTES + size[:4], pickle.BINBYTES8 + size, pickle.BYTEARRAY8 + size
-    is_content = len(before) < _FRAME_BYTES and before.endswith(headers)
+    is_content = len(previous) < _FRAME_BYTES and previous.endswith(headers)
     return not is_content and (_MAIN in part or needs_rewriting(part))
 
 
@@ -297,20 +297,20 @@ def pickle_call(args: Args, kwargs: Kwargs | None, table: ClassTable) -> bytes |
 
     This is the format of an item in a segment of kind `segment_format.CALL`.
     """
-    large, scalars = False, not kwargs
+    has_large_value, has_only_scalars = False, not kwargs
     for value in args:
         if type(value) not in SCALARS:
-            scalars = False
+            has_only_scalars = False
         if type(value) in _LARGE_TYPES and len(value) >= OUT_OF_BAND_BYTES:
-            large = True
+            has_large_value = True
     # Small scalars need none of the checks in `pickle_value`.
-    if scalars and not large:
+    if has_only_scalars and not has_large_value:
         return relocatable(pickle.dumps((args, None), 5))
-    if kwargs and not large:
-        large = any(map(is_large, kwargs.values()))
+    if kwargs and not has_large_value:
+        has_large_value = any(map(is_large, kwargs.values()))
     _state.in_call = True
     try:
-        return pickle_value((args, kwargs or None), table, large)
+        return pickle_value((args, kwargs or None), table, has_large_value)
     except Exception as error:
         numbered = {f"args[{index}]": value for index, value in enumerate(args)}
         note_argument(error, numbered | (kwargs or {}))
