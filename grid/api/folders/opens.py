@@ -76,8 +76,11 @@ has_run_programs = False
 on_reread: Callable[[str], None] = lambda path: None  # noqa: E731
 """A function that is called when Python reads a file that the task has read and appended to."""
 _root = ""
+"""The path of this process's copy of the job's folder, or "" if it has none."""
 _log = ""
+"""The path of this process's log file."""
 _script_log: _ScriptLog | None = None
+"""The writer of the log in the script's process. It is None in a worker."""
 _Appends: TypeAlias = dict[str, list[Entry]]
 """The log's entries about appends, by the file's name."""
 
@@ -142,6 +145,7 @@ def watch(setup: wire.Setup) -> int:
             is_overlay=is_overlay,
         )
         sees_programs = open_filter.start(watched)
+    # A placeholder, or stub, stands in for a large input file until that is first opened.
     if setup.placeholders:
         large_files.table = Table(setup.placeholders)
         large_files.overlays = large_files.table.overlays if is_overlay else None
@@ -193,6 +197,7 @@ def _after_removal(event: Event) -> None:
 
 
 def _before_open(event: Event) -> None:
+    """Record an open for writing or, in a worker, a read of one of the job's files."""
     path = event.path
     if path and event.flags & (os.O_ACCMODE | os.O_CREAT):
         _before_write(path, event.flags)
@@ -224,6 +229,7 @@ def _before_write(path: str, flags: int) -> None:
     if path.startswith(_root) and exists(path):
         status = os.stat(path)
         size = status.st_size
+        # inotify would report the write under only one of the file's hard links.
         if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
             open_log.ask_for_scan(_root)
     # The kernel's reports are in order with those of other programs' appends.
@@ -236,6 +242,7 @@ def _before_write(path: str, flags: int) -> None:
 
 
 def _add_flags(path: str, flags: int) -> None:
+    """Merge the flags of one open for writing into `opened`."""
     if path.startswith(_root) and (len(opened) < PATHS_MAX or path in opened):
         first_flags, all_flags = opened.get(path, (flags, 0))
         opened[path] = first_flags, all_flags | flags
@@ -279,6 +286,7 @@ def _take(entry: Entry) -> None:
             if len(_appends) >= APPENDS_MAX:
                 _appends.clear()
             _appends[name] = [entry]
+        # `number` is the file's size before the append, so the file was empty or absent.
         if number <= 0:
             _add_flags(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | WAS_EMPTY | NOT_BY_PYTHON)
     _add_to_seen(kind, path, number)
@@ -309,6 +317,7 @@ def recall_appends(path: str) -> None:
 
 @functools.cache
 def _saved_appends() -> _Appends:
+    """Return the appends that interrupted workers have saved with `pass_on_appends`."""
     appends: _Appends = {}
     for entry in open_log.read(open_log.interrupted_path(_root), remove=False):
         # Each worker's entries for a name begin with its first append.

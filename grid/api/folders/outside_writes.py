@@ -5,7 +5,7 @@ of two ways:
 
 - A sandbox has its own /tmp and home, called its private folders. They are deleted with the
   sandbox. Files that are left there are returned to the user. Workers send them (`private.py`), and
-  the script's process collects them (`leftovers.py`).
+  the script's process collects them (`leftovers.py`). Such files are called leftovers.
 - Any other file stays on the machine where the task ran. If that isn't the submitter's machine, the
   script prints a warning for each folder and machine. Only files that Python opens are noticed.
   There is no warning for temporary files, for the Python environment, or for hidden paths such as
@@ -65,12 +65,14 @@ class Outside:
         self.macos_results = 0
         """The number of results with `ON_MACOS` that this process has seen."""
         self._known: dict[tuple[bool, bool], set[Notice]] = {}
+        """The notices reported so far, keyed by (is about a folder, is about a machine)."""
         self._setup: wire.Setup | None = None
         self._private: Private | None = None
         self._journal: Journal | None = None
         self._leftovers: Leftovers | None = None
         self._removed: set[str] = set()
         self._lost_write_error = ""
+        """The message with which the job fails when its script ends, or "" if nothing is lost."""
         self._lock = threading.Lock()
 
     def begin(self, setup: wire.Setup, private: Private | None, journal: Journal | None) -> None:
@@ -112,6 +114,7 @@ class Outside:
         """Record that a task has opened the file at this absolute path for writing."""
         if self._setup is None or not path:
             return
+        # A job "in place" works directly in the user's folder, which its machines share.
         if self._setup.in_place and path.startswith(f"{self._setup.workdir}/"):
             return
         if (
@@ -146,9 +149,7 @@ class Outside:
         return True
 
     def use_folder(self, path: str) -> None:
-        """Record that the running task may write in this folder, even if another task created
-        it.
-        """
+        """Record that the running task may write in this folder, whichever task created it."""
         if (
             self._private is not None
             and self._journal is not None
@@ -320,6 +321,7 @@ class Outside:
         return self.new
 
     def _add(self, notice: Notice) -> None:
+        """Print a new notice or, in a worker, queue it for the next result."""
         if notice == DROPPED:
             self.note_loss(notice.text)
         limit = FOLDERS_MAX if notice.machine else WARNINGS_MAX

@@ -138,6 +138,7 @@ class Private:
     def __init__(self, setup: wire.Setup, sandbox: wire.SandboxInfo) -> None:
         self.setup = setup
         self.sandbox = sandbox
+        # This maps each private folder's path to the first part of its files' portable names.
         self.roots = {
             path: path[1:] if path in ("/tmp", "/var/tmp") else "home" for path in sandbox.private
         }
@@ -230,13 +231,17 @@ class Journal:
         self._opened: set[str] = set()
         """The paths that this worker's earlier tasks held. The files may still be open."""
         self._held: set[str] = set()
+        """The paths that the running task holds. A folder's path ends in "/"."""
         self._used: set[str] = set()
+        """The folders in which the running task may write, whoever holds them."""
         self._removed: set[str] = set()
         self._pid = os.getpid()
         self._read = 0
         """The number of bytes of the journal that this worker has read."""
         self._allowance_bytes = SENT_BYTES_MAX
         self._repeat_bytes = REPEATED_BYTES_MAX
+        """These two counts are what remains of the sandbox's limits on new and repeated bytes."""
+        # The walk is needed only for its side effect: it starts to watch each folder.
         for root in private.roots:
             list(private.files(root, watch.follow_outside))
 
@@ -272,6 +277,7 @@ class Journal:
             self._removed.add(path)
 
     def _try_lock(self, path: str, kind: int) -> bool:
+        """Apply the `lockf` operation `kind` to the byte for `path`. Return True on success."""
         try:
             # All workers have the same hash seed, so they choose the same byte for a path.
             fcntl.lockf(self._fd, kind, 1, 1 + hash(path) % (1 << 62))
@@ -304,6 +310,7 @@ class Journal:
                 for path in touched
                 for file in self._private.files(path, self._watch.follow_outside)
             }
+            # A walk can't find removed files, so add those that the journal knows.
             paths.update((path, None) for path in touched if path in self._versions)
             if folder_prefixes := tuple(
                 f"{path}/" for path, is_folder in touched.items() if is_folder
@@ -371,11 +378,14 @@ class Journal:
         """Yield the change for `path`, if there is one to report, and record it in the journal."""
         old, reported = self._versions.get(path), self._reported.get(path)
         new, data = self._compare(path, old)
+        # Either this worker has reported this version and the task hasn't held the file since, or
+        # the version is the unchanged work of another worker's finished task.
         is_already_reported = (new == reported and path not in self._held) or (
             new is old and new.held and not self._is_mine(path)
         )
         if is_already_reported or (old is None and new.size < 0):
             return
+        # If the file has only grown since this worker reported it, the result needs just its end.
         start = (
             reported.size
             if reported is not None and reported.base == new.base and new.size > SMALL_BYTES
@@ -417,7 +427,9 @@ class Journal:
             changed_ns=state.changed_ns,
             held=path in self._held,
         )
+        # Assume that a file which has grown was appended to. The checksum tests that below.
         start = old.size if old is not None and old.checksum >= 0 and old.size < state.size else 0
+        # Trust an unchanged size and time for a large file. A small one is cheap to read again.
         if (
             old is not None
             and (old.size, old.time_ns) == (state.size, state.changed_ns)
@@ -436,6 +448,7 @@ class Journal:
         identity = checksum, state.changed_ns, state.mode
         if old is not None and (old.checksum, old.changed_ns, old.mode) == identity:
             return old, b""
+        # If the old content is a prefix of the new, only the appended bytes are new.
         if (
             old is not None
             and SMALL_BYTES < start < len(data)

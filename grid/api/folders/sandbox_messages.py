@@ -152,6 +152,7 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
         return (
             "the sandbox has these two folders on different mounts: use shutil.move or shutil.copy"
         )
+    # Many libraries name the file only in the message. Prefer a path that the sandbox hides.
     if name is None and re.search(_MISSING, f"{type(error).__name__} {text}"):
         mentioned_paths = [
             *map(
@@ -162,6 +163,7 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
             (mention for mention in mentioned_paths if hides(mention, setup.sandbox)),
             next(iter(mentioned_paths), None),
         )
+    # "no such table" counts only if a private folder has a file, which may be the empty database.
     if (
         name is None
         and re.search(_MISSING_DATABASE, text)
@@ -255,6 +257,7 @@ class Lookups:
             outside_writes.current.use_folder(_path_if_absolute(event))
 
     def _check(self, event: Event) -> None:
+        """Raise GridError or warn if the job's code lists or tests for a hidden path."""
         if (
             not (path := _path_if_absolute(event))
             or (helpers := self._helper_functions(event.call)) is None
@@ -268,6 +271,7 @@ class Lookups:
         # written there itself.
         if path in self._sandbox.private:
             outside_writes.current.warn(hidden_path_message(path, self._setup))
+        # Listing a facade, or searching a hidden folder, would silently find too few files.
         elif exists(path) or any(
             word in function for function in helpers for word in _SEARCH_FUNCTION_WORDS
         ):

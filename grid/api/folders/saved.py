@@ -86,9 +86,11 @@ class SavedFiles:
         self._copy = folder.copy
         self._layer_builder = folder.layer_builder
         self._private_before = list(outside_writes.current.own())
+        """The names of the files that the sandbox's /tmp and home had before the loop."""
         self._chunks: dict[tuple[State, int], list[Chunk]] = {}
         """The chunks of each file in the last checkpoint, so unchanged files aren't reread."""
         self._streams: weakref.WeakSet[io.TextIOWrapper] = weakref.WeakSet()
+        """The text streams that searches of the heap have found so far."""
         self._earlier = weakref.WeakSet(stream for _, stream in self._open() if stream is not None)
         """The text files that were opened before the loop."""
 
@@ -143,6 +145,7 @@ class SavedFiles:
         cached_chunks, self._chunks = self._chunks, {}
 
         def stored(path: str, version: int = 0) -> Change:
+            """Store a file's chunks, add their blobs to `blobs`, and return a nameless change."""
             # If the file has disappeared, `_store` raises the error.
             state = changes.state_of(path) or State(0)
             whole_blob = large_files.stored_as(path)
@@ -220,6 +223,7 @@ class SavedFiles:
                 for inode, path in open_inodes("/").items()
                 if path in private_names
             }
+        # Searching the heap is slow, so do it only if an open file has no known stream.
         if not names_by_inode.keys() <= self._by_inode().keys():
             self._streams.update(
                 thing for thing in gc.get_objects() if type(thing) is io.TextIOWrapper
@@ -231,6 +235,7 @@ class SavedFiles:
         return [(name, streams.get(inode)) for inode, name in names_by_inode.items()]
 
     def _by_inode(self) -> dict[int, io.TextIOWrapper]:
+        """Return the known text streams that write directly to a file, by the file's inode."""
         streams = {}
         for stream in self._streams:
             # A closed stream raises one of these errors.
@@ -255,7 +260,8 @@ def _restore_outside(snapshot: Snapshot) -> None:
 def _write(path: str, change: Change) -> None:
     """Write a file from the chunks in `change.data`. A writable file keeps its inode."""
     folder, name = os.path.split(path)
-    # Only a file that was a stub has a chunk of more than the usual size.
+    # A chunk above the usual size is the (hash, size) of a whole large file, which was a stub: a
+    # placeholder whose content is downloaded on first use.
     if change.data and isinstance(blob := change.data[0], tuple) and blob[1] > CHUNK_BYTES:
         changes.make(folder, change._replace(name=name, kind=DEFERRED, data=blob))
         return
@@ -275,6 +281,7 @@ def _write(path: str, change: Change) -> None:
 
 
 def _store(path: str) -> list[Chunk]:
+    """Split a file into chunks, and store the large ones as blobs."""
     chunks: list[Chunk] = []
     with open(path, "rb") as file:
         while data := file.read(CHUNK_BYTES):

@@ -11,6 +11,9 @@ doubt leads to more marks:
   package may contain C code, so a worker that has imported one marks `file_use.EXISTENCE`.
 - The whole folder is marked after a subprocess has run, a task has made nested calls or has resumed
   from another worker's checkpoint, or inotify has missed events.
+
+A *name* is a path relative to the job's folder. A *caller* is the process that submitted a task,
+and its *layers* are the changes to files that it sends with its calls (see `layers.py`).
 """
 
 from __future__ import annotations
@@ -65,6 +68,7 @@ def _is_import_search(event: Event) -> bool:
 
 
 def _has_imported_package() -> bool:
+    """Return True if a public top-level module beyond `_BASELINE_MODULES` is loaded."""
     names = sys.modules.keys() - _BASELINE_MODULES
     return any("." not in name and not name.startswith("_") for name in names)
 
@@ -105,7 +109,10 @@ class Touches:
         observer.subscribe(Action.START, before=observer.excuse_probe)
 
     def enter(self, state: Any) -> None:
-        """Take the entry `file_use.STATE` of the function that runs next, which may be None."""
+        """Prepare for the function that runs next.
+
+        `state` is its entry `file_use.STATE`: None, or the values of `_loose`, `_files` and `logs`.
+        """
         self._loose, self._files, self.logs = state or (b"", (), ())
         self._cached_fingerprint = -1, b""
         if self._files and self._copy is not None:
@@ -154,6 +161,7 @@ class Touches:
         if self._copy is not None:
             # After a pending read of a module, the watcher would ignore the next listing as well.
             self._copy.poll()
+            # No module has this name, so the search lists every entry of `sys.path`.
             PathFinder.find_spec("-")
             self._listings = {path: _cached_listing(path) for path in sys.path}
 
@@ -201,6 +209,7 @@ class Touches:
         return path[len(root) + 1 :]
 
     def _before_access(self, event: Event) -> None:
+        """Mark a path that is opened, tested or removed, unless it is a submitted file."""
         assert self._copy is not None
         if not event.path and not isinstance(event.given, int) and "dir_fd" in event.call.kwargs:
             # The path is relative to a folder that was opened before, perhaps by the grid itself.
@@ -221,6 +230,7 @@ class Touches:
             self.add(f"{name}/")
 
     def _before_matching(self, event: Event) -> None:
+        """Mark the folder that a glob pattern searches, or its path if it has no wildcard."""
         fixed_prefix, wildcard_part = patterns.split(event.path)
         if (name := self._name(event, fixed_prefix)) is not None:
             self.add(f"{name}/" if wildcard_part else name)

@@ -82,7 +82,7 @@ def guard(setup: wire.Setup) -> None:
 
 
 def review(in_vain: Iterable[Read]) -> None:
-    """Warn of the unsent files among the results of `lookups.in_vain`."""
+    """Warn of the unsent files among the paths that the job failed to find or has listed."""
     if _unsent is not None:
         for kind, path in in_vain:
             _unsent.review(path, is_pattern=kind == Reading.LISTED)
@@ -217,6 +217,7 @@ class _Unsent:
     def __init__(self, setup: wire.Setup) -> None:
         self._setup = setup
         self._told: set[str] = set()
+        """The paths that this process has warned about."""
 
     @functools.cached_property
     def entries(self) -> list[str]:
@@ -228,12 +229,16 @@ class _Unsent:
 
     @functools.cached_property
     def _lists(self) -> tuple[_Names, _Names]:
-        """The names whose lookup by the job's own code is an error, and all unsent names."""
+        """The names whose lookup by the job's own code is an error [0], and all unsent names [1].
+
+        An entry that begins with "./" is only in the second list, so it causes at most a warning.
+        """
         names = [name for name in self.entries if not name.startswith(patterns.LINKED)]
         refused = _Names(self._setup.code, (name for name in names if not name.startswith("./")))
         return refused, _Names(self._setup.code, (name.removeprefix("./") for name in names))
 
     def lacked(self) -> list[str]:
+        """Return the unsent names that are listed one by one and still don't exist here."""
         names = self._lists[1]
         return [name for name in names.all() if not name.endswith("/") and names.is_absent(name)]
 
@@ -263,6 +268,7 @@ class _Unsent:
         outside_writes.current.warn(text)
 
     def _refuse(self, name: str) -> None:
+        """Raise the GridError that tells the user how to send `name`."""
         path = os.path.join(self._setup.code, self._lists[0].outermost(name))
         raise unsent_messages.error(path, self._setup) from None
 

@@ -88,6 +88,7 @@ def _not_sent(path: str, setup: wire.Setup) -> str:
             "so pass their contents to the tasks"
         )
     script = shlex.quote(os.path.relpath(setup.script, setup.workdir))
+    # Repeat the form in which the job was submitted: a script, an installed command or a module.
     if "/.grid/bin/" in setup.script:
         script = f"--as-is {os.path.basename(setup.script)}"
     if spec := getattr(sys.modules.get("__main__"), "__spec__", None):

@@ -9,6 +9,9 @@ A user may have only a few inotify queues, so one queue serves these purposes. `
 it, and dispatches each event by the watch that it comes from. Reads of folders go to `listings.py`.
 A name is a path relative to the job's folder.
 
+The peer also walks this folder at times, and its reads must not count as the job's. It announces
+each walk through a *marker*, which is a file beside the folder.
+
 If inotify is unavailable or runs out of watches, the watcher always reports that anything may have
 changed. Its callers then scan the whole folder, which is slower but still correct.
 """

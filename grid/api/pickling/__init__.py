@@ -4,6 +4,9 @@ A job is a user's script. The script runs in one process, and its function calls
 worker processes, possibly on other machines. Workers never run the script itself, so its functions
 and classes are pickled "by value", which means with their code instead of their name.
 
+To *reduce* an object is to return the call that rebuilds it, in the format of `__reduce__`:
+(callable, arguments, state, list items, dict items, state setter). The last four are optional.
+
 These files produce the bytes that are sent:
 
 - `serialize.py` writes and reads segments, which hold the arguments or results of consecutive

@@ -71,6 +71,7 @@ class Arrays:
 
     def __init__(self) -> None:
         self._seen: list[Any] = []
+        """The arrays and tensors that the pickler has met."""
         self._frames: list[Any] = []
         """The objects of pandas, whose arrays must stay apart: it copies them before a write."""
         self._places: dict[Layout, _Place] = {}
@@ -98,6 +99,7 @@ class Arrays:
 
     def join(self) -> bool:
         """End the first pass. Return True if arrays overlap, so that a second one is needed."""
+        # A numpy array whose `base` is None owns its memory, so such arrays can't overlap.
         if len(self._seen) < 2 or all(getattr(each, "base", 0) is None for each in self._seen):
             return False
         groups = [group for group in _crossing(self._seen) if _overlaps(group)]
@@ -147,6 +149,7 @@ def _is_tensor(value: Any) -> bool:
 
 
 def _can_share(array: Any) -> bool:
+    """Return True if the array can be rebuilt as a view of a plain buffer in main memory."""
     if _is_tensor(array):
         return bool(array.is_cpu)
     return (
@@ -206,6 +209,7 @@ def _overlaps(group: list[_Member]) -> bool:
 
 
 def _arrays_in(value: Any) -> list[Any]:
+    """Return the numpy arrays that a pickle of `value` would contain."""
     arrays: list[Any] = []
 
     def note(part: Any) -> Any:
@@ -239,6 +243,10 @@ def _pack(arrays: list[Any]) -> list[_Place]:
 
 
 def _reduce_view(array: Any, place: _Place) -> Reduced:
+    """Reduce a numpy array to a view of its group's buffer.
+
+    For a read-only array, pickle then calls `setflags(array, False)` as the state setter.
+    """
     buffer, layout = place
     reduction = type(array), (array.shape, array.dtype, buffer, layout.address, layout.strides)
     return (
@@ -278,4 +286,5 @@ def reduce_tensor(value: Any, shared: _Place | None = None) -> Reduced | None:
         tensor = CallOnLoad(operator.methodcaller("requires_grad_"), tensor)
     if value.grad_fn is None:
         return tensor.reduced
+    # The last item is the state setter, so pickle calls `register_hook(tensor, _warn_of_backward)`.
     return *tensor.reduced, _warn_of_backward, None, None, type(value).register_hook

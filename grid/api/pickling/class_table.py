@@ -42,7 +42,9 @@ class ClassTable:
         self._script = script
         self._keys: dict[type, bytes] = {}
         self._rows: dict[bytes, tuple[str, bytes]] = {}
+        """The identifier (see `classes.py`) and the pickle of each class, by its key."""
         self._dumped: tuple[tuple[bytes, ...], bytes] = ((), b"")
+        """The sorted keys and the result of the latest `dump`."""
         self.prefers_cloudpickle = False
         """True if the previous value used a class from this table. Such a value needs cloudpickle.
         The next value probably does too, so `pickle_value` tries cloudpickle first.
@@ -54,6 +56,7 @@ class ClassTable:
         """
         self._capture = capture
         self._watched: list[tuple[type, Any]] = []
+        """Each class with the snapshot that `capture` took of it."""
 
     def changed(self) -> bool:
         """Return True if a watched class has changed since it was added to the table."""

@@ -33,6 +33,7 @@ from grid.api.pickling import foreign, main_module
 
 _namespace = ""
 _occurrences: dict[str, int] = {}
+"""The number of classes with each module and name that have got an identifier in `_namespace`."""
 _names_lock = threading.Lock()
 _own: weakref.WeakSet[Any] = weakref.WeakSet()
 """The classes that were defined in this process. Loading a pickle never modifies them."""
@@ -99,6 +100,7 @@ def class_at(key: bytes) -> type:
     """Return the class that has this key in the segment being loaded. Unpickle it only if
     necessary.
     """
+    # While `loading.states` collects states for a comparison, the class is always unpickled.
     cached_class = main_module.loaded_classes.get(key)
     if cached_class is not None and _contents.get(cached_class) == key and loading.states is None:
         name: str = cached_class.__qualname__
@@ -188,6 +190,7 @@ def settle_class(class_: type, state: Any) -> None:
     script's global variables in two parts, and both parts contain the class (see
     `main_module.must_keep_state`).
     """
+    # `state` is (attributes, extras). `CloudPickler._reduce_class` writes the extras.
     if loading.states is not None:
         loading.states.setdefault(class_, []).append(state)
     if class_ not in _own and not main_module.must_keep_state(class_):

@@ -69,6 +69,7 @@ def same_items(
     for index, items in enumerate(zip(old.items, new.items, strict=True), message.first):
         if _alike(*items, old_states, new_states):
             same_ranges.append((index, index + 1))
+        # Only the first task that differs is examined, and only if the caller has passed a list.
         elif differing == []:
             old_arguments, new_arguments = (_arguments(item, new.kind) for item in items)
             for key in {**new_arguments, **old_arguments}:

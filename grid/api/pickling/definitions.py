@@ -71,6 +71,7 @@ class _Snapshot:
         ]
         reusable_snapshot = before if before is not None and before.same_definitions(self) else None
         self._used: set[str]
+        """The names that the code of the definitions mentions."""
         if reusable_snapshot is None:
             codes = (code for value in self.definitions.values() for code in _codes(value, 0))
             self._used = mentioned(codes)
@@ -95,6 +96,7 @@ class _Snapshot:
             and (looks_names_up or name in used_names or type(value) is LazyImport)
         }
         self._watched = {**self.definitions, **self.data}
+        """The globals whose rebinding makes this snapshot out of date."""
         # A value that failed to pickle is not tried again until its name is rebound.
         missing: Missing = {
             name: reason
@@ -140,6 +142,7 @@ class _Snapshot:
         unusable_names = _users_of(missing, self.definitions)
         names = tuple(name for name in self.definitions if name not in unusable_names)
         script = Script(_describe(values), names, pickle.dumps(tuple(rest), 5), code)
+        # Callers compare scripts by identity, so keep the old object if nothing has changed.
         if (
             before is not None
             and before.script.names == names
@@ -172,7 +175,8 @@ class _Snapshot:
     def _fingerprint(self) -> object:
         """Pickle the mutable data for a comparison. After an error, the result equals no other.
 
-        Each map does this, so it uses one pickler, whose memo spares it from naming definitions.
+        This runs for every map, so it must be fast. It pickles all data at once, and `_memo` turns
+        each definition into a back reference, which saves the search for its name.
         """
         size = 2 * VALUE_BYTES_MAX * len(self._mutable)
         try:
@@ -368,6 +372,7 @@ def dump(value: Any, size: int, part: str, memo: dict[int, Any] | None = None) -
     out = BoundedBuffer(size)
 
     def keep_in(buffer: pickle.PickleBuffer) -> bool:
+        """Count a buffer against the size limit, and keep it inside the pickle."""
         out.count(buffer.raw().nbytes)
         return True
 

@@ -205,6 +205,8 @@ def reduce_exception(error: BaseException, dumps: Callable[[Any], bytes]) -> Any
 
     kind = type(error)
     cause = None if isinstance(error.__cause__, RemoteTraceback) else error.__cause__
+    # Both results below end with (state, list items, dict items, state setter). The state is this
+    # chain and the exception's contents, which `_settle` unpacks.
     chain = (
         cause,
         error.__context__,

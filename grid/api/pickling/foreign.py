@@ -46,6 +46,7 @@ def _after(made: CallOnLoad, *steps: CallOnLoad) -> Reduced:
 
 
 def _options(function_type: Any) -> Kwargs:
+    """Return the keywords that recreate a function type's handling of `errno`."""
     return {"use_errno": bool(function_type._flags_ & _ctypes._FUNCFLAG_USE_ERRNO)}
 
 

@@ -38,7 +38,8 @@ def dump_function(function: Function, states: States | None = None) -> bytes:
     If pickling fails, raise a TypeError that names the callable and explains the cause.
     """
     try:
-        # A set-up has no states. Its globals are pickled differently, so it shares no pickles.
+        # A function for `grid.setup` has no states. Its globals are pickled differently (see
+        # `own_variables.importing`), so it must bypass the cache in `repeated.py`.
         return _wrapped(repeated.dumps(function), states) if states else cloud_dumps(function)
     except Exception as error:
         name = getattr(function, "__qualname__", None) or type(function).__qualname__
@@ -46,11 +47,14 @@ def dump_function(function: Function, states: States | None = None) -> bytes:
 
 
 _last: tuple[bytes, States, bytes] = b"", {}, b""
-"""The arguments and the result of the latest call of `_wrapped` with a small function."""
+"""The (function, states, result) of the latest call of `_wrapped` with a small function."""
 
 
 def _wrapped(function: bytes, states: States) -> bytes:
-    """Return the same as `wrap`. A loop gets the same object again, whose hash is then known."""
+    """Return the same as `wrap`, but reuse the previous result if the arguments are equal.
+
+    Python caches the hash of a bytes object, so a loop of calls then hashes its function only once.
+    """
     global _last
     if (last := _last)[0] != function or last[1] != states:
         last = function, dict(states), wrap(function, states)

@@ -129,6 +129,7 @@ def _copy(target: Any, source: Any) -> None:
 
 
 def _memory_at(start: int, end: int, owner: Any) -> Any:
+    """Return a buffer over a range of addresses, without a copy. It keeps `owner` alive."""
     # The import is delayed, because a script should not have to load ctypes.
     import ctypes
 
@@ -144,6 +145,7 @@ def _bounds(layouts: list[Layout]) -> tuple[int, int]:
 
 
 def _from_zero(layouts: list[Layout]) -> list[Layout]:
+    """Shift all layouts by the same amount, so that their lowest address is 0."""
     start, _ = _bounds(layouts)
     return [each._replace(address=each.address - start) for each in layouts]
 

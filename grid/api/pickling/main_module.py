@@ -138,7 +138,7 @@ def _load_script(attributes: Namespace, names: tuple[str, ...], rest: bytes, cod
 
 
 _shared_classes: dict[str, type] = {}
-"""The classes that set-ups have used in this worker, by identifier. See `share_classes`."""
+"""The classes that `grid.setup` has used in this worker, by identifier. See `share_classes`."""
 
 
 class TaskMain(types.ModuleType):
@@ -344,6 +344,7 @@ def name_of(thing: Any) -> str:
     if kind in _NAMED_TYPES:
         name = getattr(thing, "__qualname__", None) or thing.__name__
         return name if thing.__module__ == "__main__" and values.get(name) is thing else ""
+    # A sentinel has no attributes, and is a plain `object()` or of one of the script's classes.
     if getattr(thing, "__dict__", None) or (kind is not object and kind.__module__ != "__main__"):
         return ""
     if kind.__reduce__ is not _DEFAULT_REDUCE:
@@ -482,6 +483,7 @@ def complete_if_needed() -> None:
 
 def settle_function(function: types.FunctionType, state: tuple[Namespace, Namespace]) -> None:
     """Restore the state of an unpickled function, unless `must_keep_state` protects it."""
+    # `state` is (the function's `__dict__`, its slots), as from `function_state.state_of`.
     needs_all_globals = state[1].pop(NEEDS_ALL_GLOBALS.decode(), False)
     if must_keep_state(function):
         return

@@ -15,6 +15,7 @@ import os
 import sys
 from typing import Any
 
+# These are the folders of peergrid's own packages.
 _GRID = tuple(
     os.path.join(os.path.dirname(sys.modules["grid"].__path__[0]), name) + os.sep
     for name in ("cli", "dht", "grid")

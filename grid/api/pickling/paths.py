@@ -266,6 +266,8 @@ def _string_opcodes(text: str) -> bytes:
     If the text contains either, the opcodes call `joined` or `unsealed` with the surrounding
     pieces.
     """
+    # In the opcodes, "c" imports a name, "(" and "t" enclose a tuple, "R" calls a function with
+    # that tuple, "I" is an integer, and "X" is a string with its length.
     if _code and _code in text:
         return b"cgrid.api.pickling.paths\njoined\n(%btR" % b"".join(
             map(_string_opcodes, text.split(_code))

@@ -211,6 +211,10 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         """
 
     def reducer_override(self, obj: Any) -> Any:
+        """Choose how to pickle `obj`.
+
+        NotImplemented leaves the object to `dispatch_table`, and then to pickle's own rules.
+        """
         if id(obj) in _BY_NAME:
             return NotImplemented
         if type(obj) is exceptions.Place or type(obj) is paths.PortablePath:
@@ -276,6 +280,8 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             attributes["__qualname__"] = "".join(obj.__qualname__)
         if obj in copyreg.dispatch_table:
             extras["reduce"] = copyreg.dispatch_table[obj]
+        # For an enum, `arguments[3]` holds the members. For any other class, `arguments` begins
+        # with the metaclass, the name, the bases and the initial namespace.
         if make is cloudpickle._make_skeleton_enum:
             members: Mapping[str, Any] = obj.__members__
             arguments = (
@@ -418,6 +424,7 @@ def cloud_dumps(value: Any) -> bytes:
     out = io.BytesIO()
     pickler = CloudPickler(out)
     pickler.dump(value)
+    # If arrays overlap, pickle again, this time as views of shared buffers (see `arrays.py`).
     if pickler.arrays.join():
         out, packed_arrays = io.BytesIO(), pickler.arrays
         pickler = CloudPickler(out)

@@ -97,8 +97,11 @@ class Splitter:
         _, _, self._rows, _, start, length = serialize.read_tables(self._view)
         self._classes = self._view[start : start + length]
         self._firsts: list[int] = []
+        """The position of the first value in each chunk. A chunk is one pickle of the segment."""
         self._starts: list[int] = []
+        """The byte offset of each chunk."""
         self._scalars: dict[int, Any] = {}
+        """The chunks of scalars that have been unpickled, by their index."""
         first, start = 0, start + length
         for length, count, _ in self._rows:
             self._firsts.append(first)
@@ -109,6 +112,7 @@ class Splitter:
         """Return a segment with only the value at `position`, or None if that value is large."""
         row = bisect_right(self._firsts, position) - 1
         (length, count, buffers), start = self._rows[row], self._starts[row]
+        # A chunk holds `count` scalars or, if that is 0, a single value of any type.
         if count:
             if row not in self._scalars:
                 self._scalars[row] = pickle.loads(self._view[start : start + length])

@@ -253,6 +253,7 @@ def _reduce_match(match: re.Match[Any]) -> Reduced:
             f"cannot pickle a match in a text of {len(match.string)} characters: "
             "take the groups that you need, and pass those instead"
         )
+    # A match doesn't record which method found it, so try each until the groups are the same.
     for start, end in ((match.pos, match.endpos), (match.start(), match.endpos), match.span()):
         for method in ("search", "match", "fullmatch"):
             rematch = getattr(match.re, method)(match.string, start, end)
@@ -358,6 +359,7 @@ def reduce_constant(value: Any) -> Reduced | None:
     """
     kind: Any = type(value)
     plain: Any = object
+    # A sentinel has no state and no pickling method. `main_module.name_of` handles the script's.
     if (
         kind.__module__ == "__main__"
         or getattr(value, "__dict__", None)

@@ -36,7 +36,7 @@ def dumps(function: Function) -> bytes:
     """Return the same as `cloud_dumps(function)`."""
     if type(function) is not types.FunctionType or (ingredients := _ingredients(function)) is None:
         return cloud_dumps(function)
-    # A pickle lists the imported submodules that it uses, and omits the variables of set-ups.
+    # A pickle lists the imported submodules that it uses, and omits the globals of `grid.setup`.
     context = len(sys.modules), len(own_variables.values)
     cached = _known.get(function.__code__)
     if cached is not None and cached[1] == context and same_objects(cached[0], ingredients):
@@ -58,6 +58,8 @@ def _ingredients(function: types.FunctionType) -> list[Any] | None:
     parts: list[Any] = [function]
     positions: dict[int, int] = {}
     script_globals = main_module.namespace()
+    # This is a breadth-first walk: the loop appends to `parts`. `positions` numbers the script's
+    # functions by their ids, so that a recursive one is expanded only once.
     for part in parts:
         kind = type(part)
         if kind in _PLAIN:

@@ -1,7 +1,8 @@
 """Writes and reads segments. A segment holds the pickled arguments or results of consecutive tasks.
 
 Segments are the unit in which arguments and results are sent between the script's process and the
-workers, and in which they are stored. Each task's value in a segment is called an item.
+workers, and in which they are stored. Each task's value in a segment is called an item. A chunk is
+one pickle within a segment, and holds either one item or a run of scalar items.
 `grid.ipc.segment_format` describes the byte layout.
 
 - An item is pickled when it is added, because a task or generator may reuse the object afterwards.
@@ -73,6 +74,7 @@ costs as much as copying a few megabytes.
 GENERATORS = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
 _RESULT = "the task's result", UnpicklableResult
 _ARGUMENT = "the task's input", TypeError
+"""These pairs hold the wording and the error type for an item that fails to load."""
 
 
 _Rows: TypeAlias = list[tuple[int, int, int]]
@@ -113,6 +115,7 @@ class SegmentWriter:
         """Consecutive scalars that wait to be pickled together, which saves time."""
         self._run_size = 0
         self._rows: list[bytes] = []
+        """The encoded rows of the chunk table (see `_Rows`)."""
         self._parts: list[Buffer] = []
         self._buffers: list[memoryview] = []
         self._refs: dict[str, None] = {}
@@ -186,6 +189,7 @@ class SegmentWriter:
         for name in item.refs:
             if not isinstance(name, BlobRead) or name.prefetch:
                 self._refs[str(name)] = None
+            # `read[1]` is the number of bytes that the task will read.
             if isinstance(name, BlobRead) and name.read[1] >= READ_BYTES_MIN:
                 self.reads.append((self.count - 1, *name.read))
 
@@ -343,6 +347,7 @@ def load_segment(
         loading.classes = pickle.loads(view[start : start + classes_length])
         start += classes_length
     try:
+        # A single chunk of scalars is already the sequence of items.
         if len(rows) == 1 and rows[0][1]:
             items: Sequence[Any] = pickle.loads(view[start:], buffers=out_of_band)
             return Segment(
@@ -430,6 +435,7 @@ class ResultWriter(SegmentWriter):
     """Collects the values that tasks returned into one segment."""
 
     _held_bytes = 0
+    """The segment's size at the previous call of `hold`."""
 
     def hold(self) -> bool:
         """Prepare the segment to wait for another large result, and return True.

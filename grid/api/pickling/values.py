@@ -211,6 +211,8 @@ def pickle_value(
         buffers.clear()
         refs.clear()
     try:
+        # Try `pickle.dumps`, then `_PlainPickler` if the value may hold instances, and at last
+        # cloudpickle. Empty `data` means that the first step is skipped.
         data = (
             b""
             if large or table.saw_instances
