@@ -255,30 +255,34 @@ class Pool:
 
     def _wrap(self, func: Function, for_chunks: bool = False) -> Fixed:
         """Return the function to send. Calls of one global function share theirs."""
-        known = self._fixed.get((func, for_chunks)) if _is_global(func) else None
+        wrapper = self._fixed.get((func, for_chunks)) if _is_global(func) else None
         self._warn_of_new_globals(func)
-        if known is None:
+        if wrapper is None:
             prepared = self._executor._prepare(func)
-            known = Fixed(_call_each, prepared) if for_chunks else Fixed(prepared)
-            vars(known).update(dict.fromkeys(("__name__", "__qualname__"), function_name(func)))
-            known.pool = self._executor._number
+            wrapper = Fixed(_call_each, prepared) if for_chunks else Fixed(prepared)
+            vars(wrapper).update(dict.fromkeys(("__name__", "__qualname__"), function_name(func)))
+            wrapper.pool = self._executor._number
             if _is_global(func) and len(self._fixed) < PREPARED_MAX:
-                self._fixed[func, for_chunks] = known
-        return known
+                self._fixed[func, for_chunks] = wrapper
+        return wrapper
 
     def _warn_of_new_globals(self, func: Function) -> None:
         """Warn if `func` uses a global of which a forked process would have an earlier value."""
-        now = vars(sys.modules["__main__"])
+        script_globals = vars(sys.modules["__main__"])
         names = self._used.get(func) if _is_global(func) else None
         if names is None:
             uses = uses_of(func)
             assigned_in_workers = uses.bound | uses_of(self._initializer).bound
-            own = uses.values.keys() & self._globals.keys() - assigned_in_workers
-            names = [name for name in sorted(own) if uses.values[name]() is now.get(name)]
+            inherited_names = uses.values.keys() & self._globals.keys() - assigned_in_workers
+            names = [
+                name
+                for name in sorted(inherited_names)
+                if uses.values[name]() is script_globals.get(name)
+            ]
             if _is_global(func) and len(self._used) < PREPARED_MAX:
                 self._used[func] = names
         for name in names:
-            if id(now.get(name)) != self._globals[name]:
+            if id(script_globals.get(name)) != self._globals[name]:
                 warn(
                     f"{function_name(func)} uses {name!r}, which the script has assigned after it "
                     "made the pool. Tasks may get either value: pass it as an argument instead",
@@ -296,16 +300,17 @@ class Pool:
     ) -> AsyncResult:
         """Start a map. `as_rows` turns a chunk into an iterable of argument tuples."""
         self._check_running()
-        items, count = _as_sequence(iterable), CHUNKS_MAX
+        items, chunk_count = _as_sequence(iterable), CHUNKS_MAX
         if self._limit is not None or _has_objects(func):
             # A task's count of the slots is recorded, and so is the same after a restart.
-            count = CHUNKS_PER_PROCESS * (self._limit or submit(slots).result())
-        size = max(1, size or math.ceil(len(items) / count))
-        func, bound, keywords = _split(func)
+            chunk_count = CHUNKS_PER_PROCESS * (self._limit or submit(slots).result())
+        size = max(1, size or math.ceil(len(items) / chunk_count))
+        func, bound_args, keywords = _split(func)
         function = self._wrap(func, for_chunks=True)
-        chunks = (as_rows(items[at : at + size]) for at in range(0, len(items), size))
+        chunks = (as_rows(items[offset : offset + size]) for offset in range(0, len(items), size))
         starts = [
-            partial(self._executor._start, function, (rows, bound, keywords), {}) for rows in chunks
+            partial(self._executor._start, function, (rows, bound_args, keywords), {})
+            for rows in chunks
         ]
         return AsyncResult(starts, is_map=True, callback=callback, error_callback=error_callback)
 
@@ -324,15 +329,19 @@ class Pool:
                 return self._executor._start(function, args, {}, None, on_settled)
             return self._executor._start(function, (*bound, *chunk), keywords, None, on_settled)
 
-        ahead = AHEAD_PER_PROCESS * self._limit if self._limit else AHEAD_MAX
-        iterator = IMapIterator(start, self._paced(iterable, size), size, is_ordered, ahead)
+        unfinished_max = AHEAD_PER_PROCESS * self._limit if self._limit else AHEAD_MAX
+        iterator = IMapIterator(
+            start, self._paced(iterable, size), size, is_ordered, unfinished_max
+        )
         self._iterators.add(iterator)
         # The first call sends the function, so the script must not have gone on by then. Only a
         # collection is certain not to block.
         if isinstance(iterable, Sized):
             iterator.feed_one()
-        feed = contextvars.copy_context().run
-        threading.Thread(target=feed, args=(iterator.feed,), name="grid-pool", daemon=True).start()
+        run_in_context = contextvars.copy_context().run
+        threading.Thread(
+            target=run_in_context, args=(iterator.feed,), name="grid-pool", daemon=True
+        ).start()
         return iterator
 
     def _paced(self, iterable: Iterable[Any], size: int) -> Iterable[Any]:

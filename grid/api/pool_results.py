@@ -115,14 +115,14 @@ class AsyncResult:
     def _calling_back(self, count: int, callback: Callback, error_callback: Callback) -> OnDone:
         """Return the function that calls back when the last of `count` futures is done."""
         # The last future may be done before `_futures` is assigned, so they are collected here too.
-        ended: list[Future[Any]] = []
+        done_futures: list[Future[Any]] = []
 
         def on_done(future: Future[Any]) -> None:
-            ended.append(future)
-            if len(ended) < count:
+            done_futures.append(future)
+            if len(done_futures) < count:
                 return
             try:
-                if not any(each.cancelled() for each in ended):
+                if not any(each.cancelled() for each in done_futures):
                     call_back()
             finally:
                 self._called_back.set()  # type: ignore[union-attr]
@@ -130,7 +130,7 @@ class AsyncResult:
         def call_back() -> None:
             try:
                 # The calls of a map are numbered in the order in which they were sent.
-                value = self._value(sorted(ended, key=lambda each: getattr(each, "call", 0)))
+                value = self._value(sorted(done_futures, key=lambda each: getattr(each, "call", 0)))
             except Exception as error:
                 if error_callback:
                     error_callback(error)

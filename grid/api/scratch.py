@@ -51,20 +51,20 @@ def scratch(name: str = "scratch") -> Path:
     # The script's scratch folder is not named after the script's process id. Sandboxed workers
     # might be unable to see that process, and would then remove the folder as if it belonged to a
     # dead worker.
-    own = root / (str(os.getpid()) if session.worker else "script")
+    process_folder = root / (str(os.getpid()) if session.worker else "script")
     with _lock:
         if session.worker and session.task != _task:
-            ended = (
+            orphaned_folders = (
                 [folder for folder in root.glob("[0-9]*") if not _lives(int(folder.name))]
                 if _task is None
                 else []
             )
-            for folder in (*own.glob("*"), *ended):
+            for folder in (*process_folder.glob("*"), *orphaned_folders):
                 shutil.rmtree(folder, ignore_errors=True)
             _task = session.task
         # We avoid `tempfile` because it imports `random`. Once `random` is imported, the worker has
         # to seed it before every task, which costs time.
-        folder = own / os.urandom(8).hex()
+        folder = process_folder / os.urandom(8).hex()
         folder.mkdir(parents=True)
         return folder / name
 

@@ -109,11 +109,11 @@ class ExtentReader(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        at = offset + (0, self._at, self._size)[whence]
-        if at < 0:
+        position = offset + (0, self._at, self._size)[whence]
+        if position < 0:
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
-        self._at = at
-        return at
+        self._at = position
+        return position
 
     def readinto(self, buffer: Any) -> int:
         view = memoryview(buffer).cast("B")
@@ -148,27 +148,30 @@ class ExtentReader(io.RawIOBase):
     def _positioned(self, wanted: int) -> io.FileIO:
         """Return an open file at the current position, and fetch about `wanted` bytes if needed."""
         if self._file is None or self._at not in self._window:
-            ahead = (
+            ahead_bytes = (
                 min(2 * len(self._window), AHEAD_BYTES_MAX) if self._at == self._window.stop else 0
             )
-            self._move_window(max(wanted, ahead, AHEAD_BYTES_MIN))
+            self._move_window(max(wanted, ahead_bytes, AHEAD_BYTES_MIN))
         assert self._file is not None
         self._file.seek(self._at + self._shift)
         return self._file
 
     def _move_window(self, wanted: int) -> None:
-        start = 0
+        extent_start = 0
         for extent in self._extents:
-            if self._at < start + extent.length:
+            if self._at < extent_start + extent.length:
                 break
-            start += extent.length
-        (part,) = cut([extent], self._at - start, wanted)
-        file, whole = _open(part)
+            extent_start += extent.length
+        (part,) = cut([extent], self._at - extent_start, wanted)
+        file, has_whole_source = _open(part)
         if self._file is not None:
             self._file.close()
         self._file = file
-        if whole:
-            self._window, self._shift = range(start, start + extent.length), extent.offset - start
+        if has_whole_source:
+            self._window, self._shift = (
+                range(extent_start, extent_start + extent.length),
+                extent.offset - extent_start,
+            )
         else:
             self._window, self._shift = range(self._at, self._at + part.length), -self._at
 
@@ -177,22 +180,22 @@ def is_at_hand(extent: Extent) -> bool:
     """Return whether the extent's whole source is on this machine already."""
     if isinstance(extent.source, External):
         return False
-    file, whole = _open(extent._replace(length=1))
+    file, has_whole_source = _open(extent._replace(length=1))
     file.close()
-    return whole
+    return has_whole_source
 
 
 def _open(extent: Extent) -> tuple[io.FileIO, bool]:
     """Open a file with the extent's bytes. Return it, and whether it holds the whole source."""
     if extent.holders == IN_CATALOGUE:
-        into = fs_link.staging_path()
+        target = fs_link.staging_path()
     else:
-        into = "" if isinstance(extent.source, os.PathLike) else current().requests.spool_path()
-    path = _fetch(extent, into)
+        target = "" if isinstance(extent.source, os.PathLike) else current().requests.spool_path()
+    path = _fetch(extent, target)
     file = open_raw(path)
-    if path == into:
+    if path == target:
         os.unlink(path)
-    return file, path != into
+    return file, path != target
 
 
 def _fetch(extent: Extent, into: str = "") -> str:
@@ -231,14 +234,14 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
     A file made of whole blobs is shared by all of the job's processes on this machine. Any other
     file is copied to a scratch path. Raises GridError or OSError if the file can't be provided.
     """
-    whole = all(
+    has_whole_sources = all(
         extent.length == extent.size and not isinstance(extent.source, External)
         for extent in extents
     )
     blobs = [extent.source for extent in extents if isinstance(extent.source, str)]
-    if whole and extents and not blobs:
+    if has_whole_sources and extents and not blobs:
         return os.path.abspath(_fetch(extents[0]))
-    if not whole:
+    if not has_whole_sources:
         return _copy(extents, str(scratch(name)))
     is_one_blob = len(blobs) == 1
     # In a sandbox, the blobs' folder is mounted read-only. We therefore ask the peer to create the
@@ -279,13 +282,13 @@ def _link(source: str, path: str) -> None:
 
 
 def _copy(extents: Sequence[Extent], path: str) -> str:
-    into = current().requests.spool_path()
+    temporary = current().requests.spool_path()
     if (
         len(extents) == 1
         and extents[0].holders != IN_CATALOGUE
-        and _fetch(extents[0], into) == into
+        and _fetch(extents[0], temporary) == temporary
     ):
-        os.replace(into, path)
+        os.replace(temporary, path)
     else:
         with ExtentReader(extents) as reader, open(path, "wb") as target:
             buffer = memoryview(bytearray(COPY_BYTES))

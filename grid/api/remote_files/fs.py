@@ -187,30 +187,30 @@ def glob(pattern: str) -> Listing:
         return _list(pattern, -1)
     if has_magic(pattern):
         with contextlib.suppress(FileNotFoundError):
-            found, matches = _list(split(pattern)[0], -1), matcher(pattern)
-            found[:] = [info for info in found if matches(info.path)]
-            return found
+            listing, matches = _list(split(pattern)[0], -1), matcher(pattern)
+            listing[:] = [info for info in listing if matches(info.path)]
+            return listing
     return Listing()
 
 
 def _list(path: str, depth: int) -> Listing:
     for _ in range(LISTING_TRIES):
-        found, cursor = Listing(), ""
-        shared: dict[tuple[Any, ...], list[Any]] = {}
-        while cursor or not found:
-            rows, cursor, found.stale = link.ask(file_requests.List(path, depth, cursor), path)
+        listing, cursor = Listing(), ""
+        shared_fields: dict[tuple[Any, ...], list[Any]] = {}
+        while cursor or not listing:
+            rows, cursor, listing.stale = link.ask(file_requests.List(path, depth, cursor), path)
             if not rows:
                 break
             # The files of a pack share their blob, time and holders, which saves much memory.
-            found.extend(
-                Info(*row[:2], *shared.setdefault(tuple(row[2:4]), row[2:5]), *row[5:])
+            listing.extend(
+                Info(*row[:2], *shared_fields.setdefault(tuple(row[2:4]), row[2:5]), *row[5:])
                 for row in rows
             )
-        if path and not found:
+        if path and not listing:
             raise error(errno.ENOENT, path)
-        if rows or not found:
-            found.sort()
-            return found
+        if rows or not listing:
+            listing.sort()
+            return listing
     raise error(errno.EBUSY, path)
 
 
@@ -318,17 +318,26 @@ def put(
     If `pack_with` is given, the small files of each batch are stored as one pack. It must compute
     a BLAKE3 hash. Call `check_packs` first.
     """
-    copies = []
+    copy_counts = []
     for batch, size in _batches(files):
-        small = [each for each in batch if pack_with and os.stat(each[0]).st_size < PACK_BYTES]
-        staged = dict.fromkeys((path for _, path in small), packed := link.staging_path())
+        small_files = [
+            each for each in batch if pack_with and os.stat(each[0]).st_size < PACK_BYTES
+        ]
+        staging_paths = dict.fromkeys(
+            (path for _, path in small_files), pack_path := link.staging_path()
+        )
         try:
-            parts = packs.write(packed, small, pack_with) if pack_with and small else {}
+            parts = (
+                packs.write(pack_path, small_files, pack_with) if pack_with and small_files else {}
+            )
             for source, path in batch:
                 if path not in parts:
-                    shutil.copyfile(source, staged.setdefault(path, link.staging_path()))
-            names = tuple((path, os.path.basename(copy)) for path, copy in staged.items())
-            copies.append(
+                    shutil.copyfile(source, staging_paths.setdefault(path, link.staging_path()))
+            names = tuple(
+                (path, os.path.basename(staging_path))
+                for path, staging_path in staging_paths.items()
+            )
+            copy_counts.append(
                 link.ask(
                     file_requests.WritePacked(names, overwrite, parts)
                     if parts
@@ -336,11 +345,11 @@ def put(
                 )
             )
         finally:
-            for copy in set(staged.values()):
-                Path(copy).unlink(missing_ok=True)
+            for staging_path in set(staging_paths.values()):
+                Path(staging_path).unlink(missing_ok=True)
         if done is not None:
             done(len(batch), size)
-    return min(copies, default=0)
+    return min(copy_counts, default=0)
 
 
 def check_packs() -> None:
@@ -369,8 +378,8 @@ def remove(*paths: str, recursive: bool = False) -> int:
     names = tuple(sorted({normal(path) for path in paths}, reverse=True))
     starts = range(0, len(names), BATCH_FILES)
     return sum(
-        link.ask(file_requests.Remove(names[at : at + BATCH_FILES], recursive), names[at])
-        for at in starts
+        link.ask(file_requests.Remove(names[start : start + BATCH_FILES], recursive), names[start])
+        for start in starts
     )
 
 

@@ -82,12 +82,12 @@ def _job() -> Session | None:
 def _control(data: bytes) -> Any:
     from grid.ipc.control_client import Client, ControlError, home_folder
 
-    for left in reversed(range(BUSY_TRIES)):
+    for tries_left in reversed(range(BUSY_TRIES)):
         try:
             with Client.open(home_folder()) as client:
                 return client.stream("files", request=data).finish()
         except ControlError as error:
-            if error.code != "busy" or not left:
+            if error.code != "busy" or not tries_left:
                 raise
         time.sleep(BUSY_PAUSE_S)
     raise AssertionError(f"the last of {BUSY_TRIES} attempts neither returned nor raised")

@@ -65,8 +65,8 @@ class Judge:
     def of(cls, setup: wire.Setup, requests: Requests) -> Judge:
         """Return the judge of a job's script. Raises OSError if the book can't be read."""
         with open(setup.reuse, "rb") as file:
-            known = msgspec.msgpack.decode(file.read(), type=Book)
-        holders = tuple(peer.hex() for peer in known.holders)
+            earlier_book = msgspec.msgpack.decode(file.read(), type=Book)
+        holders = tuple(peer.hex() for peer in earlier_book.holders)
 
         def fetch(data: Data) -> bytes | None:
             if not isinstance(data, Part):
@@ -81,23 +81,29 @@ class Judge:
             os.path.join(setup.base_snapshot, os.path.relpath(path, setup.code))
             for path in (setup.workdir, setup.script)
         )
-        return cls(known, Sources(setup.base_snapshot, workdir, script, known.sources), fetch)
+        return cls(
+            earlier_book, Sources(setup.base_snapshot, workdir, script, earlier_book.sources), fetch
+        )
 
     def pair(self, name: str, described: Described) -> Pairing:
         """Pair a new stage with an earlier one. No earlier stage is paired twice."""
-        kept = self.book.kept
-        is_vouched = bool(kept) if self.commands else book.is_named(name, kept)
+        vouched_names = self.book.kept
+        is_vouched = bool(vouched_names) if self.commands else book.is_named(name, vouched_names)
         with self._lock:
-            free = self._free.get(name, [])
-            same = (each for each in free if Key.read(each.key).function == described.key.function)
+            unpaired = self._free.get(name, [])
+            same_function = (
+                stage
+                for stage in unpaired
+                if Key.read(stage.key).function == described.key.function
+            )
             # If no function matches, the earlier stages stay available. This may be an additional
             # stage with the same name, and a later one may still match them.
-            source = next(iter(free) if is_vouched else same, None)
+            source = next(iter(unpaired) if is_vouched else same_function, None)
             if source is not None:
-                free.remove(source)
+                unpaired.remove(source)
         if source:
             doubt = ""
-        elif free:
+        elif unpaired:
             doubt = book.FUNCTION
         else:
             doubt = book.NEW
@@ -156,13 +162,17 @@ class Pairing:
 
         Each segment is given as its parts and its number of tasks.
         """
-        found = []
+        judgements = []
         for parts, count in segments:
-            found.append(Segment(self._doubt) if self._doubt else self._judged(first, count, parts))
+            judgements.append(
+                Segment(self._doubt) if self._doubt else self._judged(first, count, parts)
+            )
             first += count
-        unfit, self._unfit = self._unfit, ()
+        failed_tasks, self._unfit = self._unfit, ()
         source = self._source.index if self._source else -1
-        return msgspec.msgpack.encode(Verdict(source, self._is_vouched, tuple(found), unfit))
+        return msgspec.msgpack.encode(
+            Verdict(source, self._is_vouched, tuple(judgements), failed_tasks)
+        )
 
     def _judged(self, first: int, count: int, parts: Sequence[wire.Buffer]) -> Segment:
         """Judge the segment in `parts`, which has the arguments of `count` tasks from `first`."""
@@ -172,16 +182,16 @@ class Pairing:
         if (names := reach.frozen()) != self._last[0]:
             reach.update(self._reach)
             self._last = names, self._assessed(reach)
-        found = self._last[1]
-        if found.doubt:
-            return found
+        judgement = self._last[1]
+        if judgement.doubt:
+            return judgement
         is_same = self._before.get(first) == data and not self._judge.book.edited
-        equal = (
+        equal_ranges = (
             ((first, first + count, first),)
             if is_same
-            else self._equal(first, data, found.is_seeded)
+            else self._equal(first, data, judgement.is_seeded)
         )
-        return msgspec.structs.replace(found, equal=equal)
+        return msgspec.structs.replace(judgement, equal=equal_ranges)
 
     def _assessed(self, reach: Reach) -> Segment:
         """Judge the calls that have this reach, apart from the values of their arguments."""
@@ -197,30 +207,36 @@ class Pairing:
     def _changed(self, reach: Reach, files: list[Any], is_confined: bool) -> str:
         """Return why calls with this reach differ from the earlier stage's, or ""."""
         assert self._source is not None
-        known, sources, before = self._judge.book, self._judge.sources, Key.read(self._source.key)
+        earlier_book, sources, earlier_key = (
+            self._judge.book,
+            self._judge.sources,
+            Key.read(self._source.key),
+        )
         is_opaque = reach.is_opaque(names_of(files))
-        if known.changed:
-            return known.changed
+        if earlier_book.changed:
+            return earlier_book.changed
         if (
             sources.any_changed(files)
-            or (reach.is_dynamic and before.script != self._key.script)
+            or (reach.is_dynamic and earlier_key.script != self._key.script)
             or (is_opaque and sources.has_changed_modules)
             or {"context", "job"} <= reach.attributes
         ):
             return book.FUNCTION
         if is_confined:
             return ""
-        has_more = known.has_more_files or before.subfolders != self._key.subfolders
+        has_more_files = (
+            earlier_book.has_more_files or earlier_key.subfolders != self._key.subfolders
+        )
         if (
-            before.folder != self._key.folder
+            earlier_key.folder != self._key.folder
             or sources.has_changed_data
-            or (has_more and (is_opaque or reach.looks_for_files))
+            or (has_more_files and (is_opaque or reach.looks_for_files))
             or (reach.reads_source and sources.is_edited)
         ):
             return book.FILES
-        if known.inputs == book.ARGV and not (is_opaque or reach.reads_argv):
+        if earlier_book.inputs == book.ARGV and not (is_opaque or reach.reads_argv):
             return ""
-        return known.inputs
+        return earlier_book.inputs
 
     def _equal(self, first: int, data: bytes, is_seeded: bool) -> tuple[tuple[int, int, int], ...]:
         """Match a segment's tasks with earlier tasks that had the same arguments.
@@ -230,8 +246,8 @@ class Pairing:
         only the earlier task at the same position.
         """
         if not self._keys:
-            for start, before in self._before.items():
-                for task, key in enumerate(self._item_keys(before), start):
+            for start, earlier_segment in self._before.items():
+                for task, key in enumerate(self._item_keys(earlier_segment), start):
                     self._keys[task] = key
                     self._tasks.setdefault(key, deque()).append(task)
         runs: list[tuple[int, int, int]] = []
@@ -241,9 +257,9 @@ class Pairing:
                 if is_seeded or not self._tasks.get(key):
                     continue
                 source = self._tasks[key].popleft()
-            lo, hi, earlier = runs[-1] if runs else (0, -1, 0)
-            if hi == task and earlier - lo == source - task:
-                runs[-1] = (lo, task + 1, earlier)
+            lo, hi, source_lo = runs[-1] if runs else (0, -1, 0)
+            if hi == task and source_lo - lo == source - task:
+                runs[-1] = (lo, task + 1, source_lo)
             else:
                 runs.append((task, task + 1, source))
         return tuple(runs)
@@ -264,8 +280,8 @@ class Pairing:
 
 
 def _may_call_actor(reach: Reach) -> bool:
-    named = reach.packages | reach.attributes
-    return reach.is_dynamic or reach.has_stored or not named.isdisjoint(("actor", "actors"))
+    names = reach.packages | reach.attributes
+    return reach.is_dynamic or reach.has_stored or not names.isdisjoint(("actor", "actors"))
 
 
 def _classes(table: wire.Buffer) -> dict[bytes, Outline]:

@@ -110,9 +110,11 @@ class Outline:
             self.globals[arguments[:2]] = None
         elif name in ("settle_function", "_function_setstate"):
             # The code shows how `__file__` is used, so its value must not look like a file to read.
-            used = arguments[1][1]["__globals__"]
-            if "__file__" in used:
-                used["__file__"] = digest(repr(used["__file__"]).encode()).hex()
+            function_globals = arguments[1][1]["__globals__"]
+            if "__file__" in function_globals:
+                function_globals["__file__"] = digest(
+                    repr(function_globals["__file__"]).encode()
+                ).hex()
         elif name == "_make_function" and type(arguments[1]) is dict:
             arguments[1].pop("__file__", None)
         elif name == "_globals":

@@ -157,14 +157,14 @@ class Reach:
 
     def add_code(self, code: types.CodeType) -> None:
         """Add the names in one code object, without those of the code that is nested in it."""
-        imported, instructions = "", list(dis.get_instructions(code))
+        last_import, instructions = "", list(dis.get_instructions(code))
         for instruction in instructions:
             operation, name = instruction.opname, instruction.argval
             if operation == "IMPORT_NAME":
-                self.imports.add(imported := "pickle" if name == "cloudpickle" else name)
+                self.imports.add(last_import := "pickle" if name == "cloudpickle" else name)
                 self.globals.update({"__builtins__"} if name == "builtins" else ())
             elif operation == "IMPORT_FROM":
-                self.imports.add(f"{imported}.{name}")
+                self.imports.add(f"{last_import}.{name}")
                 self.attributes.add(name)
             elif operation in ("LOAD_GLOBAL", "LOAD_NAME"):
                 self.globals.add(name)
@@ -235,8 +235,8 @@ class Reach:
     def is_opaque(self, own: set[str]) -> bool:
         """Return True if the call is opaque. `own` has the names of the job's own packages."""
         packages = {name.partition(".")[0] for name in self.imports}
-        others = packages - _COMPUTING - _EXPLICIT - own - {""}
-        return self.is_dynamic or self.has_stored or bool(others)
+        unknown_packages = packages - _COMPUTING - _EXPLICIT - own - {""}
+        return self.is_dynamic or self.has_stored or bool(unknown_packages)
 
     @property
     def looks_for_files(self) -> bool:
@@ -255,14 +255,18 @@ class Reach:
             return False
         is_reflecting = not _REFLECTING.isdisjoint(names)
         for name in self.imports:
-            package, _, rest = name.partition(".")
+            package, _, member = name.partition(".")
             if is_reflecting and package in ("numpy", "os", "sys", "grid", "logging"):
                 return False
             if package in _HARMLESS:
                 module = __import__(package)
-                offered = {*vars(module), *getattr(module, "__all__", ())}
-                used = offered & self.attributes - {"__name__", "__doc__", "__class__"}
-                if not {*used, rest} <= {*_HARMLESS[package], ""}:
+                package_attributes = {*vars(module), *getattr(module, "__all__", ())}
+                used_attributes = package_attributes & self.attributes - {
+                    "__name__",
+                    "__doc__",
+                    "__class__",
+                }
+                if not {*used_attributes, member} <= {*_HARMLESS[package], ""}:
                     return False
             elif package and package not in _COMPUTING and package not in own:
                 return False
@@ -271,18 +275,18 @@ class Reach:
 
 def _catches(instructions: list[dis.Instruction]) -> bool:
     """Return True if an `except` clause of this code may catch the error about a missing file."""
-    places = {each.offset: at for at, each in enumerate(instructions)}
-    for at, instruction in enumerate(instructions):
-        if instruction.opname == "PUSH_EXC_INFO" and instructions[at + 1].opname == "POP_TOP":
+    index_by_offset = {op.offset: index for index, op in enumerate(instructions)}
+    for index, instruction in enumerate(instructions):
+        if instruction.opname == "PUSH_EXC_INFO" and instructions[index + 1].opname == "POP_TOP":
             return True  # This is a bare `except`.
         if instruction.opname.startswith("CHECK_E"):
-            previous = instructions[at - 1]
+            previous = instructions[index - 1]
             count = previous.arg if previous.opname == "BUILD_TUPLE" else 0
-            classes = instructions[at - 1 - count : at - 1] if count else [previous]
-            jump = next(each for each in instructions[at:] if "JUMP" in each.opname)
-            if instructions[places[jump.argval]].opname == "POP_TOP" or not all(
-                each.opname in ("LOAD_GLOBAL", "LOAD_NAME") and each.argval in _SPECIFIC_ERRORS
-                for each in classes
+            classes = instructions[index - 1 - count : index - 1] if count else [previous]
+            jump = next(op for op in instructions[index:] if "JUMP" in op.opname)
+            if instructions[index_by_offset[jump.argval]].opname == "POP_TOP" or not all(
+                op.opname in ("LOAD_GLOBAL", "LOAD_NAME") and op.argval in _SPECIFIC_ERRORS
+                for op in classes
             ):
                 return True
     return False
@@ -313,18 +317,18 @@ class Sources:
 
         A file is matched by its name alone, so that the order of `sys.path` doesn't matter.
         """
-        found: dict[Path, None] = {}
+        reached_files: dict[Path, None] = {}
         while True:
             packages = reach.packages
-            more = [
+            new_files = [
                 path
                 for path in self._files
-                if path not in found and _may_import(path, packages, reach)
+                if path not in reached_files and _may_import(path, packages, reach)
             ]
-            if not more:
-                return [*found]
-            for path in more:
-                found[path] = None
+            if not new_files:
+                return [*reached_files]
+            for path in new_files:
+                reached_files[path] = None
                 reach.update(_reach_of(path))
 
     def any_changed(self, files: Iterable[Path]) -> bool:
@@ -383,6 +387,6 @@ def _reach_of(path: Path) -> Reach:
     reach, code = Reach(), _compiled(_text(path))
     for part in nested(code) if code is not None else ():
         reach.add_code(part)
-        strings = [each for each in part.co_consts if not isinstance(each, types.CodeType)]
-        reach.add_text(ascii(strings).encode())
+        constants = [each for each in part.co_consts if not isinstance(each, types.CodeType)]
+        reach.add_text(ascii(constants).encode())
     return reach

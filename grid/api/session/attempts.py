@@ -53,15 +53,15 @@ class Attempt:
         """Begin the next loop. Return its saved state, or `state` if it has none."""
         self._number += 1
         self._place, self.caller.loop_start = place, self.caller.calls
-        found = self.saved.get(self._number)
-        if found is None:
+        checkpoint = self.saved.get(self._number)
+        if checkpoint is None:
             return state
-        if found.place != place:
+        if checkpoint.place != place:
             # This attempt has taken another path than the one before, so the rest doesn't apply.
             for number in [number for number in self.saved if number >= self._number]:
                 del self.saved[number]
             return state
-        state, generators, effects, counts = serialize.load_results(bytearray(found.data))[0]
+        state, generators, effects, counts = serialize.load_results(bytearray(checkpoint.data))[0]
         self._restore(effects)
         self.caller.stages, self.caller.calls = counts
         restore_generators(generators)

@@ -81,8 +81,10 @@ def _end_cell(cell: Any) -> None:
     if _session is not None and _session.callers and outside_writes.current.left():
         outside_writes.current.leftovers().preview(os.getcwd())
     if _session is not None and isinstance(error, KeyboardInterrupt):
-        busy = {getattr(each, "name", "") for each in _session.stages.all() if not each.idle}
-        if names := sorted(busy - {""}):
+        busy_names = {
+            getattr(stage, "name", "") for stage in _session.stages.all() if not stage.idle
+        }
+        if names := sorted(busy_names - {""}):
             tell(
                 f"the unfinished calls of {first_few(names, NAMES_MAX)} go on and hold slots, "
                 "so later calls may have to wait: to stop them, call cancel() on their futures, "

@@ -118,25 +118,25 @@ class Functions:
         """
         uses, is_fixed = uses_of(function), type(function) is Fixed
         is_direct = _is_direct_call()
-        standard = getattr(function, "standard_pool", None) if is_fixed else None
+        standard_pool = getattr(function, "standard_pool", None) if is_fixed else None
         states = {**process_state.capture()}
-        if standard is None:
+        if standard_pool is None:
             states |= lost_updates.watched(function, given, is_direct, is_fixed, uses)
         else:
             states.pop(PROCESS.name, None)
-            states |= standard.settings
+            states |= standard_pool.settings
         if pool:
             states[initializers.FRESH] = pool
         if type(function) is Fixed and function.pool:
             states[initializers.POOL] = function.pool
         data = pickled = dump_function(function, states)
-        if standard is not None:
-            standard.check()
+        if standard_pool is not None:
+            standard_pool.check()
         refs: BlobNames = ()
         name = function_name(function)
-        own_files, tail = None, b""
+        own_files, key_tail = None, b""
         if self.identities is not None:
-            own_files, tail = self.identities.describe(name, pickled, states, uses)
+            own_files, key_tail = self.identities.describe(name, pickled, states, uses)
         if own_files is not None:
             data = wrap(bytes(unwrap(pickled)[1]), {**states, file_use.STATE: own_files})
         size = len(data)
@@ -155,15 +155,15 @@ class Functions:
             lease = self._sent.pop(data, None)
             if lease is None:
                 lease = Lease(self._free.pop() if self._free else next(self._count), self._free)
-                same = process_state.identify(pickled, states)
-                code = hash((name, *uses.codes))
-                self._send(wire.Define(lease.number, name, same, code), data)
+                identity = process_state.identify(pickled, states)
+                code_hash = hash((name, *uses.codes))
+                self._send(wire.Define(lease.number, name, identity, code_hash), data)
             self._sent[data] = lease
             if len(self._sent) > FUNCTIONS_MAX:
                 del self._sent[next(iter(self._sent))]
         blobs = ((bytes.fromhex(refs[0]), size),) if refs else ()
         described = self.describe(pickled, states) if self.describe else None
-        key = b"".join((*described.key, tail)) if described else b""
+        key = b"".join((*described.key, key_tail)) if described else b""
         script, files = states[DEFINITIONS.name], own_files[1] if own_files else ()
         return Defined(lease, refs, script, blobs, described, is_direct, key, files)
 

@@ -68,7 +68,7 @@ class Identities:
         `data` is the pickle of the function `name`, wrapped with the process's `states`. `uses` has
         the code and the variables that the function refers to.
         """
-        state, loose, parts = None, b"", {}
+        state, loose_identity, checksums = None, b"", {}
         settings, logs = self._without_logs(states.get(PROCESS.name))
         has_files = bool(written(states.get(folder.ASPECT.name, ())))
         is_new = name not in self._described and len(self._described) < FUNCTIONS_MAX
@@ -76,12 +76,12 @@ class Identities:
             return None, b""
         loose_states = {**states, PROCESS.name: settings, folder.ASPECT.name: ()}
         if has_files or logs:
-            loose = process_state.identify(data, loose_states)
-            state = loose, _own_files(data, states, uses, logs), logs
+            loose_identity = process_state.identify(data, loose_states)
+            state = loose_identity, _own_files(data, states, uses, logs), logs
         if is_new:
             self._described.add(name)
-            parts = _checksums(loose_states, uses, min(2 * len(data), VALUE_BYTES_MAX))
-        return state, msgspec.msgpack.encode(file_use.KeyTail(loose, parts))
+            checksums = _checksums(loose_states, uses, min(2 * len(data), VALUE_BYTES_MAX))
+        return state, msgspec.msgpack.encode(file_use.KeyTail(loose_identity, checksums))
 
     def _without_logs(self, settings: bytes | None) -> tuple[bytes | None, tuple[str, ...]]:
         """Return the pickled settings without the names of log files, and those names.
@@ -91,8 +91,10 @@ class Identities:
         if settings != self._settings[0]:
             self._settings = settings, settings, ()
             if folder.current is not None and (logs := log_files.find(folder.current.copy.root)):
-                loose = PROCESS.pack_with("logging", log_files.unnamed(folder.current.copy.root))
-                self._settings = settings, loose, logs
+                loose_settings = PROCESS.pack_with(
+                    "logging", log_files.unnamed(folder.current.copy.root)
+                )
+                self._settings = settings, loose_settings, logs
         return self._settings[1:]
 
 
@@ -107,15 +109,19 @@ def _own_files(
     """
     assert folder.current is not None
     layers = states.get(folder.ASPECT.name, ())
-    own = folder.current.layer_builder.excusable(layers, FILES_MAX)
-    if own is None or not uses.is_complete or not _UNOBSERVED.isdisjoint(mentioned(uses.codes)):
+    versions = folder.current.layer_builder.excusable(layers, FILES_MAX)
+    if (
+        versions is None
+        or not uses.is_complete
+        or not _UNOBSERVED.isdisjoint(mentioned(uses.codes))
+    ):
         return (("", written(layers) & _VERSION_MASK, True),)
-    files = [(name, version & _VERSION_MASK, False) for name, version in own.items()]
+    files = [(name, version & _VERSION_MASK, False) for name, version in versions.items()]
     # The pickle lacks the code of the script's own modules.
     text = b"\0".join((unwrap(data)[1], *map(os.fsencode, map(_encodable, texts_in(uses)))))
-    named, inputs = file_use.named_in(files, text), folder.current.copy.first
-    files = [(name, version, name in named or name in inputs) for name, version, _ in files]
-    return *files, *existence.entries(folder.current.copy.root, own.keys() - logs, uses)
+    named_files, inputs = file_use.named_in(files, text), folder.current.copy.first
+    files = [(name, version, name in named_files or name in inputs) for name, version, _ in files]
+    return *files, *existence.entries(folder.current.copy.root, versions.keys() - logs, uses)
 
 
 def _encodable(text: str) -> str:
@@ -124,16 +130,18 @@ def _encodable(text: str) -> str:
 
 def _checksums(states: States, uses: Uses, size: int) -> dict[str, int]:
     """Return a checksum of each variable of at most `size` bytes, by the words that name it."""
-    found = {text: zlib.crc32(states[key]) for key, text in _STATES.items() if states.get(key)}
+    checksums = {
+        label: zlib.crc32(states[key]) for key, label in _STATES.items() if states.get(key)
+    }
     for key, get in uses.values.items():
-        if len(found) < VARIABLES_MAX and not issubclass(type(value := get()), _CODE):
+        if len(checksums) < VARIABLES_MAX and not issubclass(type(value := get()), _CODE):
             is_bound = plain(key) in (ARGUMENT, OBJECT)
-            text = "a default or a bound argument" if is_bound else f"the variable {plain(key)!r}"
+            label = "a default or a bound argument" if is_bound else f"the variable {plain(key)!r}"
             # The value may be too large, and a user's pickling methods may raise anything.
             with contextlib.suppress(Exception):
                 pickled = definitions.dump(value, size, main_module.DATA)
-                found[text] = zlib.crc32(pickled, found.get(text, 0))
-    return found
+                checksums[label] = zlib.crc32(pickled, checksums.get(label, 0))
+    return checksums
 
 
 _CODE: Final = types.FunctionType, types.BuiltinFunctionType, types.ModuleType, type

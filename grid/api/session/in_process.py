@@ -154,17 +154,17 @@ class InProcess(Session):
         table = ClassTable()
         writer = serialize.SegmentWriter(segment_format.CALL, table)
         item = pickle_call(args, kwargs, table)
-        counted = self._submitted[function_name(function), self.task]
+        stage_and_index = self._submitted[function_name(function), self.task]
         future = DoneFuture()
         future.set_running_or_notify_cancel()
         try:
             if isinstance(item, Pickled) and (futures := placeholders.futures_in(item)):
-                for each in futures:
-                    each.result()
-                item = placeholders.filled(item, [each.segment for each in futures])
+                for dependency in futures:
+                    dependency.result()
+                item = placeholders.filled(item, [dependency.segment for dependency in futures])
                 writer.flags = segment_format.HAS_REFS
             writer.add_pickled(item)
-            value = self.run(function, writer, options, counted[0], counted[1])
+            value = self.run(function, writer, options, stage_and_index[0], stage_and_index[1])
             future.segment = placeholders.segment_of(value)
             future.set_result(value)
         except (KeyboardInterrupt, bdb.BdbQuit):
@@ -172,7 +172,7 @@ class InProcess(Session):
         except BaseException as error:
             future.set_exception(error)
         finally:
-            counted[1] += 1
+            stage_and_index[1] += 1
         return future
 
     def map(
@@ -185,9 +185,9 @@ class InProcess(Session):
         """Return a map whose calls run later. If `safe` is true, the map yields a call's exception
         as that call's result, instead of raising it.
         """
-        opened = InProcessMap(self, next(self._numbers), function, options, iterables, safe)
-        self._maps[opened] = None
-        return opened
+        new_map = InProcessMap(self, next(self._numbers), function, options, iterables, safe)
+        self._maps[new_map] = None
+        return new_map
 
     def run(
         self,
@@ -206,9 +206,9 @@ class InProcess(Session):
         retries = self._retries if options.retries is None else options.retries
         saved: dict[int, LoopCheckpoint] = {}
         for attempt in range(retries + 1):
-            outer = self._attempt.set(Attempt(saved))
+            attempt_token = self._attempt.set(Attempt(saved))
             segment = serialize.load_segment(data)
-            before, self.task = self.task, (stage, index, attempt)
+            outer_task, self.task = self.task, (stage, index, attempt)
             try:
                 with _seeded(task_seed(stage_seed(self.setup.seed, stage), index)):
                     value = bind(segment, function)(segment.items[0])
@@ -217,8 +217,8 @@ class InProcess(Session):
                 if attempt == retries or isinstance(error, KeyboardInterrupt | bdb.BdbQuit):
                     raise
             finally:
-                self.task = before
-                self._attempt.reset(outer)
+                self.task = outer_task
+                self._attempt.reset(attempt_token)
         try:
             return serialize.load_results(bytearray().join(serialize.dump_results([value])))[0]
         except Exception as error:
