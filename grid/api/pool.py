@@ -102,8 +102,9 @@ class Pool:
             )
         limit = processes
         if not current().worker and is_embedded():
-            # On one machine, the default is that of the standard pool. No machine can join, so a
-            # limit that the slots keep anyway need not cost each call a round trip.
+            # On one machine, the default is that of the standard pool. Enforcing a limit costs
+            # each call a round trip. No machine can join, so a limit of at least this machine's
+            # slots needs no enforcing.
             processes = processes or slots()
             limit = processes if processes == 1 or processes < slots() else None
         self._limit = processes
@@ -111,6 +112,7 @@ class Pool:
         self._executor = Executor(limit, initializer, tuple(initargs), options=options)
         self._is_running = True
         self._fixed: dict[tuple[Any, bool], Fixed] = {}
+        """The results of `_wrap` for global functions, by (function, for_chunks)."""
         self._used: dict[Any, list[str]] = {}
         """The names of the script's globals that each function reads."""
         self._iterators: weakref.WeakSet[IMapIterator] = weakref.WeakSet()
@@ -254,7 +256,7 @@ class Pool:
             raise ValueError("Pool not running")
 
     def _wrap(self, func: Function, for_chunks: bool = False) -> Fixed:
-        """Return the function to send. Calls of one global function share theirs."""
+        """Return the wrapper to send for `func`. All calls of a global function share one."""
         wrapper = self._fixed.get((func, for_chunks)) if _is_global(func) else None
         self._warn_of_new_globals(func)
         if wrapper is None:
@@ -334,8 +336,8 @@ class Pool:
             start, self._paced(iterable, size), size, is_ordered, unfinished_max
         )
         self._iterators.add(iterator)
-        # The first call sends the function, so the script must not have gone on by then. Only a
-        # collection is certain not to block.
+        # The first call pickles the function, which must happen before the script can change its
+        # globals. We make that call here only for a collection, because other input may block.
         if isinstance(iterable, Sized):
             iterator.feed_one()
         run_in_context = contextvars.copy_context().run

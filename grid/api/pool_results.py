@@ -26,7 +26,7 @@ Callback: TypeAlias = Callable[[Any], object] | None
 
 
 class as_in_a_pool:
-    """A context that gives the exception of a task the cause that the standard pool would."""
+    """A context that converts the cause of a task's error to multiprocessing's RemoteTraceback."""
 
     def __enter__(self) -> None:
         pass
@@ -59,6 +59,7 @@ class AsyncResult:
     """
 
     _called_back: threading.Event | None = None
+    """An event that is set once the callback has run. It is None if there is no callback to run."""
 
     def __init__(
         self,
@@ -166,6 +167,7 @@ class IMapIterator:
         self._futures: deque[Future[Any]] = deque()
         """The unread futures. An unordered iterator adds each one only when it is done."""
         self._values: deque[Any] = deque()
+        """The unread results of the chunk that was taken from `_futures` last."""
         self._unfinished = 0
         self._has_input = True
 
@@ -180,7 +182,7 @@ class IMapIterator:
             self.feed_one()
 
     def _has_room(self) -> bool:
-        # Waiting for half of the room lets the next calls share their messages.
+        # Waiting until half of the calls have ended lets the next ones be sent in batches.
         return self._unfinished <= self._ahead // 2 or not self._has_input
 
     def feed_one(self) -> None:
@@ -241,6 +243,7 @@ class IMapIterator:
     __next__ = next
 
     def _has_next(self) -> bool:
+        """Return True if `next` can go on, because a future is queued or none will come."""
         return bool(self._futures) or not (self._has_input or self._unfinished > 0)
 
     def _wait(self, is_ready: Callable[[], bool], timeout: float | None) -> bool:

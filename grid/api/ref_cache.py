@@ -100,7 +100,9 @@ class RefCache:
         self._entries: OrderedDict[str, _Entry] = OrderedDict()
         self._weight = 0
         self._unchecked: dict[_Entry, None] = {}
+        """The entries whose objects tasks have got without a comparison since the last one."""
         self._tainted = False
+        """True once such an object turned out to have changed, so that results may be wrong."""
 
     def get(self, name: str, size: int, user: object) -> Any:
         """Return the object in the blob `name`, with no changes other than those that `user` made.
@@ -139,6 +141,7 @@ class RefCache:
                 self._weight -= self._entries.pop(name).weight
 
     def _load(self, entry: _Entry, user: object) -> Any:
+        """Unpickle a fresh object for `user`, and fingerprint it if it is worth reusing."""
         # Loading runs the user's code and may wait for the peer, so it happens without the lock.
         began_s = time.monotonic()
         value = serialize.load_results(entry.stored)[0]
@@ -164,6 +167,7 @@ class RefCache:
         return self._is_unchanged(entry)
 
     def _is_unchanged(self, entry: _Entry) -> bool:
+        """Compare the object with its fingerprint. A changed object is not reused again."""
         began_s = time.monotonic()
         unchanged = fingerprint.fingerprint(entry.value, entry.stored) == entry.fingerprint
         spent_s = time.monotonic() - began_s
@@ -177,6 +181,7 @@ class RefCache:
         return unchanged
 
     def _entry(self, name: str, size: int) -> _Entry:
+        """Return a blob's entry. If it has none, fetch the blob and evict older entries to fit."""
         with self._lock:
             if name in self._entries:
                 self._entries.move_to_end(name)

@@ -122,6 +122,7 @@ class _Snapshot:
         )
         definitions, omitted_definitions, code = self._dumped
         missing.update(omitted_definitions)
+        # A missing subclass raises no error in a task, so the user must be warned here.
         for name, reason in (
             omitted_definitions.items() if main_module.SUBCLASSES in used_names else ()
         ):

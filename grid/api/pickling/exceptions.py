@@ -305,8 +305,8 @@ def _settle(error: BaseException, state: Any) -> None:
     """
     (cause, context, suppressed, trace), contents = state
     set_attribute = BaseException.__setattr__
-    # `contents` has three parts if `_make` created the exception, and two if the exception's class has
-    # its own pickling method.
+    # `contents` has three parts if `_make` created the exception, and two if the exception's class
+    # has its own pickling method.
     if len(contents) == 3:
         arguments, attributes, members = contents
         set_attribute(error, "args", arguments)

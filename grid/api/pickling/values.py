@@ -251,9 +251,9 @@ def _needs_attention(previous: Any, part: Any) -> bool:
     """Return True if a part of a pickle refers to `__main__` or has a string to be rewritten.
 
     The content of large bytes or a large bytearray can do neither, and searching it would take
-    longer than sending it. The pickler writes such content as a part of its own. The part `previous`
-    then ends with an opcode and the content's length. A full frame could end so by chance, but it
-    has at least 64 KiB.
+    longer than sending it. The pickler writes such content as a part of its own. The part
+    `previous` then ends with an opcode and the content's length. A full frame could end so by
+    chance, but it has at least 64 KiB.
     """
     size = len(part).to_bytes(8, "little")
     headers = pickle.BINBYTES + size[:4], pickle.BINBYTES8 + size, pickle.BYTEARRAY8 + size

@@ -96,6 +96,7 @@ class ExtentReader(io.RawIOBase):
         self._extents = extents
         self._size = sum(extent.length for extent in extents)
         self._at = 0
+        """The current position, as `tell` returns it."""
         self._file: io.FileIO | None = None
         self._window = range(0)
         """The range of positions whose bytes are available in `_file`."""
@@ -157,6 +158,7 @@ class ExtentReader(io.RawIOBase):
         return self._file
 
     def _move_window(self, wanted: int) -> None:
+        """Open the extent at the current position, fetching up to `wanted` bytes if necessary."""
         extent_start = 0
         for extent in self._extents:
             if self._at < extent_start + extent.length:
@@ -239,6 +241,7 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
         for extent in extents
     )
     blobs = [extent.source for extent in extents if isinstance(extent.source, str)]
+    # A whole input file already has a path of its own.
     if has_whole_sources and extents and not blobs:
         return os.path.abspath(_fetch(extents[0]))
     if not has_whole_sources:
@@ -282,6 +285,7 @@ def _link(source: str, path: str) -> None:
 
 
 def _copy(extents: Sequence[Extent], path: str) -> str:
+    """Write the extents to a read-only file at `path`, and return that path."""
     temporary = current().requests.spool_path()
     if (
         len(extents) == 1

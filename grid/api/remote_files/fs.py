@@ -194,6 +194,11 @@ def glob(pattern: str) -> Listing:
 
 
 def _list(path: str, depth: int) -> Listing:
+    """Fetch all pages of a listing.
+
+    `depth` is 0 for the path itself, 1 for a folder's entries, and -1 for all files below it. Each
+    row of a page has the fields of an `Info`.
+    """
     for _ in range(LISTING_TRIES):
         listing, cursor = Listing(), ""
         shared_fields: dict[tuple[Any, ...], list[Any]] = {}
@@ -208,6 +213,7 @@ def _list(path: str, depth: int) -> Listing:
             )
         if path and not listing:
             raise error(errno.ENOENT, path)
+        # An empty page after others means that the cursor is no longer valid, so start again.
         if rows or not listing:
             listing.sort()
             return listing
@@ -250,6 +256,7 @@ class Upload(io.BufferedWriter):
     def __init__(self, path: str, overwrite: bool = True, autocommit: bool = True) -> None:
         self.path, self.autocommit, self._overwrite = normal(path), autocommit, overwrite
         self._handling = sys.exception()
+        """The exception that was being handled when the file was opened. `close` ignores it."""
         self._staged = link.staging_path()
         # Open by descriptor, so that the file's `name` attribute is not a path. Otherwise pandas
         # would bypass this object and write directly to that path.

@@ -80,6 +80,7 @@ def _job() -> Session | None:
 
 
 def _control(data: bytes) -> Any:
+    """Send an encoded request over the peer's control socket, and retry while that is busy."""
     from grid.ipc.control_client import Client, ControlError, home_folder
 
     for tries_left in reversed(range(BUSY_TRIES)):

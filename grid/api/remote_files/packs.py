@@ -36,6 +36,7 @@ def write(
             parts[path] = out.tell(), len(data)
             index.append((out.tell(), len(data), digest(data)))
             out.write(data)
+        # The inner call writes the index and returns its length, which the outer call appends.
         out.write(out.write(msgspec.msgpack.encode(index)).to_bytes(LENGTH_BYTES))
     return parts
 

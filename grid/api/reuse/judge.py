@@ -14,6 +14,8 @@ in a `Book` (see `grid.ipc.reuse.book`).
 4. The leader gets this `Verdict` before the page, and looks for the results (see
    `grid.scheduler.reuse`).
 
+In this file, a `Segment` is the judgement on one segment, and not its bytes.
+
 The earlier job's arguments are fetched when the stage opens, because pages are sent under a lock,
 where no request may wait.
 """
@@ -144,7 +146,9 @@ class Pairing:
         self._tasks: dict[Hashable, deque[int]] = {}
         """The earlier tasks with each key, for matching a call whose position has changed."""
         self._last: tuple[Hashable, Segment] = None, Segment("")
+        """The previous segment's `Reach.frozen()`, and the result of `_assessed` for it."""
         self._unfit = tuple(self._failures(source)) if source and is_vouched else ()
+        """The earlier tasks whose results must not be reused. Only the first verdict lists them."""
 
     def _failures(self, source: book.Stage) -> Iterator[int]:
         """In a batch job, yield the earlier tasks whose command failed or whose result is lost."""
@@ -215,6 +219,7 @@ class Pairing:
         is_opaque = reach.is_opaque(names_of(files))
         if earlier_book.changed:
             return earlier_book.changed
+        # The calls can reach changed code, or read `grid.context().job`, which differs in each job.
         if (
             sources.any_changed(files)
             or (reach.is_dynamic and earlier_key.script != self._key.script)
@@ -234,6 +239,7 @@ class Pairing:
             or (reach.reads_source and sources.is_edited)
         ):
             return book.FILES
+        # A changed command line matters only to calls that may read it.
         if earlier_book.inputs == book.ARGV and not (is_opaque or reach.reads_argv):
             return ""
         return earlier_book.inputs
@@ -257,6 +263,7 @@ class Pairing:
                 if is_seeded or not self._tasks.get(key):
                     continue
                 source = self._tasks[key].popleft()
+            # Extend the last run if both the task and its source directly follow it.
             lo, hi, source_lo = runs[-1] if runs else (0, -1, 0)
             if hi == task and source_lo - lo == source - task:
                 runs[-1] = (lo, task + 1, source_lo)
@@ -285,6 +292,7 @@ def _may_call_actor(reach: Reach) -> bool:
 
 
 def _classes(table: wire.Buffer) -> dict[bytes, Outline]:
+    """Return the outline of each class in a segment's pickled table of classes, by its key."""
     rows = pickle.loads(table) if len(table) else {}
     return {key: Outline(data) for key, (_, data) in rows.items()}
 

@@ -33,6 +33,7 @@ _CLASS_MAKERS: Final = frozenset({"find_class", "class_at", "named"})
 _FILE, _FIRST_LINE, _LINES = 10, 13, 14
 """The places of `co_filename`, `co_firstlineno` and `co_linetable` among a code's fields."""
 _loading = threading.local()
+"""Its attribute `outline` is the `Outline` in which this thread's symbols record their calls."""
 
 
 class Outline:
@@ -107,9 +108,11 @@ class Outline:
         elif name == "subimport":
             self.globals[arguments[0], ""] = None
         elif name == "_find_constant" or (name == "own_value" and arguments[2]):
+            # The arguments are (module, name), and for `own_value` also `is_imported`.
             self.globals[arguments[:2]] = None
         elif name in ("settle_function", "_function_setstate"):
             # The code shows how `__file__` is used, so its value must not look like a file to read.
+            # The arguments are (function, (its `__dict__`, its slots)).
             function_globals = arguments[1][1]["__globals__"]
             if "__file__" in function_globals:
                 function_globals["__file__"] = digest(
@@ -121,6 +124,7 @@ class Outline:
             # A function that uses `__file__` has it among its own globals, too.
             arguments[0].pop("__file__", None)
         elif name == "settle_class":
+            # The arguments are (class, (attributes, extras)).
             arguments[1][0].pop("__firstlineno__", None)
         elif name == "class_at":
             return (self._classes[arguments[0]].text,)
@@ -131,6 +135,7 @@ class _Symbol:
     """A stand-in. A subclass stands for a class or a global, and an instance for other objects."""
 
     number: Any
+    """The number of the step that created the object, or "module:name" for a global."""
 
     def __new__(cls, *arguments: Any, **keywords: Any) -> Any:
         return _loading.outline.call(cls, (*arguments, keywords) if keywords else arguments)
@@ -164,6 +169,8 @@ class _Unpickler(pickle.Unpickler):
 
 
 class _Pickler(pickle.Pickler):
+    """Writes an outline as bytes, with each `_Symbol` reduced to its `number`."""
+
     def reducer_override(self, obj: Any) -> Any:
         return NotImplemented if obj is str else (str, (obj.number,))
 
@@ -182,5 +189,6 @@ def code_of(fields: tuple[Any, ...]) -> types.CodeType:
 
     Its constants are dummies. The code that is nested in it is in `Outline.codes`, too.
     """
+    # Field 7 is `co_consts`.
     arguments: list[Any] = [*fields[:7], (None,) * len(fields[7]), *fields[8:]]
     return types.CodeType(*arguments)

@@ -102,11 +102,14 @@ _DYNAMIC_ATTRIBUTES: Final = {
 }
 """The attributes that find code by its name, for each group of packages."""
 _SOURCE: Final = _names("inspect traceback linecache _getframe __code__ __traceback__ subprocess")
+"""The names through which code can see the text or the line numbers of Python files."""
 _FOLDER_OF_FILE: Final = _names("parent parents dirname with_name")
 """Code that uses `__file__` with one of these is assumed to want only the file's folder."""
 _ARGV: Final = _names("argv orig_argv parse_args parse_known_args __file__")
+"""The names through which code can see the command line, including the script's name."""
 _PYTHON_FILE: Final = re.compile(rb"\.py\b")
 _SEEDED: Final = _names("random seed stage task context map_unordered submit")
+"""The names through which a call can depend on its position, as its random seed does."""
 _STORED: Final = "grid.api.refs"
 """The module of the handles of stored objects, whose own pickles can't be seen from here."""
 
@@ -218,6 +221,8 @@ class Reach:
 
     @property
     def is_dynamic(self) -> bool:
+        """True if the call may find code by a name that is known only at run time."""
+        # These three are harmless as attributes, as in `model.eval()` or `array.ctypes`.
         names = self.globals | self.packages | self.attributes - {"eval", "exec", "ctypes"}
         return not (self.is_whole and _DYNAMIC.isdisjoint(names)) or any(
             map(self._uses, _DYNAMIC_ATTRIBUTES)
@@ -256,6 +261,7 @@ class Reach:
         is_reflecting = not _REFLECTING.isdisjoint(names)
         for name in self.imports:
             package, _, member = name.partition(".")
+            # These packages also offer I/O, which reflection could reach without naming it.
             if is_reflecting and package in ("numpy", "os", "sys", "grid", "logging"):
                 return False
             if package in _HARMLESS:
@@ -279,6 +285,9 @@ def _catches(instructions: list[dis.Instruction]) -> bool:
     for index, instruction in enumerate(instructions):
         if instruction.opname == "PUSH_EXC_INFO" and instructions[index + 1].opname == "POP_TOP":
             return True  # This is a bare `except`.
+        # CHECK_EXC_MATCH and CHECK_EG_MATCH test for the class, or the tuple of classes, that was
+        # just loaded. The next jump leads to the next clause, which is a bare `except` if it begins
+        # with POP_TOP.
         if instruction.opname.startswith("CHECK_E"):
             previous = instructions[index - 1]
             count = previous.arg if previous.opname == "BUILD_TUPLE" else 0
@@ -375,6 +384,7 @@ def _text(path: Path) -> bytes | None:
 
 
 def _differs(path: Path, before: bytes | None) -> bool:
+    """Return True unless both versions of a file compile to the same code, apart from positions."""
     old, new = _compiled(before), _compiled(_text(path))
     if old is None or new is None:
         return True

@@ -23,7 +23,7 @@ from grid.api.session.seeds import GENERATORS
 LOOPS_MAX: Final = 256
 """The number of loops of one task that can save. A checkpoint holds those of earlier loops too."""
 TASK_GENERATORS: Final = {**GENERATORS, "torch": ("get_rng_state", "set_rng_state")}
-"""The global generators that a checkpoint holds."""
+"""The random generators that a checkpoint holds: the state's getter and setter, by module."""
 
 
 class LoopCheckpoint(NamedTuple):
@@ -47,6 +47,7 @@ class Attempt:
         self.caller = Caller()
         """The counts by which the task's calls to actors are recognised. They are saved too."""
         self._number = -1
+        """The number of the current loop, counted from 0."""
         self._place = ""
 
     def resume(self, place: str, state: Any) -> Any:

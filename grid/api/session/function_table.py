@@ -65,8 +65,8 @@ class Defined(NamedTuple):
     """A function that has been sent to the peer."""
 
     lease: Lease
-    """Keep this for as long as the peer may look up the function's number. In a replay, it does so
-    as late as at a stage's first page.
+    """Keep this for as long as the peer may look up the function's number. After the script has
+    restarted, the peer may do so as late as when a stage's first arguments arrive.
     """
     refs: BlobNames
     """The hashes of the blobs that a worker needs to load the function."""
@@ -93,6 +93,7 @@ class Functions:
         self._sent: dict[bytes, Lease] = {}
         """The latest functions by their pickles, in the order of their last use."""
         self._free: list[int] = []
+        """The function numbers whose leases have ended, and which can be used again."""
         self._count = itertools.count()
         self.describe: Callable[[bytes, States], Any] | None = None
         """The function that computes keys. It is set only in a script whose job has a log."""
@@ -120,6 +121,8 @@ class Functions:
         is_direct = _is_direct_call()
         standard_pool = getattr(function, "standard_pool", None) if is_fixed else None
         states = {**process_state.capture()}
+        # Workers normally watch for changes that the caller would miss. A standard pool's tasks are
+        # expected to change only copies, and get the settings from the pool's creation.
         if standard_pool is None:
             states |= lost_updates.watched(function, given, is_direct, is_fixed, uses)
         else:
@@ -134,6 +137,7 @@ class Functions:
             standard_pool.check()
         refs: BlobNames = ()
         name = function_name(function)
+        # `own_files` becomes (loose identity, files, names of logs). See `identity.py`.
         own_files, key_tail = None, b""
         if self.identities is not None:
             own_files, key_tail = self.identities.describe(name, pickled, states, uses)

@@ -44,6 +44,7 @@ VALUE_BYTES_MAX: Final = 32 << 20
 _UNOBSERVED: Final = frozenset({"access", "lstat", "lexists", "islink", "is_symlink", "readlink"})
 """The functions that test for a file in a way that a worker can't see."""
 _VERSION_MASK: Final = (1 << 63) - 1
+# These are the words by which messages name each kind of process state.
 _STATES: Final = {
     "process": "a setting of the process, such as its working folder or an environment variable",
     "modules": "a variable in one of the script's own modules",

@@ -48,7 +48,9 @@ from grid.ipc import script_header, segment_format, wire
 from grid.ipc.temporary import TemporaryFolder
 
 Task = tuple[int, int, int]
+"""A task's stage number, its index in the stage, and its attempt."""
 _MAIN: Task = (-1, -1, 0)
+"""The value of `InProcess.task` while the script's own code runs."""
 
 
 class _LocalRequests(Requests):
@@ -159,6 +161,7 @@ class InProcess(Session):
         future.set_running_or_notify_cancel()
         try:
             if isinstance(item, Pickled) and (futures := placeholders.futures_in(item)):
+                # If an argument's call has failed, this call fails with the same error.
                 for dependency in futures:
                     dependency.result()
                 item = placeholders.filled(item, [dependency.segment for dependency in futures])
