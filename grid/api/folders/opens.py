@@ -153,7 +153,10 @@ def watch(setup: wire.Setup) -> int:
     if skips_filter or not setup.placeholders:
         open_filter.disconnect()
     elif setup.defers_inputs and not open_filter.widen(open_filter.AT_START):
-        raise OSError("the kernel refuses the seccomp filter that fetches the job's input files")
+        raise OSError(
+            "the kernel refuses the seccomp filter that fetches the job's input files: "
+            "see 'Missing kernel features' in docs/reference/details.md"
+        )
     return copy_bytes_max
 
 

@@ -289,7 +289,10 @@ def read_tables(
     try:
         magic, kind, flags, chunk_count, buffer_count, classes_length = HEAD.unpack_from(view)
         if magic != MAGIC:
-            raise SegmentError(f"these bytes are not a segment: they begin with {magic!r}")
+            raise SegmentError(
+                f"these bytes are not a segment: they begin with {magic!r}. "
+                "This is damaged data or a bug in peergrid: report it if it happens again"
+            )
         buffer_table_start = HEAD.size + CHUNK.size * chunk_count
         classes_start = buffer_table_start + BUFFER.size * buffer_count
         rows = list(CHUNK.iter_unpack(view[HEAD.size : buffer_table_start]))
@@ -302,7 +305,10 @@ def read_tables(
             else []
         )
     except struct.error as error:
-        raise SegmentError(f"these {len(view)} bytes are not a segment: {error}") from error
+        raise SegmentError(
+            f"these {len(view)} bytes are not a segment: {error}. "
+            "This is damaged data or a bug in peergrid: report it if it happens again"
+        ) from error
     return kind, flags, rows, out_of_band, classes_start, classes_length
 
 

@@ -71,7 +71,10 @@ class Attempt:
     def obstacle(self) -> str:
         """Return why nothing can be saved at the moment, or ""."""
         if self._number >= LOOPS_MAX:
-            return f"the task has called grid.resume more than {LOOPS_MAX} times"
+            return (
+                f"the task has called grid.resume more than {LOOPS_MAX} times; "
+                "call it once before the outer loop, or split the task"
+            )
         return ""
 
     def save(self, state: object) -> None:

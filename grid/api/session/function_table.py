@@ -223,7 +223,10 @@ def fetched(data: wire.Buffer) -> wire.Buffer:
     try:
         return serialize.map_file(path, private=False)
     except OSError as error:
-        raise GridError(f"the stored function can't be read: {error}") from error
+        raise GridError(
+            f"the stored function can't be read: {error}. "
+            "Check the disk of the machine that ran this task, and run the job again"
+        ) from error
 
 
 def function_name(function: Function) -> str:

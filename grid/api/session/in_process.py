@@ -78,7 +78,7 @@ class _LocalRequests(Requests):
             case message:
                 raise GridError(
                     f"the request {type(message).__name__} is not supported while tasks run in the "
-                    "script's process"
+                    "script's process: unset GRID_IN_PROCESS"
                 )
 
     def put(self, parts: Sequence[wire.Buffer], size: int) -> str:
@@ -285,7 +285,8 @@ class InProcessMap:
             for value in self._values:
                 if deadline is not None and time.monotonic() > deadline:
                     raise TimeoutError(
-                        f"{function_name(self._function)} did not return a result in time"
+                        f"{function_name(self._function)} did not return a result in time: "
+                        "pass a longer timeout, or none"
                     )
                 yield value
         finally:
