@@ -61,8 +61,8 @@ def setup(function: F, /) -> F:
     elif not session.worker and not current.is_forked():
         _warn_of_running_maps(session)
     process_state.include_setups()
-    if top := _importing(session):
-        SETUPS.add_import(function, function_name(function), top)
+    if module_frame := _importing(session):
+        SETUPS.add_import(function, function_name(function), module_frame)
     else:
         SETUPS.add(function, function_name(function))
     return function

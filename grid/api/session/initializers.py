@@ -31,16 +31,21 @@ on_end: Callable[[], object] | None = None
 
 def run(initializer: Callable[..., object], args: Args) -> Callable[[], None]:
     """Call `initializer`, and return a function that makes its changes to the settings again."""
-    before, streams = PROCESS.read_all(), {name: vars(sys)[name] for name in ("stdout", "stderr")}
+    old_settings, streams = (
+        PROCESS.read_all(),
+        {name: vars(sys)[name] for name in ("stdout", "stderr")},
+    )
     initializer(*args)
-    changed = {name: value for name, value in PROCESS.read_all().items() if value != before[name]}
+    changed_settings = {
+        name: value for name, value in PROCESS.read_all().items() if value != old_settings[name]
+    }
     streams = {name: new for name, old in streams.items() if (new := vars(sys)[name]) is not old}
     if on_end is not None:
         on_end()
 
     def repeat() -> None:
-        if changed or streams:
-            PROCESS.apply(changed)
+        if changed_settings or streams:
+            PROCESS.apply(changed_settings)
             vars(sys).update(streams)
             PROCESS.touched()
 

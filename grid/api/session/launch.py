@@ -65,31 +65,31 @@ class Embedded(NamedTuple):
 
 def start() -> Embedded:
     """Start an embedded grid for this process's script. Raises GridError if it doesn't start."""
-    ours, theirs = socket.socketpair()
+    our_socket, child_socket = socket.socketpair()
     command = [own_python(), "-P", "-X", "peergrid", "-m", "grid.peer.embedded"]
-    command += ["--fd", str(theirs.fileno())]
+    command += ["--fd", str(child_socket.fileno())]
     environment = loader.restarting_environment()
     root = os.path.dirname(os.path.abspath(grid.__path__[0]))
-    inherited = environment.get("PYTHONPATH")
-    environment["PYTHONPATH"] = root + (os.pathsep + inherited if inherited else "")
+    python_path = environment.get("PYTHONPATH")
+    environment["PYTHONPATH"] = root + (os.pathsep + python_path if python_path else "")
     try:
-        started = subprocess.Popen(
+        child = subprocess.Popen(
             command,
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
-            pass_fds=[theirs.fileno()],
+            pass_fds=[child_socket.fileno()],
             env=environment,
             process_group=0,
         )
     except OSError as error:
-        ours.close()
+        our_socket.close()
         raise GridError(
             f"the embedded grid can't be started with {sys.executable!r}: {error.strerror}"
         ) from error
     finally:
-        theirs.close()
-    assert started.stdin is not None
-    data = json.dumps(
+        child_socket.close()
+    assert child.stdin is not None
+    description = json.dumps(
         {
             **origin(),
             "inherited": process.PROCESS.inherit().hex(),
@@ -99,18 +99,18 @@ def start() -> Embedded:
         }
     )
     process.PROCESS.begin()
-    with contextlib.suppress(OSError), started.stdin as pipe:
-        pipe.write(data.encode())
-    channel = Channel(ours, wire.to_child_decoder)
-    setup = _first_message(channel, started.pid)
+    with contextlib.suppress(OSError), child.stdin as pipe:
+        pipe.write(description.encode())
+    channel = Channel(our_socket, wire.to_child_decoder)
+    setup = _first_message(channel, child.pid)
     if not isinstance(setup, wire.Setup):
         channel.close()
-        status = _stop(started)
+        status = _stop(child)
         if isinstance(setup, wire.Broken):
             raise GridError(setup.reason)
         advice = "stderr says why" if status == EXIT_HEADER else "to find out why, run grid doctor"
         raise GridError(f"the embedded grid did not start (exit status {status}): {advice}")
-    return Embedded(started, channel, setup)
+    return Embedded(child, channel, setup)
 
 
 def own_python() -> str:
@@ -146,14 +146,14 @@ def greet(channel: Channel) -> wire.Setup | None:
     return message if isinstance(message, wire.Setup) else None
 
 
-def _first_message(channel: Channel, starting: int) -> object:
-    """Return the first message, or None. `starting` is the sender's process id, or 0 if it runs."""
+def _first_message(channel: Channel, starting_pid: int) -> object:
+    """Return the first message, or None. `starting_pid` is the sender's process id, or 0 if it runs."""
     # If the other side has already closed the socket, it may have sent the reason first. We
     # therefore ignore a failure to send, and still try to read.
     with contextlib.suppress(ChannelClosed):
         channel.send(wire.Ready(os.getpid(), platform.python_version()))
     try:
-        if not any(map(channel.ready, progress.waits(starting, tell, "the grid"))):
+        if not any(map(channel.ready, progress.waits(starting_pid, tell, "the grid"))):
             return None
         message, _ = channel.receive()
     except (ChannelClosed, frames.FrameError):
@@ -163,9 +163,9 @@ def _first_message(channel: Channel, starting: int) -> object:
 
 def _stop(started: subprocess.Popen[bytes]) -> int:
     """Wait for the child to exit, escalating to SIGTERM and SIGKILL. Return its exit status."""
-    for give_up in (started.terminate, started.kill):
+    for escalate in (started.terminate, started.kill):
         try:
             return started.wait(END_S)
         except subprocess.TimeoutExpired:
-            give_up()
+            escalate()
     return started.wait()

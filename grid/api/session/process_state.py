@@ -69,7 +69,7 @@ def include_setups() -> None:
 
 def capture() -> States:
     """Return the current state of each aspect that differs from a fresh process, by name."""
-    return {each.name: state for each in ASPECTS if (state := each.capture()) is not None}
+    return {aspect.name: state for aspect in ASPECTS if (state := aspect.capture()) is not None}
 
 
 def features(states: States) -> list[str]:
@@ -119,14 +119,17 @@ def identify(data: bytes, states: States) -> bytes:
     if not states:
         return b""
     function = bytes(unwrap(data)[1])
-    lasting = {aspect.name: states[aspect.name] for aspect in ASPECTS if aspect.name in states}
-    if "folder" in lasting:
-        lasting["folder"] = written(lasting["folder"])
-    if SETUPS.name in lasting:
+    repeatable_states = {
+        aspect.name: states[aspect.name] for aspect in ASPECTS if aspect.name in states
+    }
+    if "folder" in repeatable_states:
+        repeatable_states["folder"] = written(repeatable_states["folder"])
+    if SETUPS.name in repeatable_states:
         # A set-up's key is a hash of its function.
-        lasting[SETUPS.name] = [key for key, *_ in lasting[SETUPS.name]]
-    if "main" in lasting and main_module.NEEDS_ALL_GLOBALS not in function:
-        lasting["main"] = lasting["main"].code
+        repeatable_states[SETUPS.name] = [key for key, *_ in repeatable_states[SETUPS.name]]
+    if "main" in repeatable_states and main_module.NEEDS_ALL_GLOBALS not in function:
+        repeatable_states["main"] = repeatable_states["main"].code
     return hashlib.blake2b(
-        wrap(function, {name: state for name, state in lasting.items() if state}), digest_size=32
+        wrap(function, {name: state for name, state in repeatable_states.items() if state}),
+        digest_size=32,
     ).digest()

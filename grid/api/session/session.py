@@ -177,9 +177,9 @@ class Session:
         if self.callbacks.is_current:
             with self.callbacks.stalled():
                 return self.reading.wait(condition, ready, timeout_s, keeps_slot)
-        found = self.reading.wait(condition, ready, timeout_s, keeps_slot)
+        is_ready = self.reading.wait(condition, ready, timeout_s, keeps_slot)
         self.callbacks.run_without_thread()
-        return found
+        return is_ready
 
     def poll(self, done: Ready) -> bool:
         """Handle the messages that have already arrived, and then return the result of `done()`."""
@@ -208,13 +208,13 @@ class Session:
         """
         callbacks = self.callbacks
         while True:
-            before = callbacks.ended, callbacks.backlogs_ended
-            again = step()
+            old_counts = callbacks.ended, callbacks.backlogs_ended
+            wants_repeat = step()
             callbacks.run_without_thread()
             if not callbacks.is_current:
                 self.wait(callbacks.changed, lambda: callbacks.idle)
             if self.error is not None or not (
-                again or before != (callbacks.ended, callbacks.backlogs_ended)
+                wants_repeat or old_counts != (callbacks.ended, callbacks.backlogs_ended)
             ):
                 return
 
@@ -406,5 +406,5 @@ class Session:
                 # `join` raises RuntimeError for a thread that is still starting.
                 with contextlib.suppress(RuntimeError):
                     thread.join(JOIN_S_MAX)
-        for holder in (DEFINITIONS, MODULES, PROTOTYPES, PROCESS, SETUPS):
-            holder.release()
+        for aspect in (DEFINITIONS, MODULES, PROTOTYPES, PROCESS, SETUPS):
+            aspect.release()

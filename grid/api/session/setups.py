@@ -110,17 +110,19 @@ class Setups:
 
         Raises TypeError before the call if the function can't be pickled.
         """
-        with own_variables.importing() as imported:
+        with own_variables.importing() as imported_variables:
             pickled = dump_function(function)
         digest = hashlib.blake2b(pickled, digest_size=16).hexdigest()
-        same = [step.key for step in self._own() if _digest(step) == digest]
-        key = f"{digest}/{int(same[-1].partition('/')[2]) + 1 if same else 0}"
+        same_function_keys = [step.key for step in self._own() if _digest(step) == digest]
+        key = f"{digest}/{int(same_function_keys[-1].partition('/')[2]) + 1 if same_function_keys else 0}"
         step, snapshot = self._begin(key, name, "", pickled)
         # A task may register what an earlier task or the script has already run in this worker.
         if self.running_task is None or key not in self._called:
-            before = _Globals(function)
+            old_globals = _Globals(function)
             self._call(key, function)
-            step = step._replace(variables=(*dict.fromkeys([*imported, *before.changed()]),))
+            step = step._replace(
+                variables=(*dict.fromkeys([*imported_variables, *old_globals.changed()]),)
+            )
             _record_variables(step)
         self._register(step, snapshot, getattr(function, "__code__", None))
 
@@ -152,20 +154,21 @@ class Setups:
         """Append a set-up, and mark the earlier ones that it redefines with `may_fail`."""
         with self._lock:
             steps = [
-                other._replace(may_fail=True)
-                if other.name == step.name and _redefines(code, self._codes[other.key])
-                else other
-                for other in self._own()
+                earlier_step._replace(may_fail=True)
+                if earlier_step.name == step.name
+                and _redefines(code, self._codes[earlier_step.key])
+                else earlier_step
+                for earlier_step in self._own()
             ]
             self._codes[step.key] = code
             # A cell that is run again and again adds only one call for a new worker. Any other
             # repeated call counts, because it may have found another state.
             if steps and steps[-1].may_fail and _digest(steps[-1]) == _digest(step):
-                repeated = steps.pop()
+                replaced_step = steps.pop()
                 step = step._replace(
-                    variables=(*dict.fromkeys(repeated.variables + step.variables),)
+                    variables=(*dict.fromkeys(replaced_step.variables + step.variables),)
                 )
-                del self._snapshots[repeated.key]
+                del self._snapshots[replaced_step.key]
             self._snapshots[step.key] = snapshot
             self._steps = [*steps, step]
 
@@ -177,7 +180,7 @@ class Setups:
 
     def _call(self, key: str, function: _SetUp) -> None:
         """Call a set-up, and record its threads and its effect on the process's settings."""
-        threads = set(threading.enumerate())
+        old_threads = set(threading.enumerate())
         self._thread.is_running = True
         try:
             with PROCESS.setting_up(key):
@@ -185,7 +188,7 @@ class Setups:
         finally:
             self._thread.is_running = False
         self._called.add(key)
-        self.threads.update(thread for thread in threading.enumerate() if thread not in threads)
+        self.threads.update(thread for thread in threading.enumerate() if thread not in old_threads)
 
     def keys(self) -> list[str]:
         """Return the keys of the registered functions, without those that imports have added."""
@@ -201,14 +204,16 @@ class Setups:
     def capture(self) -> State | None:
         """Return the set-ups that this process's calls depend on, or None if there are none."""
         with self._lock:
-            own = [(step, self._snapshots[step.key]) for step in self._own()]
-        packed = [step._replace(settings=PROCESS.pack(snapshot)) for step, snapshot in own]
-        return tuple(map(tuple, [*self._received, *packed])) or None
+            own_steps = [(step, self._snapshots[step.key]) for step in self._own()]
+        packed_steps = [
+            step._replace(settings=PROCESS.pack(snapshot)) for step, snapshot in own_steps
+        ]
+        return tuple(map(tuple, [*self._received, *packed_steps])) or None
 
     def changed(self, state: State | None) -> bool:
         """Return True if a set-up was added since `capture` returned `state`."""
-        last = self._own() or self._received
-        return (last[-1].key if last else None) != (state[-1][0] if state else None)
+        steps = self._own() or self._received
+        return (steps[-1].key if steps else None) != (state[-1][0] if state else None)
 
     # ---- in a worker ----
 
@@ -285,13 +290,13 @@ class _Globals:
     def __init__(self, function: _SetUp) -> None:
         code = getattr(getattr(function, "func", function), "__code__", None)
         codes = list(nested(code)) if isinstance(code, types.CodeType) else []
-        named = mentioned(codes)
+        mentioned_names = mentioned(codes)
         self._modules = ["__main__", *MODULES.names()]
         self._values = dict(_variables(self._modules))
         self._checksums = {
             variable: own_variables.checksum(value)
             for variable, value in self._values.items()
-            if variable[1] in named
+            if variable[1] in mentioned_names
         }
         # An assignment may leave the script's value as it was, and still differ in a worker.
         self._assigned = {

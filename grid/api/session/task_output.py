@@ -56,13 +56,13 @@ class Trail(list[Any]):
 
 def show_trail(trail: Trail) -> None:
     """Write the printed text of all calls that a call depends on, in the order of the calls."""
-    keys, left = [], [trail]
-    while left:
-        each = left.pop()
-        while each:
-            key, earlier = each.pop()
+    keys, unvisited_trails = [], [trail]
+    while unvisited_trails:
+        entries = unvisited_trails.pop()
+        while entries:
+            key, dependency_trail = entries.pop()
             keys.append(key)
-            left.append(earlier)
+            unvisited_trails.append(dependency_trail)
     for key in sorted(keys):
         show(key)
 

@@ -101,34 +101,36 @@ def _assigned_in(file: str) -> list[Target]:
     # The script may run from a zip file, or may have been edited since it started.
     except (OSError, SyntaxError, ValueError, RecursionError):
         return []
-    imported: dict[str, str] = {}
-    found: list[tuple[int, int, list[str]]] = []
+    imports: dict[str, str] = {}
+    assignments: list[tuple[int, int, list[str]]] = []
     function_lines: set[int] = set()
     for node in nodes:
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.Lambda():
                 function_lines.update(range(node.lineno, (node.end_lineno or 0) + 1))
             case ast.Import(names):
-                imported.update((each.asname, each.name) for each in names if each.asname)
-                imported.update(
-                    (top := each.name.partition(".")[0], top) for each in names if not each.asname
+                imports.update((alias.asname, alias.name) for alias in names if alias.asname)
+                imports.update(
+                    (top := alias.name.partition(".")[0], top)
+                    for alias in names
+                    if not alias.asname
                 )
             case ast.ImportFrom(str(module), names, 0):
-                imported.update(
-                    (each.asname or each.name, f"{module}.{each.name}") for each in names
+                imports.update(
+                    (alias.asname or alias.name, f"{module}.{alias.name}") for alias in names
                 )
             case ast.Attribute(ctx=ast.Store()):
-                found.append((node.lineno, node.col_offset, _dotted(node)))
+                assignments.append((node.lineno, node.col_offset, _dotted(node)))
             case ast.Call(ast.Name("setattr"), [owner, name, _]):
-                last = (
+                attribute = (
                     name.value
                     if isinstance(name, ast.Constant) and isinstance(name.value, str)
                     else ANY_NAME
                 )
-                found.append((node.lineno, node.col_offset, [*_dotted(owner), last]))
+                assignments.append((node.lineno, node.col_offset, [*_dotted(owner), attribute]))
     targets = (
-        Target(name, ".".join(rest), imported.get(name, ""), line not in function_lines)
-        for line, _, (name, *rest) in sorted(found)
+        Target(name, ".".join(rest), imports.get(name, ""), line not in function_lines)
+        for line, _, (name, *rest) in sorted(assignments)
         if name
     )
     return list(dict.fromkeys(targets))
@@ -205,20 +207,22 @@ def _read() -> _Values:
 
 def _values(targets: list[Target], replaced: _Values) -> _Values:
     """Return the current values of the `targets` in installed modules, and of `replaced`."""
-    names = vars(sys.modules["__main__"])
+    script_globals = vars(sys.modules["__main__"])
     paths = dict.fromkeys(replaced)
     for name, rest, imported, _ in targets:
-        owner = names[name] if name in names else _loaded(imported)
+        owner = script_globals[name] if name in script_globals else _loaded(imported)
         if (place := _module_of(name, owner)) is not None:
-            paths.update(((place[0], place[1] + each), None) for each in _expanded(owner, rest))
+            paths.update(
+                ((place[0], place[1] + attribute), None) for attribute in _expanded(owner, rest)
+            )
     # This hook must run in the script's process, so `warning_hooks.py` covers it.
     paths.pop(("warnings", "showwarning"), None)
-    found: _Values = {}
+    values: _Values = {}
     for module, rest in paths:
         # The module or the attribute may not exist yet.
         with contextlib.suppress(AttributeError, KeyError):
-            found[module, rest] = reduce(getattr, rest.split("."), sys.modules[module])
-    return found
+            values[module, rest] = reduce(getattr, rest.split("."), sys.modules[module])
+    return values
 
 
 def _pack(value: _Values, _base: Any) -> list[tuple[Path, Any]]:
@@ -234,12 +238,12 @@ def _pack(value: _Values, _base: Any) -> list[tuple[Path, Any]]:
 
 
 def _apply(value: _Values) -> None:
-    undone = {path: original for path, original in _originals.items() if path not in value}
-    for path, wanted in (undone | value).items():
-        *folders, name = path[1].split(".")
-        holder: Any = reduce(getattr, folders, importlib.import_module(path[0]))
-        _originals.setdefault(path, getattr(holder, name, None))
-        setattr(holder, name, wanted)
+    to_restore = {path: original for path, original in _originals.items() if path not in value}
+    for path, new_value in (to_restore | value).items():
+        *parents, name = path[1].split(".")
+        owner: Any = reduce(getattr, parents, importlib.import_module(path[0]))
+        _originals.setdefault(path, getattr(owner, name, None))
+        setattr(owner, name, new_value)
 
 
 ATTRIBUTES: Final = Setting(_read, _apply, pack=_pack, unpack=lambda packed, _: dict(packed))

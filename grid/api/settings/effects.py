@@ -66,8 +66,8 @@ class Effects:
         overridden: Overridden = {}
         for key, effect in reversed(list(self._effects.items())):
             if self._listed is None or key in self._listed:
-                later = overridden[key] = _differences(effect.after, values)
-                places = [place for place in effect.places if place not in later]
+                changed_later = overridden[key] = _differences(effect.after, values)
+                places = [place for place in effect.places if place not in changed_later]
                 values = _copied(values, effect.before, places)
         return values, overridden
 
@@ -79,8 +79,10 @@ class Effects:
         """
         self._listed, names = overridden, set()
         for key, effect in self._effects.items():
-            later = overridden[key] if key in overridden else _differences(effect.before, values)
-            places = [place for place in effect.places if place not in later]
+            caller_places = (
+                overridden[key] if key in overridden else _differences(effect.before, values)
+            )
+            places = [place for place in effect.places if place not in caller_places]
             values = _copied(values, effect.after, places)
             names |= {place[0] for place in places}
         return values, names
@@ -88,20 +90,22 @@ class Effects:
 
 def _differences(one: Values, other: Values) -> list[Place]:
     """Return the places at which the settings differ, in an order that is equal on all machines."""
-    found: list[Place] = []
+    places: list[Place] = []
     for name, value in one.items():
-        now: Any = other.get(name, value)
-        if now is value or now == value:
+        other_value: Any = other.get(name, value)
+        if other_value is value or other_value == value:
             continue
         if isinstance(value, dict):
-            keys = sorted({**value, **now}, key=repr)
+            keys = sorted({**value, **other_value}, key=repr)
             # Lists compare their items by identity first, so a NaN or an array equals itself.
-            found += [
-                (name, key) for key in keys if [value.get(key, _ABSENT)] != [now.get(key, _ABSENT)]
+            places += [
+                (name, key)
+                for key in keys
+                if [value.get(key, _ABSENT)] != [other_value.get(key, _ABSENT)]
             ]
         else:
-            found.append((name,))
-    return found
+            places.append((name,))
+    return places
 
 
 def _copied(values: Values, source: Values, places: Iterable[Place]) -> Values:

@@ -34,13 +34,13 @@ def _library(
 
     def changed() -> Options:
         try:
-            now, defaults = read(sys.modules[name])
+            current_options, defaults = read(sys.modules[name])
         # The library isn't imported, or its import hasn't finished.
         except (KeyError, AttributeError):
             return {}
         return {
             option: value
-            for option, value in now.items()
+            for option, value in current_options.items()
             if option in defaults and value != defaults[option]
         }
 
@@ -86,10 +86,10 @@ def _read_matplotlib(library: Any) -> tuple[Options, Options]:
     A worker may have no display, so the backend option is included only if that backend works
     without a display.
     """
-    now = dict(dict.items(library.rcParams))
-    if str(now["backend"]).lower() not in HEADLESS_BACKENDS:
-        del now["backend"]
-    return now, dict(dict.items(library.rcParamsDefault))
+    options = dict(dict.items(library.rcParams))
+    if str(options["backend"]).lower() not in HEADLESS_BACKENDS:
+        del options["backend"]
+    return options, dict(dict.items(library.rcParamsDefault))
 
 
 def _update_matplotlib(library: Any, options: Options) -> None:
@@ -99,12 +99,14 @@ def _update_matplotlib(library: Any, options: Options) -> None:
 
 def _read_pandas(library: Any) -> tuple[Options, Options]:
     config = library._config.config
-    defaults = {option: known.defval for option, known in config._registered_options.items()}
-    now = {}
+    defaults = {
+        option: registration.defval for option, registration in config._registered_options.items()
+    }
+    options = {}
     for option in defaults:
-        folder, name = config._get_root(option)
-        now[option] = folder[name]
-    return now, defaults
+        group, name = config._get_root(option)
+        options[option] = group[name]
+    return options, defaults
 
 
 def _update_pandas(library: Any, options: Options) -> None:

@@ -46,22 +46,22 @@ def _usable(name: str) -> str:
 
     # Python's table knows the encoding of a name such as "de_DE". A Mac may give only "UTF-8".
     encoding = (name if "." in name else locale.normalize(name)).split(".")[-1].split("@")[0]
-    languages = sorted({each.split(".")[0] for each in locale.locale_alias.values()})
+    languages = sorted({alias.split(".")[0] for alias in locale.locale_alias.values()})
     candidates = (f"{language}.{encoding}" for language in ("C", "en_US", *languages))
-    found = next(filter(_is_installed, candidates), "C")
-    shown = "C, which knows only ASCII" if found == "C" else found
+    replacement = next(filter(_is_installed, candidates), "C")
+    description = "C, which knows only ASCII" if replacement == "C" else replacement
     warn(
-        f"the locale {name} is not installed, so the job uses {shown}: sorting and numbers "
+        f"the locale {name} is not installed, so the job uses {description}: sorting and numbers "
         "may differ. Install it there, or submit with LC_ALL=C.UTF-8"
     )
-    return found
+    return replacement
 
 
 def _is_installed(name: str) -> bool:
-    before = _locale.setlocale(_locale.LC_CTYPE)
+    original_locale = _locale.setlocale(_locale.LC_CTYPE)
     try:
         _locale.setlocale(_locale.LC_CTYPE, name)
     except _locale.Error:  # type: ignore[attr-defined]
         return False
-    _locale.setlocale(_locale.LC_CTYPE, before)
+    _locale.setlocale(_locale.LC_CTYPE, original_locale)
     return True

@@ -46,7 +46,7 @@ def read_logging() -> Logging:
     """Return this process's logging configuration."""
     manager = logging.root.manager
     loggers: dict[str, Any] = {"": logging.root, **manager.loggerDict}
-    found = {
+    configs = {
         name: (
             logger.level,
             logger.propagate,
@@ -57,17 +57,21 @@ def read_logging() -> Logging:
         for name, logger in loggers.items()
         if isinstance(logger, logging.Logger)
     }
-    return manager.disable, _captures(), {name: own for name, own in found.items() if own != _PLAIN}
+    return (
+        manager.disable,
+        _captures(),
+        {name: config for name, config in configs.items() if config != _PLAIN},
+    )
 
 
 def apply_logging(value: Logging) -> None:
     """Apply a logging configuration, and reset the loggers that it doesn't mention."""
-    disable, captures, wanted = value
+    disable, captures, configs = value
     manager = logging.root.manager
-    for name in {**read_logging()[2], **wanted}:
+    for name in {**read_logging()[2], **configs}:
         logger = logging.getLogger(name)
         level, logger.propagate, logger.disabled, logger.filters[:], logger.handlers[:] = (
-            wanted.get(name, _PLAIN)
+            configs.get(name, _PLAIN)
         )
         logger.setLevel(level)
     if captures != _captures():

@@ -153,16 +153,18 @@ class Process:
         `inherited` may hold the result of the parent process's `inherit`, which is applied first.
         """
         if inherited:
-            fresh = dict(self._refresh().values)
+            defaults = dict(self._refresh().values)
             values, _ = self._load(inherited, {})
             self._inherited = frozenset(
-                name for name in PYTHON_SETTINGS if name in values and values[name] != fresh[name]
+                name
+                for name in PYTHON_SETTINGS
+                if name in values and values[name] != defaults[name]
             )
             self.apply(values)
         self._watch()
-        seen = self._refresh()
-        self._base, self._target = dict(seen.values), dict(seen.values)
-        seen.state = _UNKNOWN if self._effects.version else None
+        reading = self._refresh()
+        self._base, self._target = dict(reading.values), dict(reading.values)
+        reading.state = _UNKNOWN if self._effects.version else None
 
     def begin_elsewhere(self) -> None:
         """Record the baseline when workers inherit nothing from this process, as under
@@ -201,8 +203,8 @@ class Process:
                 self._changed(name)
         self._sample()
         if (targets := assigned()) != self._targets:
-            self._targets, self._assigned = targets, frozenset(each.name for each in targets)
-            self._assigns_imported = any(each.imported for each in targets)
+            self._targets, self._assigned = targets, frozenset(target.name for target in targets)
+            self._assigns_imported = any(target.imported for target in targets)
         # Fetch the names again, because a worker replaces its `__main__` module after it has
         # started.
         self._names = vars(sys.modules["__main__"]).keys()
@@ -219,17 +221,18 @@ class Process:
         self._switches = any_loaded()
         if self._switches:
             self._changed("switches")
-        seen = self._refresh()
-        if seen.state is _UNKNOWN:
-            seen.state = self.pack(self._effects.without(seen.values))
-        return seen.state
+        reading = self._refresh()
+        if reading.state is _UNKNOWN:
+            reading.state = self.pack(self._effects.without(reading.values))
+        return reading.state
 
     def pack(self, snapshot: Snapshot) -> bytes | None:
         """Return a pickle of a snapshot's differences from the baseline, or None if it has none."""
         values, overridden = snapshot
-        own = {name: value for name, value in values.items() if value != self._base[name]}
+        differences = {name: value for name, value in values.items() if value != self._base[name]}
         packed = {
-            name: self._table[name].pack(value, self._base[name]) for name, value in own.items()
+            name: self._table[name].pack(value, self._base[name])
+            for name, value in differences.items()
         }
         packed[_OVERRIDDEN] = overridden
         packed = {name: value for name, value in packed.items() if value != {}}
@@ -270,19 +273,19 @@ class Process:
 
     def changed(self, state: bytes | None) -> bool:
         """Return True if the settings no longer match `state`, an earlier result of `capture`."""
-        seen = self._seen
+        reading = self._seen
         if (
-            seen.state is _UNKNOWN
-            or not seen.is_current(self._version)
-            or (self._assigned and self._assigns(seen))
-            or (self._switches and SWITCHES.read() != seen.values["switches"])
+            reading.state is _UNKNOWN
+            or not reading.is_current(self._version)
+            or (self._assigned and self._assigns(reading))
+            or (self._switches and SWITCHES.read() != reading.values["switches"])
         ):
             return self._state() != state
-        return seen.state != state
+        return reading.state != state
 
-    def _assigns(self, seen: _Reading) -> bool:
-        """Return True if the script has changed an installed module's attribute since `seen`."""
-        return self._may_assign() and ATTRIBUTES.read() != seen.values["attributes"]
+    def _assigns(self, reading: _Reading) -> bool:
+        """Return True if the script has changed an installed module's attribute since `reading`."""
+        return self._may_assign() and ATTRIBUTES.read() != reading.values["attributes"]
 
     def _may_assign(self) -> bool:
         """Return whether the script might assign an attribute of a module.
@@ -309,20 +312,20 @@ class Process:
         """
         if (state, self._effects.version) != self._entered:
             values, overridden = self._load(state, self._base) if state is not None else ({}, {})
-            self._target, set_up = self._effects.over(self._base | values, overridden)
-            self._sent = frozenset({*values, *set_up})
+            self._target, setup_names = self._effects.over(self._base | values, overridden)
+            self._sent = frozenset({*values, *setup_names})
             self._entered = state, self._effects.version
         self.apply(self._target)
-        seen = self._refresh()
+        reading = self._refresh()
         # Read the values back, because a time zone or a limit may differ slightly once applied.
-        self._target, self._changes = dict(seen.values), seen.changes
+        self._target, self._changes = dict(reading.values), reading.changes
 
     @property
     def is_unchanged(self) -> bool:
         """True if the settings are still as `enter` left them."""
         self._sample()
-        seen = self._refresh()
-        return seen.changes == self._changes or seen.values == self._target
+        reading = self._refresh()
+        return reading.changes == self._changes or reading.values == self._target
 
     def restore(self) -> None:
         """Undo all changes to the settings since `enter`. Raises GridError if that is
@@ -362,29 +365,29 @@ class Process:
     def _read(self, seen: _Reading) -> None:
         self._watch()
         version, context = self._version, contextvars.copy_context()
-        changed, seen.effects = seen.effects != self._effects.version, self._effects.version
-        now = tuple(
+        has_changed, seen.effects = seen.effects != self._effects.version, self._effects.version
+        polled_copy = tuple(
             part.copy() if isinstance(part, list | dict) else part for part in polled_values()
         )
-        same_context, same_polled = seen.context == context, seen.polled_values == now
+        same_context, same_polled = seen.context == context, seen.polled_values == polled_copy
         for name, setting in self._table.items():
-            touched = seen.versions.get(name) != self._versions[name] or (
+            is_touched = seen.versions.get(name) != self._versions[name] or (
                 setting.contextual and not same_context
             )
             # A call of `logging.captureWarnings` shows up as a change in the polled values, so the
             # logging settings are read again whenever those values change.
-            polled = name == "decimal" or (
+            is_poll_due = name == "decimal" or (
                 not same_polled and (setting.polled or name == "logging")
             )
-            if not touched and not polled:
+            if not is_touched and not is_poll_due:
                 continue
             seen.versions[name] = self._versions[name]
             value = setting.read()
             if name not in seen.values or value != seen.values[name]:
                 seen.values[name] = value
-                changed = True
-        seen.version, seen.polled_values, seen.context = version, now, context
-        if changed:
+                has_changed = True
+        seen.version, seen.polled_values, seen.context = version, polled_copy, context
+        if has_changed:
             seen.state = _UNKNOWN
             seen.changes += 1
 
@@ -439,9 +442,9 @@ class Process:
 
     def apply(self, values: Values) -> None:
         """Give the settings these values. Raises GridError if that is impossible."""
-        now = self._refresh().values
+        current_values = self._refresh().values
         for name, value in values.items():
-            if now[name] != value:
+            if current_values[name] != value:
                 try:
                     self._table[name].apply(value)
                 except Exception as error:

@@ -74,9 +74,14 @@ def _members(value: Any, module: str) -> Iterator[tuple[Step, Any]]:
         if code and not code.co_argcount and value.cache_info().currsize:
             import gc
 
-            held = gc.get_referents(value)
-            held += [part for each in held if type(each) is dict for part in each.values()]
-            yield from ((("call", None), part) for part in held if _is_a(part, "CDLL"))
+            referents = gc.get_referents(value)
+            referents += [
+                part
+                for referent in referents
+                if type(referent) is dict
+                for part in referent.values()
+            ]
+            yield from ((("call", None), part) for part in referents if _is_a(part, "CDLL"))
     elif issubclass(kind, type):
         if value.__module__ == module:
             yield from ((("attribute", name), part) for name, part in list(vars(value).items()))
@@ -93,25 +98,23 @@ def _members(value: Any, module: str) -> Iterator[tuple[Step, Any]]:
 
 def _search(module: types.ModuleType) -> _Held:
     """Return the libraries and the foreign functions that `module` holds, by place."""
-    found: _Held = {}
-    waiting: list[tuple[tuple[Step, ...], Any]] = [
+    ctypes_objects: _Held = {}
+    queue: list[tuple[tuple[Step, ...], Any]] = [
         ((("attribute", name),), value)
         for name, value in list(vars(module).items())
         if name[:2] != "__" and type(value) not in _LEAVES
     ]
-    seen = set()
-    for steps, value in waiting:
-        if id(value) in seen:
+    visited_ids = set()
+    for steps, value in queue:
+        if id(value) in visited_ids:
             continue
-        seen.add(id(value))
+        visited_ids.add(id(value))
         if _is_a(value, "CDLL") or _is_a(value, "_CFuncPtr"):
-            found[module.__name__, steps] = value
-        elif len(waiting) < SEARCHED_MAX:
+            ctypes_objects[module.__name__, steps] = value
+        elif len(queue) < SEARCHED_MAX:
             members = _members(value, module.__name__)
-            waiting += [
-                ((*steps, step), part) for step, part in members if type(part) not in _LEAVES
-            ]
-    return found
+            queue += [((*steps, step), part) for step, part in members if type(part) not in _LEAVES]
+    return ctypes_objects
 
 
 def _functions(held: _Held) -> Iterator[tuple[Place, Any]]:
@@ -128,10 +131,10 @@ def _functions(held: _Held) -> Iterator[tuple[Place, Any]]:
 def _follow(value: Any, steps: tuple[Step, ...]) -> Any:
     """Return the object to which `steps` lead, or None if this process has nothing there."""
     try:
-        for how, key in steps:
-            if how == "attribute":
+        for kind, key in steps:
+            if kind == "attribute":
                 value = getattr(value, key)
-            elif how == "item":
+            elif kind == "item":
                 value = value[key]
             else:
                 value = value()
@@ -155,9 +158,9 @@ def _needs_generated_class(value: Any, module: types.ModuleType) -> bool:
     pickler = CloudPickler(io.BytesIO())
     with contextlib.suppress(Exception):
         pickler.dump(value)
-    held = set(map(id, vars(module).values()))
+    global_ids = set(map(id, vars(module).values()))
     return any(
-        isinstance(part, type) and part.__module__ == module.__name__ and id(part) in held
+        isinstance(part, type) and part.__module__ == module.__name__ and id(part) in global_ids
         for part in pickler.by_value
     )
 
@@ -188,10 +191,12 @@ class Prototypes:
         """
         self._modules[module.__name__] = module
         self._held.pop(module.__name__, None)
-        if held := _search(module):
-            self._held[module.__name__] = held
+        if ctypes_objects := _search(module):
+            self._held[module.__name__] = ctypes_objects
             if is_fresh:
-                self._baseline.update((at, _prototype(each)) for at, each in _functions(held))
+                self._baseline.update(
+                    (place, _prototype(function)) for place, function in _functions(ctypes_objects)
+                )
         # All changes are applied, because this module may have set prototypes in another one.
         self._apply()
 
@@ -203,10 +208,10 @@ class Prototypes:
 
     def _read(self) -> list[tuple[Place, Any, tuple[Any, ...]]]:
         """Return the place, the default `restype` and the prototype of every watched function."""
-        if self._modules and (loaded := _loaded()) != self._searched:
-            found = {name: _search(module) for name, module in list(self._modules.items())}
-            self._held = {name: held for name, held in found.items() if held}
-            self._searched = loaded
+        if self._modules and (libraries := _loaded()) != self._searched:
+            by_module = {name: _search(module) for name, module in list(self._modules.items())}
+            self._held = {name: held for name, held in by_module.items() if held}
+            self._searched = libraries
         if not self._held:
             return []
         return [
@@ -219,23 +224,25 @@ class Prototypes:
         """Return a pickle of the differences from the baseline, or None if there are none."""
         from grid.api.pickling.pickler import can_send, cloud_dumps
 
-        now = self._read()
+        reading = self._read()
         changes: Changes = {}
-        for place, restype, prototype in now:
+        for place, restype, prototype in reading:
             baseline = self._baseline.get(place, (restype, None, None))
-            for name, part, before in zip(PARTS, prototype, baseline, strict=True):
+            for name, part, baseline_part in zip(PARTS, prototype, baseline, strict=True):
                 # Without a baseline, the part may be the module's own, which a worker sets too. A
                 # copy of the module's class would make ctypes reject instances of the original.
-                if part is before or (
+                if part is baseline_part or (
                     place not in self._baseline
                     and _needs_generated_class(part, self._modules[place[0]])
                 ):
                     continue
-                dotted = ".".join([place[0], *(str(key) for _, key in place[1] if key), name])
-                if can_send(part, f"tasks don't see the value assigned to {dotted}, because it"):
+                dotted_name = ".".join([place[0], *(str(key) for _, key in place[1] if key), name])
+                if can_send(
+                    part, f"tasks don't see the value assigned to {dotted_name}, because it"
+                ):
                     changes.setdefault(place, {})[name] = part
         state = cloud_dumps(changes) if changes else None
-        self._last = state, now
+        self._last = state, reading
         return state
 
     def changed(self, state: bytes | None) -> bool:
@@ -258,9 +265,9 @@ class Prototypes:
         for (module, steps), parts in self._entered.items():
             function = _follow(self._modules[module], steps) if module in self._modules else None
             if _is_a(function, "_CFuncPtr"):
-                _, before = self._replaced.setdefault(id(function), (function, {}))
+                _, original_parts = self._replaced.setdefault(id(function), (function, {}))
                 for name in parts:
-                    before.setdefault(name, getattr(function, name))
+                    original_parts.setdefault(name, getattr(function, name))
                 _set(function, parts)
 
 

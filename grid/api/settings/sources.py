@@ -44,7 +44,7 @@ def on_cell_end(callback: Any) -> None:
 def _stamp(path: str) -> tuple[int, int] | None:
     """Return a value that changes when the file is edited, or None if the file is gone."""
     try:
-        return (found := stat(path)).st_mtime_ns, found.st_size
+        return (status := stat(path)).st_mtime_ns, status.st_size
     except OSError:
         return None
 
@@ -62,28 +62,29 @@ def _functions(values: Iterable[Any], module: str) -> list[types.FunctionType]:
     """Return the functions among `values`, in classes of `module`, and inside decorators."""
     import gc
 
-    found = {id(value): value for value in values if callable(value)}
-    for value in (waiting := list(found.values())):
+    by_id = {id(value): value for value in values if callable(value)}
+    for value in (queue := list(by_id.values())):
         if not issubclass(type(value), type):
             is_function = type(value) is types.FunctionType
             parts = gc.get_referents(*(value.__closure__ or ()) if is_function else (value,))
         else:
             parts = list(vars(value).values()) if value.__module__ == module else []
-        waiting += [
-            found.setdefault(id(part), part)
+        queue += [
+            by_id.setdefault(id(part), part)
             for part in parts
-            if id(part) not in found
+            if id(part) not in by_id
             and (callable(part) or issubclass(type(part), (property, classmethod)))
         ]
-    return [value for value in waiting if type(value) is types.FunctionType]
+    return [value for value in queue if type(value) is types.FunctionType]
 
 
 def is_outdated(old: Any, new: Any) -> bool:
     """Return True if a function or class has code that its reloaded version `new` lacks."""
-    before, now = (
-        {each.__code__ for each in _functions([value], old.__module__)} for value in (old, new)
+    old_codes, new_codes = (
+        {function.__code__ for function in _functions([value], old.__module__)}
+        for value in (old, new)
     )
-    return not before <= now
+    return not old_codes <= new_codes
 
 
 class _Version:
@@ -148,18 +149,20 @@ class Sources:
         name, path = module.__name__, str(module.__file__)
         if not path.endswith(".py") or (text := _read(path) if source is None else source) is None:
             return
-        before, self.versions[name] = self.versions.get(name), _Version(module, text)
-        if before is not None and before.module is module and source is None:
+        old_version, self.versions[name] = self.versions.get(name), _Version(module, text)
+        if old_version is not None and old_version.module is module and source is None:
             # A reload of the same text may have other effects, as when a variable of the
             # environment has changed. The comment makes workers run that text again too.
             comment = b"\n# Reload %d\n" % next(self._reloads) if is_interactive() else b""
             self.reloaded[name] = self.versions[name].source = text + comment
-            keys = {id(value): key for key, value in before.values.items() if key[:2] != "__"}
+            old_names = {
+                id(value): key for key, value in old_version.values.items() if key[:2] != "__"
+            }
             self.borrowed.update(
-                ((other, key), (module, keys[id(value)]))
-                for other, version in list(self.versions.items())
+                ((importer, key), (module, old_names[id(value)]))
+                for importer, version in list(self.versions.items())
                 for key, value in version.values.items()
-                if other != name and key[:2] != "__" and id(value) in keys
+                if importer != name and key[:2] != "__" and id(value) in old_names
             )
 
     def release(self) -> None:
@@ -176,23 +179,27 @@ class Sources:
         for name, version in list(self.versions.items()) if is_interactive() else ():
             is_edited = _stamp(version.path) != version.stamp
             if is_edited or version.is_patched():
-                now = _Version(version.module, version.source)
-                if is_edited and now.own_code() != version.own_code():
+                live_version = _Version(version.module, version.source)
+                if is_edited and live_version.own_code() != version.own_code():
                     self.note(version.module)
                 else:
-                    now.stamp, now.values, self.versions[name] = version.stamp, version.values, now
+                    live_version.stamp, live_version.values, self.versions[name] = (
+                        version.stamp,
+                        version.values,
+                        live_version,
+                    )
 
     def capture(self) -> _Texts | None:
         """Return the source code of each module whose file a worker can't rely on, or None."""
         self.refresh()
-        found = {
+        sources = {
             name: version.source
             for name, version in list(self.versions.items())
             if is_interactive() or name in self.reloaded or _stamp(version.path) != version.stamp
         }
         # `modules.py` sends the source of reloaded modules too, which is all that a script needs.
-        found = self.given | found
-        return found if found and (is_interactive() or found != self.reloaded) else None
+        sources = self.given | sources
+        return sources if sources and (is_interactive() or sources != self.reloaded) else None
 
     def changed(self, state: _Texts | None) -> bool:
         """Return True if a module no longer runs the code in `state`, a result of `capture`."""
@@ -214,21 +221,25 @@ class Sources:
         caller sent code goes back to the code in its file. If `sent` is not empty, the modules that
         hold values from a re-executed module are executed again too.
         """
-        previous, self.given, stale = self.given, sources, set[str]()
+        previous, self.given, rerun_modules = self.given, sources, set[str]()
         # The caller's order comes first, in which a module follows those that it imports.
         for name in {**sources, **self.versions} if sources != previous else ():
             if (module := sys.modules.get(name)) is None:
                 continue
-            running = self.versions[name].source if name in self.versions else None
-            wanted = sources.get(name, _read(str(module.__file__)) if name in previous else running)
+            running_source = self.versions[name].source if name in self.versions else None
+            wanted_source = sources.get(
+                name, _read(str(module.__file__)) if name in previous else running_source
+            )
             is_reloaded = not self.sent and sources.get(name) != previous.get(name)
-            if wanted is not None and (
-                wanted != running or is_reloaded or (stale and stale & _homes(module))
+            if wanted_source is not None and (
+                wanted_source != running_source
+                or is_reloaded
+                or (rerun_modules and rerun_modules & _homes(module))
             ):
                 # A script's `importlib.reload` leaves the dependent modules as they are.
-                stale.update([name] if self.sent else [])
-                self.execute(module, wanted)
-                self.on_run(module, source=wanted)
+                rerun_modules.update([name] if self.sent else [])
+                self.execute(module, wanted_source)
+                self.on_run(module, source=wanted_source)
 
     @staticmethod
     def execute(module: types.ModuleType, source: bytes) -> None:

@@ -157,11 +157,11 @@ def _read_environment() -> Environment:
 
 
 def _apply_environment(value: Environment) -> None:
-    now = _read_environment()
-    for name in now:
+    current = _read_environment()
+    for name in current:
         if name not in value:
             del os.environb[name]
-    os.environb.update({name: text for name, text in value.items() if now.get(name) != text})
+    os.environb.update({name: text for name, text in value.items() if current.get(name) != text})
 
 
 def _pack_environment(value: Environment, base: Environment) -> Any:
@@ -176,8 +176,10 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
     for key in sorted({**base, **value}):
         if value.get(key) != base.get(key):
             name = os.fsdecode(key)
-            text, known = os.fsdecode(value.get(key, b"")), os.fsdecode(base.get(key, b""))
-            pieces = text.split(known) if known and name in PER_MACHINE_VARIABLES else [text]
+            text, base_text = os.fsdecode(value.get(key, b"")), os.fsdecode(base.get(key, b""))
+            pieces = (
+                text.split(base_text) if base_text and name in PER_MACHINE_VARIABLES else [text]
+            )
             parts = [
                 [paths.portable(part) for part in re.split(f"({os.pathsep})", piece)]
                 for piece in pieces
@@ -185,9 +187,9 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
             # Rejoin the parts if none is a portable path. The text may contain the value of one of
             # the job's secret environment variables. The pickler keeps such a value out of pickles,
             # but only if the value is not split between parts (see `paths.set_secrets`).
-            for at, each in enumerate(parts):
-                if all(type(part) is str for part in each):
-                    parts[at] = ["".join(each)]
+            for index, piece_parts in enumerate(parts):
+                if all(type(part) is str for part in piece_parts):
+                    parts[index] = ["".join(piece_parts)]
             packed[name] = parts if key in value else None
     return packed
 
@@ -367,10 +369,10 @@ class Handler:
 
 
 def _pack_signals(value: _Handlers, base: _Handlers) -> _Handlers:
-    found = _pack_changed({number: value[number] for number in SIGNALS_SENT}, base)
+    handlers = _pack_changed({number: value[number] for number in SIGNALS_SENT}, base)
     return {
-        number: Handler(part) if getattr(part, "__module__", "") == "__main__" else part
-        for number, part in found.items()
+        number: Handler(handler) if getattr(handler, "__module__", "") == "__main__" else handler
+        for number, handler in handlers.items()
     }
 
 
@@ -396,12 +398,12 @@ def _unpack_limits(packed: _Limits, base: _Limits) -> _Limits:
 
     Hard limits are never lowered, because a worker could not raise them again.
     """
-    found = dict(base)
+    limits = dict(base)
     for number, (soft, _) in packed.items():
         hard = base[number][1] if number in base else soft
-        known = soft if hard == resource.RLIM_INFINITY or 0 <= soft <= hard else hard
-        found[number] = known, hard
-    return found
+        capped_soft = soft if hard == resource.RLIM_INFINITY or 0 <= soft <= hard else hard
+        limits[number] = capped_soft, hard
+    return limits
 
 
 def _pack_changed(value: dict[Any, Any], base: dict[Any, Any]) -> Any:
@@ -419,9 +421,9 @@ def _read_stack_size(size: Callable[[int], int] = threading.stack_size) -> int:
     `threading.stack_size` resets the size whenever it is queried, so the size is set again
     afterwards.
     """
-    now = size(0)
-    size(now)
-    return now
+    size_bytes = size(0)
+    size(size_bytes)
+    return size_bytes
 
 
 CSV_BUILT_IN = frozenset({"excel", "excel-tab", "unix"})

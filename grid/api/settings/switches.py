@@ -123,7 +123,7 @@ def any_loaded() -> bool:
 
 
 def _read() -> _Values:
-    found = {}
+    non_defaults = {}
     for module, switches in KNOWN.items():
         for name, switch in switches.items() if module in sys.modules else ():
             try:
@@ -132,13 +132,13 @@ def _read() -> _Values:
             except (AttributeError, KeyError):
                 continue
             if value != switch.default:
-                found[module, name] = value
-    return found
+                non_defaults[module, name] = value
+    return non_defaults
 
 
 def _apply(values: _Values) -> None:
-    undone = {key: _originals.pop(key) for key in list(_originals) if key not in values}
-    for key, value in (undone | values).items():
+    to_restore = {key: _originals.pop(key) for key in list(_originals) if key not in values}
+    for key, value in (to_restore | values).items():
         library, switch = importlib.import_module(key[0]), KNOWN[key[0]][key[1]]
         if key in values:
             _originals.setdefault(key, switch.get(library))

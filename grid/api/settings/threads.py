@@ -97,13 +97,13 @@ def overridden(count: int) -> contextlib.ExitStack:
     As in joblib's own workers, the variables are visible in `os.environ`.
     """
     names = (OMP, *DEFAULT_TO_OMP, *OTHERS)
-    before = {name: os.environ.get(name) for name in names}
+    old_variables = {name: os.environ.get(name) for name in names}
     # numba refuses to compile if its variable changes after it has started its threads.
-    del before["NUMBA_NUM_THREADS"]
-    os.environ.update(dict.fromkeys(before, str(count)))
+    del old_variables["NUMBA_NUM_THREADS"]
+    os.environ.update(dict.fromkeys(old_variables, str(count)))
 
     def restore() -> None:
-        for name, value in before.items():
+        for name, value in old_variables.items():
             if value is not None:
                 os.environ[name] = value
             else:

@@ -37,8 +37,8 @@ def read() -> bool | str:
     `logging.captureWarnings` doesn't count, because workers get the configuration of logging.
     """
     recorder = HOOKS["_showwarnmsg_impl"]
-    home = getattr(warnings.showwarning, "__module__", None)
-    is_hooked = home not in ("warnings", "_py_warnings", "logging")
+    hook_module = getattr(warnings.showwarning, "__module__", None)
+    is_hooked = hook_module not in ("warnings", "_py_warnings", "logging")
     # This module may have been imported while the script was recording, so compare by name.
     is_recording = getattr(recorder, "__name__", "") != "_showwarnmsg_impl"
     return FORWARDED if recorder is _forward else is_hooked or is_recording
