@@ -60,7 +60,8 @@ run time nor opens files (see `grid.api.analysis.purity.is_closed`).
 def include_setups() -> None:
     """Add the aspect of `grid.setup`, which other scripts should not spend time on.
 
-    Set-ups may read the job's files, and may be needed to unpickle any of the other states.
+    It comes after the folder and the sources, because set-ups may read the job's files. It comes
+    before the other states, because set-ups may be needed to unpickle them.
     """
     global ASPECTS, FOR_CLOSED
     if SETUPS not in ASPECTS:

@@ -5,6 +5,9 @@ may make calls too. The socket to the peer is called the channel. The session pa
 message to the request or stage that it belongs to. `grid.api.channel.reading` explains which thread
 does what.
 
+A page is a batch of a stage's pickled arguments. A slot is a running task's share of its machine.
+A task that waits for calls of its own gives up its slot, so that those calls can run.
+
 If the channel is lost, or one of the session's threads has an internal error, the session fails.
 All pending and later calls then raise the same GridError, so that the script ends with a message
 and doesn't hang.
@@ -132,7 +135,7 @@ class Session:
     # ---- threads ----
 
     def need(self, feature: str) -> None:
-        """Call `Requests.need`, unless the tasks run in this process."""
+        """Declare that the job needs a protocol feature, unless its tasks run in this process."""
         if self.in_process is None:
             self.requests.need(feature)
 
@@ -213,6 +216,7 @@ class Session:
             callbacks.run_without_thread()
             if not callbacks.is_current:
                 self.wait(callbacks.changed, lambda: callbacks.idle)
+            # A callback or an executor's backlog that ended in this round may have made new calls.
             if self.error is not None or not (
                 wants_repeat or old_counts != (callbacks.ended, callbacks.backlogs_ended)
             ):
@@ -251,6 +255,7 @@ class Session:
         elif kind is wire.Printed and self.callers is not None:
             self.callers.show(message, body)
         elif kind is wire.Result and message.path:
+            # The stage is closed, so nobody will read the result's file.
             self.requests.unlink(message.path)
         elif kind not in _STAGE_MESSAGES and self._on_other is not None:
             self._on_other(message, body)
@@ -340,7 +345,7 @@ class Session:
         self.nested = self.worker
 
     def begin_call(self) -> wire.Caller:
-        """Return the caller in whose name this process is about to send calls.
+        """Return the (stage, task index, actor call) that is about to make calls of its own.
 
         An actor first sends its buffered answers. The leader would otherwise think that their
         callers still wait, and might take the new calls for a cycle.

@@ -6,8 +6,8 @@ nested calls and restarted scripts therefore need no mechanism of their own.
 
 - A set-up is sent with the script's globals, modules and settings as they were just before the
   script called it. The worker thus starts from the same state, and nothing is done twice.
-- A set-up has the same key in every run of the script, so a worker that outlives a takeover doesn't
-  call it again.
+- A set-up has the same key in every run of the script, so a worker doesn't call it again when a new
+  leader restarts the script.
 - If a module calls `grid.setup` while it is imported, only the module's name is sent. A worker
   imports the module, which makes the call.
 - `settings/effects.py` and `pickling/own_variables.py` keep what a set-up did in a worker from
@@ -85,6 +85,7 @@ class Setups:
         self._steps: list[Step] = []
         """The set-ups that this process has registered. A worker drops them when the task ends."""
         self._task: object = None
+        """In a worker, the task that registered `_steps`."""
         self._received: list[Step] = []
         """The set-ups that came with the running task."""
         self._snapshots: dict[str, Snapshot] = {}
@@ -92,7 +93,9 @@ class Setups:
         session, because only their differences from a fresh worker are sent.
         """
         self._codes: dict[str, types.CodeType | None] = {}
+        """The code of each set-up's function, by key, for recognizing a redefinition."""
         self._called: set[str] = set()
+        """The keys of the set-ups that have run in this process."""
         self._imports: dict[str, tuple[types.CodeType, int]] = {}
         """The top-level code of each module with set-ups, and their number so far."""
         self._thread = threading.local()
@@ -130,6 +133,7 @@ class Setups:
         """Call a function for a module that is being imported, whose top-level frame is `top`."""
         module = top.f_globals["__name__"]
         code, count = self._imports.get(module, (None, 0))
+        # A reload runs a new code object, and numbers its set-ups from 1 again.
         count = count + 1 if code is top.f_code else 1
         self._imports[module] = top.f_code, count
         key = f"{module}/{count}"
@@ -142,6 +146,7 @@ class Setups:
             self._register(step, snapshot, None)
 
     def _begin(self, key: str, name: str, module: str, pickled: bytes) -> tuple[Step, Snapshot]:
+        """Capture the globals, modules and settings just before a set-up is called."""
         if len(self._called) >= SETUPS_MAX:
             raise GridError(
                 f"grid.setup was called over {SETUPS_MAX} times, and each new worker must repeat "
@@ -279,6 +284,7 @@ def _namespace(module: str) -> main_module.Namespace:
 
 
 def _record_variables(step: Step) -> None:
+    """Tell `own_variables` which values the set-up has left in this process's globals."""
     for module, name in step.variables:
         if name in (values := _namespace(module)):
             own_variables.add((module, name), values[name])

@@ -102,6 +102,7 @@ def _assigned_in(file: str) -> list[Target]:
     except (OSError, SyntaxError, ValueError, RecursionError):
         return []
     imports: dict[str, str] = {}
+    # Each entry is (line, column, the parts of the dotted target).
     assignments: list[tuple[int, int, list[str]]] = []
     function_lines: set[int] = set()
     for node in nodes:

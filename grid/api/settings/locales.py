@@ -35,11 +35,13 @@ def usable_variables(env: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
 
 def usable_setting(setting: str, _base: str) -> str:
     """Return a result of `setlocale`, such as "LC_CTYPE=a;LC_TIME=b", with names that work here."""
+    # A locale's name ends at ";", "/" or the end of the text. A category's name ends at "=".
     return re.sub(r"[^=;/]+(?![^;/])", lambda found: _usable(found[0]), setting)
 
 
 @functools.lru_cache
 def _usable(name: str) -> str:
+    """Return `name` if that locale is installed. Otherwise warn, and return a replacement."""
     if not name or warn is None or _is_installed(name):
         return name
     import locale

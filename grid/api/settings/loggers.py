@@ -139,6 +139,7 @@ class _Packed:
 
     def __init__(self, *parts: Any) -> None:
         self._parts = parts
+        """The arguments of `_make_handler`: the class, the attributes and the stream."""
 
     def __reduce__(self) -> Reduced:
         return _load_handler, (self._parts[0].__qualname__, cloud_dumps(self._parts))

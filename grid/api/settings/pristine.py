@@ -32,7 +32,11 @@ def is_pristine() -> bool:
 
 
 def _may_have_changed(value: Any, seen: set[int]) -> bool:
-    """Judge a value of which no earlier copy exists. `seen` has the ids of those judged before."""
+    """Return True if a task could have stored state in `value`, or in anything that it holds.
+
+    No earlier copy exists to compare it with, so anything mutable counts as changed. `seen` has the
+    ids of the values that were already examined.
+    """
     if id(value) in seen:
         return False
     seen.add(id(value))
@@ -44,6 +48,7 @@ def _may_have_changed(value: Any, seen: set[int]) -> bool:
     elif type(value).__name__ == "_lru_cache_wrapper" and value.cache_info().currsize:
         return True
     elif not isinstance(value, tuple | property | classmethod | staticmethod):
+        # Python itself adds slot descriptors and the bookkeeping of `abc` to classes.
         is_descriptor = isinstance(value, types.MemberDescriptorType)
         return not (is_constant(value) or is_descriptor or type(value).__module__ == "_abc")
     return any(_may_have_changed(part, seen) for part in _parts_of(value))

@@ -17,6 +17,9 @@ Settings are therefore watched in several ways:
 
 In every case the values themselves are compared, so a change that was reverted is not sent. A
 setting that can't be pickled is left out, with one warning.
+
+A set-up is a function passed to `grid.setup`. Each worker calls it too, so its changes to the
+settings (its effect, see `effects.py`) are not sent.
 """
 
 from __future__ import annotations
@@ -72,6 +75,7 @@ class _Reading(threading.local):
 
     def __init__(self) -> None:
         self.version = -1
+        """The value of `Process._version` at the last reading. `versions` mirrors `_versions`."""
         self.polled_values: tuple[Any, ...] = ()
         """A copy of the result of `polled_values`."""
         self.context: contextvars.Context | None = None
@@ -121,6 +125,7 @@ class Process:
         self._modules = 0
         """The size of `sys.modules` when `_watch` last looked for setters to patch."""
         self._targets: list[Target] = []
+        """The attributes that the script's source code assigns (see `attributes.py`)."""
         self._assigned: frozenset[str] = frozenset()
         """The variable names in the script's attribute assignments, such as `a` in `a.b = 1`. No
         setter reports such an assignment, so the attributes are polled.
@@ -142,6 +147,7 @@ class Process:
         self._entered: tuple[bytes | None, int] = None, 0
         """The state from which `_target` was made, and the value of `Effects.version` then."""
         self._sent: frozenset[str] = frozenset()
+        """The names of the settings that the current caller has sent, or a set-up has changed."""
         self._inherited: frozenset[str] = frozenset()
         """The names of the settings that the script had changed before this process started."""
         self._changes = -1
@@ -213,6 +219,7 @@ class Process:
         return self._state()
 
     def _state(self) -> bytes | None:
+        """Return the pickled differences from the baseline, reusing the last pickle if valid."""
         # There is no baseline, because `begin` has not been called.
         if not self._base:
             return None
@@ -363,6 +370,7 @@ class Process:
                 self._changed(name)
 
     def _read(self, seen: _Reading) -> None:
+        """Update `reading` with each setting that may have changed. Drop its pickle if any has."""
         self._watch()
         version, context = self._version, contextvars.copy_context()
         has_changed, seen.effects = seen.effects != self._effects.version, self._effects.version
@@ -457,6 +465,7 @@ class Process:
                     self._changed(name)
 
     def _changed(self, name: str) -> None:
+        """Mark a setting as possibly changed, so that each thread reads it again."""
         self._versions[name] += 1
         self._version += 1
 
@@ -478,6 +487,7 @@ class Process:
                     patches.notify(path, functools.partial(self._set, name))
 
     def _set(self, name: str, _call: patches.Call | None = None) -> None:
+        """Handle a call of one of the setting's patched setters."""
         self._changed(name)
         self.touched()
 

@@ -180,6 +180,7 @@ class Prototypes:
         self._last: tuple[bytes | None, list[Any]] = None, []
         """The last result of `capture`, and the result of `_read` at that time."""
         self._entered: Changes = {}
+        """In a worker, the changes that the current caller has sent."""
         self._replaced: dict[int, tuple[Any, dict[str, Any]]] = {}
         """Each function that a worker has changed, by id, with the parts that it had before."""
 

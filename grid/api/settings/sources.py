@@ -30,6 +30,7 @@ from typing import Any, Final, TypeAlias
 from grid.api.pickling.module_origin import is_interactive
 
 _patchable: Final = attrgetter("__code__", "__closure__")
+"""Returns the parts of a function that are watched for patches by `%autoreload`."""
 
 _Texts: TypeAlias = dict[str, bytes]
 """The source code of modules, by the module's name."""
@@ -98,6 +99,7 @@ class _Version:
             _functions(self.values.values(), module.__name__) if is_interactive() else []
         )
         self.parts = list(chain.from_iterable(map(_patchable, self.functions)))
+        """The code and the closure of each function, alternating in one flat list."""
 
     def is_patched(self) -> bool:
         """Return True if the code of one of the functions has been replaced in place."""
@@ -127,9 +129,11 @@ class Sources:
         Each (module's name, name) maps to the reloaded module and the name in it.
         """
         self.given: _Texts = {}
-        """In a worker, the argument of the last call of `run`."""
+        """In a worker, the sources to which `run` last updated the loaded modules."""
         self.sent: _Texts = {}
-        """The last state that `enter` got. It is empty if the caller runs an earlier release."""
+        """In a worker, the caller's result of `capture`, for modules that are imported later. It is
+        empty if the caller had nothing to send, or runs an earlier release.
+        """
         self._reloads = count()
         self.on_run: Any = None
         """The callback that a worker calls with each module that it has run again."""
@@ -150,6 +154,7 @@ class Sources:
         if not path.endswith(".py") or (text := _read(path) if source is None else source) is None:
             return
         old_version, self.versions[name] = self.versions.get(name), _Version(module, text)
+        # The same module object has run its file again, so this is a reload.
         if old_version is not None and old_version.module is module and source is None:
             # A reload of the same text may have other effects, as when a variable of the
             # environment has changed. The comment makes workers run that text again too.
@@ -183,6 +188,8 @@ class Sources:
                 if is_edited and live_version.own_code() != version.own_code():
                     self.note(version.module)
                 else:
+                    # An edit alone or a patch alone is no reload. The old stamp is kept, so that
+                    # the edit still counts if `%autoreload` applies it later.
                     live_version.stamp, live_version.values, self.versions[name] = (
                         version.stamp,
                         version.values,
