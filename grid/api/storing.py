@@ -60,21 +60,21 @@ def store(path: str | os.PathLike[str], *, move: bool = False) -> File:
     session = current()
     # Never remove a `grid.File`, because other tasks may read the same path.
     move = move and not isinstance(path, File)
-    spooled = session.requests.spool_path()
+    spool_path = session.requests.spool_path()
     # A stub has no content to move, and a file with other names may still change.
     is_movable = status.st_nlink == 1 and large_files.content_of(source) is None
-    renamed = move and is_movable and not os.path.islink(source) and _rename(source, spooled)
+    renamed = move and is_movable and not os.path.islink(source) and _rename(source, spool_path)
     try:
         if not renamed:
-            shutil.copyfile(source, spooled)
-        size = os.stat(spooled).st_size
-        blob = session.requests.ask(lambda number: wire.Put(number, spooled)).text
+            shutil.copyfile(source, spool_path)
+        size = os.stat(spool_path).st_size
+        blob = session.requests.ask(lambda number: wire.Put(number, spool_path)).text
     except BaseException:
         with contextlib.suppress(OSError):
             if renamed:
-                os.rename(spooled, source)
+                os.rename(spool_path, source)
             else:
-                os.unlink(spooled)
+                os.unlink(spool_path)
         raise
     if move and not renamed:
         os.unlink(source)
@@ -129,23 +129,23 @@ def discard(*stored: File | Ref[Any]) -> None:
     write `grid.discard(*files)`.
     """
     blobs: list[str] = []
-    parted: dict[str, None] = {}
-    for each in {id(each): each for each in stored}.values():
-        if isinstance(each, StoredFile):
-            for source, size, _, length, _ in each.extents:
+    partial_blobs: dict[str, None] = {}
+    for item in {id(item): item for item in stored}.values():
+        if isinstance(item, StoredFile):
+            for source, size, _, length, _ in item.extents:
                 if isinstance(source, str) and length == size:
                     blobs.append(source)
                 elif isinstance(source, str):
-                    parted[source] = None
-        elif isinstance(each, Ref):
-            blobs.append(each.name)
-        elif not isinstance(each, File):
+                    partial_blobs[source] = None
+        elif isinstance(item, Ref):
+            blobs.append(item.name)
+        elif not isinstance(item, File):
             raise TypeError(
-                f"grid.discard takes Files and Refs, not a {type(each).__name__}: "
+                f"grid.discard takes Files and Refs, not a {type(item).__name__}: "
                 "to discard a list, call discard(*files)"
             )
-    blobs += parted.keys() - blobs
+    blobs += partial_blobs.keys() - blobs
     session = current()
     if not session.worker and session.in_process is None:
-        for at in range(0, len(blobs), DISCARDS_MAX):
-            session.send(wire.Discard(tuple(blobs[at : at + DISCARDS_MAX])))
+        for start in range(0, len(blobs), DISCARDS_MAX):
+            session.send(wire.Discard(tuple(blobs[start : start + DISCARDS_MAX])))

@@ -94,22 +94,22 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         """List all files below `path`, as a consistent snapshot of the whole tree."""
         if maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
-        root, found = self._strip_protocol(path), {}
+        root, infos = self._strip_protocol(path), {}
         with contextlib.suppress(FileNotFoundError):
-            found = {
+            infos = {
                 info.path: info for info in fs.ls(root, recursive=maxdepth != 1).warn_if_stale()
             }
         # A recursive listing contains only files, so derive the folders from their paths.
-        for name in list(found) if withdirs else ():
+        for name in list(infos) if withdirs else ():
             while (
-                (name := name.rpartition("/")[0]) and len(name) >= len(root) and name not in found
+                (name := name.rpartition("/")[0]) and len(name) >= len(root) and name not in infos
             ):
-                found[name] = fs.Info(name)
-        near = (
-            name for name in found if maxdepth is None or name.count("/", len(root) + 1) < maxdepth
+                infos[name] = fs.Info(name)
+        within_depth = (
+            name for name in infos if maxdepth is None or name.count("/", len(root) + 1) < maxdepth
         )
-        names = sorted(name for name in near if withdirs or not found[name].is_dir)
-        return {name: _details(found[name]) for name in names} if detail else names
+        names = sorted(name for name in within_depth if withdirs or not infos[name].is_dir)
+        return {name: _details(infos[name]) for name in names} if detail else names
 
     def modified(self, path: Any) -> datetime:
         return datetime.fromtimestamp(self.info(path)["mtime"], UTC)
@@ -181,8 +181,10 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         ):
             super().mv(path1, path2, recursive=recursive, maxdepth=maxdepth, **kwargs)
         elif source != target:
-            into = self.isdir(target) or (str(path2).endswith("/") and self.isfile(source))
-            fs.rename(source, f"{target}/{source.rpartition('/')[2]}" if into else target)
+            is_into_folder = self.isdir(target) or (
+                str(path2).endswith("/") and self.isfile(source)
+            )
+            fs.rename(source, f"{target}/{source.rpartition('/')[2]}" if is_into_folder else target)
 
     def rm_file(self, path: Any) -> None:
         fs.remove(self._strip_protocol(path))
@@ -193,11 +195,11 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
             fs.remove(*filter(self.isfile, self.expand_path(path, recursive, maxdepth)))
             return
         names = self._strip_protocol(path if isinstance(path, list) else [path])
-        found = (
+        expansions = (
             self.expand_path(name) if has_magic(name) and not self.exists(name) else [name]
             for name in names
         )
-        fs.remove(*(name for each in found for name in each), recursive=recursive)
+        fs.remove(*(name for matches in expansions for name in matches), recursive=recursive)
 
     def rmdir(self, path: Any) -> None:
         # A folder exists only while it contains files, so there is never an empty one to remove.

@@ -67,7 +67,9 @@ class _Call:
         self.dependencies = dependencies
         self.done = 0
         self.unread = [
-            each for each in dependencies if folder.current is None or not each.was_read()
+            dependency
+            for dependency in dependencies
+            if folder.current is None or not dependency.was_read()
         ]
         """The dependencies whose files the call inherits. The files of a future that has been read
         are in the caller's folder, where the caller may have changed them since. The folder of
@@ -81,10 +83,10 @@ class _Call:
         if self.future.settled >= 0 or self.owner.session.judge is not None:
             return False
         size = self.item.size
-        for each in self.dependencies:
-            if type(each.kept) is not Unloaded or each.has_files or each.layers:
+        for dependency in self.dependencies:
+            if type(dependency.kept) is not Unloaded or dependency.has_files or dependency.layers:
                 return False
-            size += each.kept.size
+            size += dependency.kept.size
         return size < OUT_OF_BAND_BYTES
 
     def __lt__(self, other: _Call) -> bool:
@@ -190,9 +192,9 @@ class Dependents:
                 return False
             outcome = dependency.kept
             if outcome is CANCELLED or outcome.failed:
-                deciding = dependencies[: call.done + 1]
-                future.follow(deciding)
-                future.settled_with = max(each.rank()[0] for each in deciding)
+                checked_futures = dependencies[: call.done + 1]
+                future.follow(checked_futures)
+                future.settled_with = max(each.rank()[0] for each in checked_futures)
                 self._end(call, outcome)
                 return True
             call.done += 1
@@ -208,23 +210,23 @@ class Dependents:
     def _serve(self) -> None:
         """Run this module's thread, which sends ready calls and cancels failed ones in batches."""
         # These are the stages of the current batch, each with its calls that have ended unsent.
-        ended: dict[Any, list[int]] = {}
-        count = 0
+        unsent_by_stage: dict[Any, list[int]] = {}
+        batch_size = 0
         while (entry := self._decided.get()) is not None:
             if isinstance(entry, wire.Discard):
                 with contextlib.suppress(GridError):
                     self.session.send(entry)
             elif entry.future.settled >= 0:
-                ended.setdefault(entry.future.stage, []).append(entry.future.index)
+                unsent_by_stage.setdefault(entry.future.stage, []).append(entry.future.index)
             else:
-                ended.setdefault(entry.future.stage, [])
+                unsent_by_stage.setdefault(entry.future.stage, [])
                 self._release(entry)
             del entry
-            count += 1
-            if count >= BATCH_CALLS_MAX or self._decided.empty():
-                count = 0
-                while ended:
-                    stage, indexes = ended.popitem()
+            batch_size += 1
+            if batch_size >= BATCH_CALLS_MAX or self._decided.empty():
+                batch_size = 0
+                while unsent_by_stage:
+                    stage, indexes = unsent_by_stage.popitem()
                     stage.cancel_some(indexes)
                     # If sending fails, the session sets the error on all futures.
                     with contextlib.suppress(GridError):
@@ -247,7 +249,9 @@ def _fill(call: _Call) -> Pickled:
     """
     future = call.future
     refs: Refs = []
-    segments = [each.kept.passed_on(each.index, refs) for each in call.dependencies]
+    segments = [
+        dependency.kept.passed_on(dependency.index, refs) for dependency in call.dependencies
+    ]
     if layers := inherited_files.inherit(call.unread, future.stage.seen_until):
         future.layers = layers
         segments[0] = placeholders.segment_of(inherited_files.WithLayers(layers, segments[0]))
@@ -255,7 +259,7 @@ def _fill(call: _Call) -> Pickled:
     if not refs:
         return placeholders.filled(call.item, segments)
     # Pickling the Refs yields their names together with the hints for placing the call.
-    named = pickle_value(refs[:HINTS_MAX], ClassTable())
-    assert isinstance(named, Pickled)
+    pickled_refs = pickle_value(refs[:HINTS_MAX], ClassTable())
+    assert isinstance(pickled_refs, Pickled)
     future.inputs = refs
-    return placeholders.filled(call.item, segments, named.refs)
+    return placeholders.filled(call.item, segments, pickled_refs.refs)

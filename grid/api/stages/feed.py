@@ -56,15 +56,15 @@ def start(stage: MapStage, iterables: Iterables) -> None:
     if len(sequences) == len(iterables):
         stage.expected = min(map(len, sequences))
         try:
-            rest = _feed_sequences(stage, sequences, 0, time.monotonic() + CALLER_S)
+            next_position = _feed_sequences(stage, sequences, 0, time.monotonic() + CALLER_S)
         except GridError:
             raise
         except Exception as error:
             stage.closed(error)
             return
-        if rest < 0:
+        if next_position < 0:
             return
-        work: Any = lambda: _feed_sequences(stage, sequences, rest, None)  # noqa: E731
+        work: Any = lambda: _feed_sequences(stage, sequences, next_position, None)  # noqa: E731
     else:
         try:
             iterator = iter(iterables[0]) if len(iterables) == 1 else zip(*iterables, strict=False)
@@ -122,33 +122,37 @@ def _feed_sequences(
     With a `deadline`, this returns when the time is up or feeding must pause. Without one, it waits
     during pauses.
     """
-    single = sequences[0] if len(sequences) == 1 else None
-    as_slices = single is not None and type(single) not in (list, tuple) and _slices_well(single)
-    step = SEGMENT_TASKS_MAX if as_slices else 4096
-    if as_slices and not isinstance(single, range):
-        step = max(1, SEGMENT_BYTES * 3 // 4 // _row_bytes(single))
+    only_input = sequences[0] if len(sequences) == 1 else None
+    as_slices = (
+        only_input is not None
+        and type(only_input) not in (list, tuple)
+        and _slices_well(only_input)
+    )
+    default_length = SEGMENT_TASKS_MAX if as_slices else 4096
+    if as_slices and not isinstance(only_input, range):
+        default_length = max(1, SEGMENT_BYTES * 3 // 4 // _row_bytes(only_input))
     while not stage.over:
         if not _may_go_on(stage, wait=deadline is None) or (
             deadline is not None and time.monotonic() > deadline
         ):
             return position
-        ahead = stage.recorded or step
-        if single is not None:
-            chunk = single[position : position + ahead]
+        chunk_length = stage.recorded or default_length
+        if only_input is not None:
+            chunk = only_input[position : position + chunk_length]
         else:
-            slices = [sequence[position : position + ahead] for sequence in sequences]
+            slices = [sequence[position : position + chunk_length] for sequence in sequences]
             chunk = list(zip(*slices, strict=False))
         if not len(chunk):
             stage.closed(None)
             return -1
-        if as_slices or (single is not None and _is_batch(stage, chunk)):
-            is_last = len(chunk) < ahead
+        if as_slices or (only_input is not None and _is_batch(stage, chunk)):
+            is_last = len(chunk) < chunk_length
             size = stage.add_batch(chunk if type(chunk) is not tuple else list(chunk), is_last)
             if is_last:
                 stage.closed(None)
                 return -1
             if not as_slices:
-                step = max(1, min(SEGMENT_TASKS_MAX, SEGMENT_BYTES * len(chunk) // size))
+                default_length = max(1, min(SEGMENT_TASKS_MAX, SEGMENT_BYTES * len(chunk) // size))
             position += len(chunk)
         else:
             position = _feed_chunk(stage, chunk, position, deadline)
@@ -190,9 +194,9 @@ def _feed_iterator(stage: MapStage, iterator: Iterator[Any]) -> None:
     stage.waits_for_input = True
     stage.session.flusher.soon(stage)
     try:
-        odd = _feed_numbers(stage, iterator)
-        if odd is not _END:
-            stage.add(odd)
+        first_non_number = _feed_numbers(stage, iterator)
+        if first_non_number is not _END:
+            stage.add(first_non_number)
             stage.send_soon()
             for item in iterator:
                 stage.add(item)
@@ -208,18 +212,18 @@ _END = object()
 
 def _feed_numbers(stage: MapStage, iterator: Iterator[Any]) -> Any:
     """Feed items for as long as they are numbers. Return the first other item, or else `_END`."""
-    budget = left = FIRST_BUDGET
+    batch_size = remaining_items = FIRST_BUDGET
     append = stage.run.append
     for item in iterator:
         if type(item) not in NUMBERS:
             stage.take_run()
             return item
         append(item)
-        left -= 1
-        if not left:
+        remaining_items -= 1
+        if not remaining_items:
             stage.take_run()
             stage.send_soon()
-            budget = left = min(budget * BUDGET_GROWTH, SEGMENT_TASKS_MAX // 2)
+            batch_size = remaining_items = min(batch_size * BUDGET_GROWTH, SEGMENT_TASKS_MAX // 2)
             if not _may_go_on(stage, wait=True):
                 return _END
     stage.take_run()

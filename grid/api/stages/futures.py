@@ -112,9 +112,9 @@ class OrderedFuture(awaiting.AwaitableFuture):
     def follow(self, dependencies: list[OrderedFuture]) -> None:
         """Have the printed text of these settled futures shown before this future's own."""
         trail = [
-            ((each.call, 0), each._trail)
-            for each in dependencies
-            if each._trail or task_output.holds((each.call, 0))
+            ((dependency.call, 0), dependency._trail)
+            for dependency in dependencies
+            if dependency._trail or task_output.holds((dependency.call, 0))
         ]
         if trail:
             self._trail = task_output.Trail(trail)

@@ -48,33 +48,35 @@ def inherit(dependencies: Iterable[OrderedFuture], seen_until: int) -> tuple[Lay
     The caller's folder has the files of the futures whose `settled` is below `seen_until`. Raises
     GridError if a layer can't be stored.
     """
-    found: dict[int, Layer] = {}
+    layer_by_call: dict[int, Layer] = {}
     for future in dependencies:
         if future.has_files:
             future.layers, future.has_files = (*future.layers, _store(future)), False
         for layer in future.layers:
-            found[layer.call] = layer
-    if not found:
+            layer_by_call[layer.call] = layer
+    if not layer_by_call:
         return ()
-    if not any(layer.appended for layer in found.values()):
+    if not any(layer.appended for layer in layer_by_call.values()):
         seen_until = 0
-    needed: list[Layer] = []
-    replaced: set[str] = set()
-    for _, layer in sorted(found.items(), reverse=True):
-        if layer.settled >= seen_until and not layer.names <= replaced:
-            needed.append(layer)
-            replaced |= layer.names - layer.appended
-    return tuple(reversed(needed))
+    needed_layers: list[Layer] = []
+    replaced_paths: set[str] = set()
+    for _, layer in sorted(layer_by_call.items(), reverse=True):
+        if layer.settled >= seen_until and not layer.names <= replaced_paths:
+            needed_layers.append(layer)
+            replaced_paths |= layer.names - layer.appended
+    return tuple(reversed(needed_layers))
 
 
 def _store(future: OrderedFuture) -> Layer:
-    changes = [_for_layer(effects.file_to_wire(each)) for each in future.kept.files(future.index)]
+    changes = [
+        _for_layer(effects.file_to_wire(change)) for change in future.kept.files(future.index)
+    ]
     return Layer(
         future.call,
         future.settled,
         Ref(*layers.store(changes)),
-        frozenset(each.name for each in changes),
-        frozenset(each.name for each in changes if each.kind == APPENDED),
+        frozenset(change.name for change in changes),
+        frozenset(change.name for change in changes if change.kind == APPENDED),
     )
 
 

@@ -78,21 +78,21 @@ class InputReads:
         """Return the hints for the task with these arguments."""
         if self._misses >= MISSES_MAX:
             return []
-        sizes: dict[str, int] = {}
+        bytes_by_pack: dict[str, int] = {}
         for path in paths_in(arguments):
             inputs = _inputs(self._session)
-            for at in _rows_named(inputs, path):
-                _, size, pack = inputs[at]
+            for row in _rows_named(inputs, path):
+                _, size, pack = inputs[row]
                 if size < PACK_BYTES:
-                    if at in self._hinted:
+                    if row in self._hinted:
                         continue
-                    self._hinted.add(at)
-                sizes[pack] = sizes.get(pack, 0) + size
-        if not 0 < len(sizes) <= TASK_READS_MAX:
+                    self._hinted.add(row)
+                bytes_by_pack[pack] = bytes_by_pack.get(pack, 0) + size
+        if not 0 < len(bytes_by_pack) <= TASK_READS_MAX:
             self._misses += 1
             return []
         self._misses = 0
-        return [(task, pack, size, size >= PACK_BYTES, ()) for pack, size in sizes.items()]
+        return [(task, pack, size, size >= PACK_BYTES, ()) for pack, size in bytes_by_pack.items()]
 
 
 def _rows_named(inputs: files.Inputs, path: str) -> range:
@@ -101,9 +101,9 @@ def _rows_named(inputs: files.Inputs, path: str) -> range:
         path = os.path.abspath(path)
     except (OSError, ValueError):  # The working folder was removed, or the text is not a path.
         return range(0)
-    at = bisect_left(inputs, (path,))
-    if at < len(inputs) and inputs[at][0] == path:
-        return range(at, at + 1)
+    row = bisect_left(inputs, (path,))
+    if row < len(inputs) and inputs[row][0] == path:
+        return range(row, row + 1)
     # "0" is the character after "/".
-    found = range(bisect_left(inputs, (path + "/",)), bisect_left(inputs, (path + "0",)))
-    return found if len(found) <= FOLDER_FILES_MAX else range(0)
+    rows = range(bisect_left(inputs, (path + "/",)), bisect_left(inputs, (path + "0",)))
+    return rows if len(rows) <= FOLDER_FILES_MAX else range(0)

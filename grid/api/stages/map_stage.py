@@ -162,7 +162,7 @@ class MapStage(Stage):
         """Pickle and add one item, and send a page if one is due. Pickling errors propagate."""
         with self._lock:
             writer, cuts = self._writer, self._cuts
-            before = writer.size
+            old_size = writer.size
             try:
                 writer.add(item)
             except Exception as error:
@@ -172,14 +172,14 @@ class MapStage(Stage):
                 self._input_reads += self._inputs.of(self.sent, item)
             self.sent += 1
             if not cuts:
-                full = writer.size >= SEGMENT_BYTES or writer.count >= SEGMENT_TASKS_MAX
+                is_full = writer.size >= SEGMENT_BYTES or writer.count >= SEGMENT_TASKS_MAX
             # In a replay, end the segment where the earlier run did, or sooner if it grows too
             # large.
             else:
-                full = writer.count >= cuts[0] or writer.size >= min(
-                    2 * SEGMENT_BYTES, before + SEGMENT_BYTES
+                is_full = writer.count >= cuts[0] or writer.size >= min(
+                    2 * SEGMENT_BYTES, old_size + SEGMENT_BYTES
                 )
-            if full:
+            if is_full:
                 self._cut()
                 self.send_soon()
 
@@ -212,21 +212,21 @@ class MapStage(Stage):
     def take_run(self) -> None:
         """Move the numbers in `run` into segments."""
         with self._lock:
-            left = len(self.run)
-            while left and not self.over:
+            remaining = len(self.run)
+            while remaining and not self.over:
                 writer = self._writer
-                lacking = self.recorded
-                values = self.run[: min(left, lacking or left)]
+                until_cut = self.recorded
+                values = self.run[: min(remaining, until_cut or remaining)]
                 count = len(values)
-                left -= count
-                if not writer.count and count == (lacking or SEGMENT_TASKS_MAX // 2):
+                remaining -= count
+                if not writer.count and count == (until_cut or SEGMENT_TASKS_MAX // 2):
                     writer.add_batch(values)
                 else:
                     writer.add_scalars(values)
                 del self.run[:count]
                 self.sent += count
-                full = writer.size >= SEGMENT_BYTES or writer.count >= SEGMENT_TASKS_MAX // 2
-                if count == lacking or (full and not lacking):
+                is_full = writer.size >= SEGMENT_BYTES or writer.count >= SEGMENT_TASKS_MAX // 2
+                if count == until_cut or (is_full and not until_cut):
                     self._cut()
 
     def send_soon(self) -> None:
@@ -238,11 +238,11 @@ class MapStage(Stage):
         with self._lock:
             if self.over or not (self._segments or self._writer.count):
                 return
-            shared = bool(self._segments) and len(self._segments[-1][0]) > 1
-            if self.held and not shared:
+            shares_memory = bool(self._segments) and len(self._segments[-1][0]) > 1
+            if self.held and not shares_memory:
                 return
             if (
-                shared
+                shares_memory
                 or self._segment_bytes >= PAGE_BYTES
                 or len(self._input_reads) >= PAGE_INPUT_READS_MAX - SEGMENT_TASKS_MAX
                 or time.monotonic() - self._flushed_at > FLUSH_S
@@ -262,11 +262,11 @@ class MapStage(Stage):
             if len(self._segments) == 1 and self._segment_bytes <= SEGMENT_BYTES:
                 arguments = b"".join(self._segments[0][0])
         with preview.lock:
-            if (found := preview.take(session, self.number, self._lease, arguments)) is None:
+            if (recorded_map := preview.take(session, self.number, self._lease, arguments)) is None:
                 super()._send_page(final, cut)
                 return
         self._segments, self.total = [], self.sent
-        for lo, hi, skip, body in found.results:
+        for lo, hi, skip, body in recorded_map.results:
             self.on_result(lo, hi, bytearray(body), "", skip)
 
     # ---- what arrives ----
@@ -296,10 +296,10 @@ class MapStage(Stage):
                 self._ready.append(arrived)
             self._settled += arrived.tasks
             self._failures_arrived += arrived.error is not None
-            credit = self._absorbing or self._discarding
+            gives_credit = self._absorbing or self._discarding
             self._check_over()
             self.changed.notify_all()
-        if credit and arrived.size:
+        if gives_credit and arrived.size:
             self._give_credit(arrived.size)
 
     def _drop(self, arrived: Arrived) -> None:
@@ -481,10 +481,10 @@ class MapStage(Stage):
             return []
         data = serialize.map_file(arrived.path) if arrived.path else arrived.body
         keys = []
-        for position, found in sorted(effects.in_segment(data).items()):
+        for position, task_effects in sorted(effects.in_segment(data).items()):
             if arrived.skip <= position < arrived.skip + arrived.tasks:
                 keys.append((self._call, arrived.lo + position - arrived.skip))
-                task_output.arrive(found, keys[-1])
+                task_output.arrive(task_effects, keys[-1])
         return keys
 
     # ---- the end ----
@@ -510,14 +510,14 @@ class MapStage(Stage):
         with self._lock:
             if self.held or self.over or self.total is not None:
                 return
-            now, (seen, since) = time.monotonic(), self._seen
-            if seen != self.sent:
+            now, (last_count, last_growth_at) = time.monotonic(), self._seen
+            if last_count != self.sent:
                 self._seen = self.sent, now
-            stalled = seen == self.sent and now - since > self._stall_s
-            if stalled:
+            is_stalled = last_count == self.sent and now - last_growth_at > self._stall_s
+            if is_stalled:
                 self._stall_s = STALL_S
-            if self._segments or stalled:
-                self._send_page(cut=stalled)
+            if self._segments or is_stalled:
+                self._send_page(cut=is_stalled)
 
     def cancel(self, reason: str) -> None:
         with self.changed:
@@ -551,10 +551,10 @@ class MapStage(Stage):
         if self._lost is not None:
             raise self._lost
         if self._failed or self.input_error not in (None, self.session.error):
-            first = (
+            first_error = (
                 self.input_error if self._first_failure is None else self._first_failure.load(0)[1]
             )
-            refusals.shown(first)
-            report_unread(self._failed, self.name, first)
+            refusals.shown(first_error)
+            report_unread(self._failed, self.name, first_error)
             # `finish` may be called again, and must not report the errors twice.
             self._failed, self.input_error = 0, None

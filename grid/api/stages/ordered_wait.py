@@ -98,14 +98,14 @@ class _Waiter(queue.SimpleQueue[Any]):
 
 def _taken(done: queue.SimpleQueue[Any], total: int, timeout: float | None) -> Iterator[Any]:
     deadline = deadline_after(timeout)
-    for left in range(total, 0, -1):
+    for unfinished in range(total, 0, -1):
         try:
-            found = [
+            box = [
                 done.get(
                     timeout=None if deadline is None else max(0.0, deadline - time.monotonic())
                 )
             ]
         except queue.Empty:
-            raise TimeoutError(f"{left} (of {total}) futures unfinished") from None
+            raise TimeoutError(f"{unfinished} (of {total}) futures unfinished") from None
         # Popping the future from a list leaves no reference to it in this suspended generator.
-        yield found.pop()
+        yield box.pop()

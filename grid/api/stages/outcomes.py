@@ -168,15 +168,15 @@ class Unloaded(Outcome):
         splitter = self._splitter or placeholders.Splitter(self._view())
         if not self._path:
             self._splitter = splitter
-        if (small := splitter.small(index + self.offset)) is not None:
-            refs += _refs_in(small)
-            return small
+        if (small_segment := splitter.small(index + self.offset)) is not None:
+            refs += _refs_in(small_segment)
+            return small_segment
         if self._stored is None:
             self._stored = Ref(self._store(), self.size)
             self._session.dependents.discard_later(self._stored)
         refs.append(self._stored)
-        where = placeholders.Stored(self._stored.name, self.size, index + self.offset)
-        return placeholders.segment_of(where)
+        location = placeholders.Stored(self._stored.name, self.size, index + self.offset)
+        return placeholders.segment_of(location)
 
     def _store(self) -> str:
         requests = self._session.requests
@@ -203,12 +203,12 @@ def _refs_in(segment: bytes) -> Refs:
 
     None of the user's code runs, so a Ref is missed if it follows an object that is not built in.
     """
-    found: Refs = []
+    refs: Refs = []
     if Ref.__module__.encode() in segment:
         start = HEAD.size + CHUNK.size + HEAD.unpack_from(segment)[-1]
         with contextlib.suppress(pickle.UnpicklingError):
-            _RefFinder(segment[start:], found).load()
-    return found
+            _RefFinder(segment[start:], refs).load()
+    return refs
 
 
 class _Removal(open_stages.Stage):

@@ -69,9 +69,9 @@ class Preview:
             self._drop()
             self._paused, self._pause = self._pause, min(2 * self._pause, PAUSE_MAX)
             return None
-        found, self._pause = self._stages.popleft(), 1
-        session.send(wire.Repeated(stage, lease.number, found.index))
-        return found
+        recorded_map, self._pause = self._stages.popleft(), 1
+        session.send(wire.Repeated(stage, lease.number, recorded_map.index))
+        return recorded_map
 
     def _drop(self) -> None:
         if self._stages:

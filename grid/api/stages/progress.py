@@ -74,12 +74,12 @@ class Meter:
         self.done, self.failed = max(self.done, done), max(self.failed, failed)
         self.total = stage.expected if stage.total is None else stage.total
         elapsed_s = time.monotonic() - self.began_s
-        took = format_duration(round(elapsed_s))
+        duration = format_duration(round(elapsed_s))
         is_complete = self.done + self.failed == stage.total
         if is_complete:
-            words = [plural(self.done, "task"), f"in {took}"]
+            words = [plural(self.done, "task"), f"in {duration}"]
         elif has_ended:
-            words = [*progress_words(self.done, self.total), f"stopped after {took}"]
+            words = [*progress_words(self.done, self.total), f"stopped after {duration}"]
         else:
             per_s = self.done / max(elapsed_s, LONG_S)
             words = progress_words(self.done, self.total, per_s, self.left_s)
@@ -141,11 +141,11 @@ class Display:
             self.meters.remove(meter)
             self._earlier += 1
         shown = self.meters[:LINES_MAX]
-        others = self._earlier + len(self.meters) - len(shown)
-        more = [f"and {plural(others, 'other map')}"] if others > 0 else []
-        text = "\n".join([*map(Meter.as_text, shown), *more])
+        hidden_count = self._earlier + len(self.meters) - len(shown)
+        footer = [f"and {plural(hidden_count, 'other map')}"] if hidden_count > 0 else []
+        text = "\n".join([*map(Meter.as_text, shown), *footer])
         if text != self._text:
-            lines = "\n".join([*map(Meter.as_html, shown), *more])
+            lines = "\n".join([*map(Meter.as_html, shown), *footer])
             self._publish({"text/plain": text, "text/html": f"<pre>{lines}</pre>"})
             self._text = text
 
@@ -206,8 +206,8 @@ class Bars:
         while True:
             time.sleep(INTERVAL_S)
             with self._lock:
-                shown = [meter for each in self._live for meter in each.choose()]
-            for meter in shown:
+                meters = [meter for display in self._live for meter in display.choose()]
+            for meter in meters:
                 meter.ask_peer()
             with self._lock:
                 self._draw()

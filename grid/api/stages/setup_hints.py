@@ -58,10 +58,10 @@ def _hint(error: BaseException) -> str:
             "If the script installs an import hook or creates the module"
         )
     files = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
-    found = _LIBRARY.search(files[-1]) if files else None
-    if found is None or found[1] not in sys.modules or isinstance(error, OSError):
+    library_match = _LIBRARY.search(files[-1]) if files else None
+    if library_match is None or library_match[1] not in sys.modules or isinstance(error, OSError):
         return ""
-    library, text = found[1], str(error)[:TEXT_CHARS_MAX]
+    library, text = library_match[1], str(error)[:TEXT_CHARS_MAX]
     line = text.partition("\n")[0]
     names = _NAME.findall(line) if _UNKNOWN.search(line) else []
     is_known_here = any(name in table for name in names for table in _tables(library))

@@ -91,9 +91,9 @@ class Stage(open_stages.Stage):
         """
         if options.gpus:
             session.need("gpus")
-        defined = session.functions.define(function, given, pool=options.pool)
-        self._lease, self._function_refs = defined.lease, defined.refs
-        described = defined.described
+        definition = session.functions.define(function, given, pool=options.pool)
+        self._lease, self._function_refs = definition.lease, definition.refs
+        description = definition.described
         self.session = session
         self.name = name
         self.sent = 0
@@ -106,10 +106,10 @@ class Stage(open_stages.Stage):
         """True while the peer has asked for a pause in sending."""
         self.over = False
         """True once the stage has finished, failed or been cancelled."""
-        self.classes = ClassTable(defined.script, capture)
+        self.classes = ClassTable(definition.script, capture)
         if type(function) is Fixed and hasattr(function, "standard_pool"):
-            self.classes = CheckedTable(function.standard_pool.check, defined.script, capture)
-        self.classes.joins_arrays = defined.is_direct
+            self.classes = CheckedTable(function.standard_pool.check, definition.script, capture)
+        self.classes.joins_arrays = definition.is_direct
         self._lock = RLock()
         self.changed = Condition()
         self._writer = serialize.SegmentWriter(kind, self.classes)
@@ -138,13 +138,13 @@ class Stage(open_stages.Stage):
         """In a replay, the number of tasks that each upcoming segment must have to match the
         earlier run. It is empty if no earlier run was recorded.
         """
-        self._pairing = session.judge and session.judge.pair(name, described)
+        self._pairing = session.judge and session.judge.pair(name, description)
         """The earlier job's counterpart of this stage, if the job has `--reuse`."""
-        files = defined.files if setup.replay else ()
+        files = definition.files if setup.replay else ()
         self.parameters = _parameters_of(function) if setup.replay else ()
         """In a replay, the names by which a message refers to the tasks' arguments."""
         self.number = session.open_stage(
-            self, self._lease.number, name, ordered, options, kind, defined.key, files
+            self, self._lease.number, name, ordered, options, kind, definition.key, files
         )
 
     # ---- sending (under the lock) ----
@@ -184,26 +184,26 @@ class Stage(open_stages.Stage):
             return
         self._segments = []
         size, self._segment_bytes = self._segment_bytes, 0
-        buffers, lengths, counts, named = (
+        buffers, lengths, counts, segment_refs = (
             zip(*segments, strict=True) if segments else ((), (), (), ())
         )
         parts = [*chain.from_iterable(buffers)]
-        common = self._function_refs
+        function_refs = self._function_refs
         refs: tuple[BlobNames, ...] = ()
-        if common or any(named):
-            refs = tuple((*common, *each) for each in named)
+        if function_refs or any(segment_refs):
+            refs = tuple((*function_refs, *blobs) for blobs in segment_refs)
         reads = (*self._reads, *self._input_reads[:PAGE_INPUT_READS_MAX])
         self._reads, self._input_reads = [], []
-        first = self.flushed
+        first_task = self.flushed
         if self._pairing:
-            verdict = self._pairing.verdict(first, zip(buffers, counts, strict=True))
+            verdict = self._pairing.verdict(first_task, zip(buffers, counts, strict=True))
             self.session.send(wire.Reusable(self.number), verdict)
         self.flushed += sum(counts)
         self._flushed_at = time.monotonic()
-        path, shared = "", False
+        path, is_shared = "", False
         if size > wire.INLINE_BYTES_MAX:
             path = self.session.shared_memory.write(parts, size)
-            shared = bool(path)
+            is_shared = bool(path)
             try:
                 path = path or self.session.requests.spool(parts)
             # Pages must be consecutive, so the stage fails if this page can't be written.
@@ -213,7 +213,9 @@ class Stage(open_stages.Stage):
                 self._send_cancel(str(error))
                 raise
             parts = []
-        page = wire.Page(self.number, first, counts, lengths, refs, path, final, shared, reads)
+        page = wire.Page(
+            self.number, first_task, counts, lengths, refs, path, final, is_shared, reads
+        )
         self.session.send(page, *parts)
         if final:
             self.total = self.flushed
@@ -252,9 +254,11 @@ class Stage(open_stages.Stage):
 
 def _parameters_of(function: Any) -> tuple[str, ...]:
     """Return the names of the positional parameters that a call of `function` fills, if known."""
-    taken = 0
+    bound_count = 0
     while isinstance(function, functools.partial):
-        function, taken = function.func, taken + len(function.args)
-    taken += isinstance(function, types.MethodType)
+        function, bound_count = function.func, bound_count + len(function.args)
+    bound_count += isinstance(function, types.MethodType)
     code = getattr(function, "__code__", None)
-    return code.co_varnames[taken : code.co_argcount] if isinstance(code, types.CodeType) else ()
+    return (
+        code.co_varnames[bound_count : code.co_argcount] if isinstance(code, types.CodeType) else ()
+    )

@@ -103,16 +103,18 @@ class SubmitStage(Stage):
         if self.session.callers is not None:
             self.session.callers.note(self.number)
         item = pickle_call(args, kwargs, self.classes)
-        large = False
+        is_large = False
         if type(item) is not bytes:
             assert isinstance(item, Pickled)
             if item.buffers and (dependencies := placeholders.futures_in(item)):
                 return self._reserve(future, item, dependencies)
-            large = item.size > wire.INLINE_BYTES_MAX
-            if not large:
+            is_large = item.size > wire.INLINE_BYTES_MAX
+            if not is_large:
                 item.freeze()
         size = len(item) if isinstance(item, bytes) else item.size
-        is_alone = large or (size >= ALONE_BYTES and self.session.functions.identities is not None)
+        gets_own_segment = is_large or (
+            size >= ALONE_BYTES and self.session.functions.identities is not None
+        )
         # This may wait for the peer, so it runs without the lock, before the task has its number.
         reads = self._inputs.of(0, (args, kwargs)) if self._inputs is not None else ()
         if self.held and self._segment_bytes > PENDING_BYTES_MAX:
@@ -122,9 +124,9 @@ class SubmitStage(Stage):
                 raise self.session.error
             if self.over or self.total is not None:
                 return False
-            if is_alone and self.held:
+            if gets_own_segment and self.held:
                 self._cut()
-            elif is_alone:
+            elif gets_own_segment:
                 self._send_page()
             future.index = index = self.sent
             future.stage, future.call = self, next(siblings.calls)
@@ -134,24 +136,28 @@ class SubmitStage(Stage):
                 self._input_reads += [(index, *read[1:]) for read in reads]
             writer = self._writer
             writer.add_pickled(item)
-            if large and self.held:
+            if is_large and self.held:
                 assert isinstance(item, Pickled)
                 item.freeze()
             now = time.monotonic()
             if writer.count == 1:
                 self._first_at = now
                 is_isolated = len(self._futures) == 1 or now - self._flushed_at > FLUSH_S
-                due = is_alone or (is_isolated and not future.more_follow)
+                is_due = gets_own_segment or (is_isolated and not future.more_follow)
             else:
-                due = is_alone or writer.size >= SEGMENT_BYTES or now - self._first_at > FLUSH_S
-            if due:
+                is_due = (
+                    gets_own_segment
+                    or writer.size >= SEGMENT_BYTES
+                    or now - self._first_at > FLUSH_S
+                )
+            if is_due:
                 if self.held:
                     self._cut()
                 else:
                     self._send_page()
                 return True
-            first = writer.count == 1 and not future.more_follow
-        if first:
+            needs_flusher = writer.count == 1 and not future.more_follow
+        if needs_flusher:
             self.session.flusher.soon(self)
         return True
 
@@ -160,8 +166,8 @@ class SubmitStage(Stage):
     def _reserve(self, future: GridFuture, item: Pickled, dependencies: list[Any]) -> bool:
         """Do the work of `submit` for a call that has futures among its arguments."""
         session = self.session
-        for each in dependencies:
-            if getattr(each, "_session", session) is not session:
+        for dependency in dependencies:
+            if getattr(dependency, "_session", session) is not session:
                 raise TypeError(
                     "this future belongs to an earlier connection to the grid: pass future.result()"
                 )
@@ -217,18 +223,18 @@ class SubmitStage(Stage):
         """
         self._send_page()
         released, writer = self._released, self._writer
-        first, item = heapq.heappop(released)
-        if first not in self._futures:
+        first_index, item = heapq.heappop(released)
+        if first_index not in self._futures:
             return
         # A value may be a Ref or contain some, which the task must get resolved.
         writer.flags = segment_format.HAS_REFS
         writer.add_pickled(item)
         while released and writer.size < SEGMENT_BYTES and not item.refs:
             index, item = released[0]
-            if index != first + writer.count or index not in self._futures or item.refs:
+            if index != first_index + writer.count or index not in self._futures or item.refs:
                 break
             writer.add_pickled(heapq.heappop(released)[1])
-        self.flushed = first
+        self.flushed = first_index
         try:
             self._send_page()
         finally:
@@ -239,14 +245,14 @@ class SubmitStage(Stage):
     def on_result(self, lo: int, hi: int, body: Body, path: str, skip: int = 0) -> None:
         data = serialize.map_file(path) if path else body
         is_stored = data[len(segment_format.MAGIC)] == segment_format.IN_BLOB
-        kept = (StoredResult if is_stored else Unloaded)(self.session, body, path, skip - lo)
-        self._give_credit(kept.size)
+        segment = (StoredResult if is_stored else Unloaded)(self.session, body, path, skip - lo)
+        self._give_credit(segment.size)
         failure = self._arrive_files(lo, hi, data, skip)
         # An open file can be read even after the session has ended. But the script of a pipeline
         # reads few results, so it must not hold the others in memory.
         dependents = self.session.dependents
-        opens = path and not is_stored and (dependents is None or can_map())
-        outcome = failure or Values(kept, kept.open() if opens else None, lo, hi)
+        opens_now = path and not is_stored and (dependents is None or can_map())
+        outcome = failure or Values(segment, segment.open() if opens_now else None, lo, hi)
         # If more results are at hand, the calls that they make ready had better share a page.
         if dependents is None or hi - lo > 1 or self.session.channel.ready():
             self._complete(range(lo, hi), outcome)
@@ -269,11 +275,11 @@ class SubmitStage(Stage):
         Return None on success. On failure, return the error that those tasks' futures should get.
         """
         try:
-            for position, found in effects.in_segment(data).items():
+            for position, task_effects in effects.in_segment(data).items():
                 index = lo + position - skip
                 if lo <= index < hi and (future := self._futures.get(index)) is not None:
-                    task_output.arrive(found, (future.call, 0))
-                    future.has_files = bool(found.files)
+                    task_output.arrive(task_effects, (future.call, 0))
+                    future.has_files = bool(task_effects.files)
         except GridError as error:
             refusals.note(self.name, str(error))
             return Outcome(error=error)
@@ -300,7 +306,9 @@ class SubmitStage(Stage):
 
     def cancel_some(self, indexes: Iterable[int]) -> None:
         """Ask the peer to cancel the tasks with these indexes, except those that are done."""
-        ranges = RangeSet((at, at + 1) for at in indexes if self._futures.pop(at, None) is not None)
+        ranges = RangeSet(
+            (index, index + 1) for index in indexes if self._futures.pop(index, None) is not None
+        )
         if not ranges or self.session.error is not None:
             return
         # Under the lock, a call's arguments are sent either before its cancellation or never.

@@ -93,13 +93,17 @@ def _anonymize_fused(node: Any, number: KeyNumbers, share: Callable[[Any], Any])
     keys refer to the node's arguments.
     """
     graph, result, names, *args = node.args
-    given = dict(zip(names, args, strict=True))
-    inner = KeyNumbers()
-    inner(result)
+    arg_by_key = dict(zip(names, args, strict=True))
+    inner_number = KeyNumbers()
+    inner_number(result)
     steps = {
-        inner(key): anonymize(graph[key], inner, share) for key in inner.keys if key not in given
+        inner_number(key): anonymize(graph[key], inner_number, share)
+        for key in inner_number.keys
+        if key not in arg_by_key
     }
     inputs = {
-        inner(key): anonymize(given[key], number, share) for key in inner.keys if key in given
+        inner_number(key): anonymize(arg_by_key[key], number, share)
+        for key in inner_number.keys
+        if key in arg_by_key
     }
     return Task(None, node.func, steps, 0, tuple(inputs), *inputs.values())

@@ -94,14 +94,14 @@ def get(graph: Any, keys: Any, num_workers: int | None = None, **options: Any) -
     if config.get("cache", None) is None and "dask.cache" not in sys.modules:
         options.setdefault("cache", run.results)
     try:
-        found = run.loaded(
+        values = run.loaded(
             keys, get_async(run.submit, limit, graph, keys, **{**options, "chunksize": 1})
         )
     finally:
         for future in list(run.running):
             future.cancel()
     run.results.close()
-    return found
+    return values
 
 
 def _is_item_access(node: Any) -> bool:
@@ -164,12 +164,12 @@ class _Run:
             future.set_result(node(map_values(self.results.load, data)))
         else:
             number = KeyNumbers()
-            sent = anonymize(node, number, self._sharing.share)
-            if isinstance(sent, DataNode):
-                future.set_result(sent.value)
+            anonymous_node = anonymize(node, number, self._sharing.share)
+            if isinstance(anonymous_node, DataNode):
+                future.set_result(anonymous_node.value)
             else:
                 inputs = Parts([self._sharing.share(data[name]) for name in number.keys])
-                args = self._number(key), sent, inputs, key not in self._read_whole
+                args = self._number(key), anonymous_node, inputs, key not in self._read_whole
                 # Without settings, the call is one that peers of every release can run.
                 if self._settings.items:
                     future = self._calls.submit(configured_task, self._settings, *args)

@@ -28,12 +28,12 @@ def changed() -> dict[str, Any]:
     for defaults in config.defaults:
         config.update(base, defaults, priority="old")
     config.update(base, config.collect())
-    known = dict(_leaves(base, ()))
+    baseline = dict(_leaves(base, ()))
     return {
         name: value
-        for name, value in sorted(_leaves(config.config, known), key=lambda pair: pair[0])
+        for name, value in sorted(_leaves(config.config, baseline), key=lambda pair: pair[0])
         if name.replace("_", "-") not in _LOCAL
-        and not (name in known and _same(value, known[name]))
+        and not (name in baseline and _same(value, baseline[name]))
         and can_send(value, f"Dask's setting {name}")
     }
 
@@ -43,8 +43,8 @@ def applied(settings: dict[str, Any]) -> Any:
 
     The changed sections are copies, so a task's result may refer to them after the block.
     """
-    tops = {config.canonical_name(name.partition(".")[0], config.config) for name in settings}
-    sections = config.merge({key: value for key, value in config.config.items() if key in tops})
+    top_keys = {config.canonical_name(name.partition(".")[0], config.config) for name in settings}
+    sections = config.merge({key: value for key, value in config.config.items() if key in top_keys})
     config.set(settings, config=sections)
     return config.set(sections)
 

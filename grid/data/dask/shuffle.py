@@ -94,10 +94,10 @@ def _pieces(writers: list[Written], reader: int, copy: bool) -> Iterator[Any]:
 
     Unless `copy` is true, the pieces may be shared with other tasks and must not be modified.
     """
-    for written in writers:
-        at = bisect.bisect_left(written, reader, key=lambda blob: blob[0])
-        if at < len(written):
-            ref: grid.Ref[dict[int, list[Any]]] = grid.Ref(*written[at][1:])
+    for blobs in writers:
+        index = bisect.bisect_left(blobs, reader, key=lambda blob: blob[0])
+        if index < len(blobs):
+            ref: grid.Ref[dict[int, list[Any]]] = grid.Ref(*blobs[index][1:])
             yield from (ref.get(copy=True) if copy else get_shared(ref)).get(reader, ())
 
 
