@@ -61,7 +61,8 @@ def store(path: str | os.PathLike[str], *, move: bool = False) -> File:
     # Never remove a `grid.File`, because other tasks may read the same path.
     move = move and not isinstance(path, File)
     spool_path = session.requests.spool_path()
-    # A stub has no content to move, and a file with other names may still change.
+    # A large file that is fetched on first use has no content here to move. A file with other hard
+    # links may still change.
     is_movable = status.st_nlink == 1 and large_files.content_of(source) is None
     renamed = move and is_movable and not os.path.islink(source) and _rename(source, spool_path)
     try:
@@ -129,6 +130,7 @@ def discard(*stored: File | Ref[Any]) -> None:
     write `grid.discard(*files)`.
     """
     blobs: list[str] = []
+    # Several arguments may be parts of one blob, which must be discarded only once.
     partial_blobs: dict[str, None] = {}
     for item in {id(item): item for item in stored}.values():
         if isinstance(item, StoredFile):

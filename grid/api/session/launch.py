@@ -147,7 +147,7 @@ def greet(channel: Channel) -> wire.Setup | None:
 
 
 def _first_message(channel: Channel, starting_pid: int) -> object:
-    """Return the first message, or None. `starting_pid` is the sender's process id, or 0 if it runs."""
+    """Return the first message, or None. `starting_pid` is the sender's, or 0 if it is up."""
     # If the other side has already closed the socket, it may have sent the reason first. We
     # therefore ignore a failure to send, and still try to read.
     with contextlib.suppress(ChannelClosed):

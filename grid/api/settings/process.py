@@ -370,7 +370,7 @@ class Process:
                 self._changed(name)
 
     def _read(self, seen: _Reading) -> None:
-        """Update `reading` with each setting that may have changed. Drop its pickle if any has."""
+        """Update `seen` with each setting that may have changed. Drop its pickle if any has."""
         self._watch()
         version, context = self._version, contextvars.copy_context()
         has_changed, seen.effects = seen.effects != self._effects.version, self._effects.version

@@ -80,10 +80,12 @@ class _Call:
         """Return True if the call can be sent without running the user's code or waiting for the
         peer.
         """
+        # `settled` is -1 until a future is done. A session has a `judge` only under `--reuse`.
         if self.future.settled >= 0 or self.owner.session.judge is not None:
             return False
         size = self.item.size
         for dependency in self.dependencies:
+            # Only a plain pickled result without files can be passed on by copying its bytes.
             if type(dependency.kept) is not Unloaded or dependency.has_files or dependency.layers:
                 return False
             size += dependency.kept.size

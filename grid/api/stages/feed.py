@@ -78,6 +78,7 @@ def start(stage: MapStage, iterables: Iterables) -> None:
 
 
 def _run(stage: MapStage, work: Any) -> None:
+    """Run the feeding function `work`, and pass its error on to the reader of the results."""
     try:
         work()
     except GridError as error:
@@ -136,6 +137,7 @@ def _feed_sequences(
             deadline is not None and time.monotonic() > deadline
         ):
             return position
+        # A rerun of the script ends each segment where the earlier run did.
         chunk_length = stage.recorded or default_length
         if only_input is not None:
             chunk = only_input[position : position + chunk_length]
@@ -160,11 +162,13 @@ def _feed_sequences(
 
 
 def _feed_chunk(stage: MapStage, chunk: Sequence[Any], position: int, deadline: Deadline) -> int:
+    """Add items one by one until a pause or the deadline. Return the position to continue at."""
     for item in chunk:
         stage.add(item)
         position += 1
         if stage.full and not _may_go_on(stage, wait=deadline is None):
             break
+        # To save time, the clock is read only at every 64th item.
         if deadline is not None and not position & 63 and time.monotonic() > deadline:
             break
     return position
@@ -191,6 +195,7 @@ def _row_bytes(array: Any) -> int:
 
 
 def _feed_iterator(stage: MapStage, iterator: Iterator[Any]) -> None:
+    """Feed an iterator's leading numbers in batches, and all later items one by one."""
     stage.waits_for_input = True
     stage.session.flusher.soon(stage)
     try:

@@ -70,7 +70,9 @@ class OrderedFuture(awaiting.AwaitableFuture):
     inputs: list[Any] | None = None
     """The Refs that a dependent call needs. Their blobs are kept until the call has ended."""
     _dependents: list[Any] | None = None
+    """The calls that have this future as an argument, and are waiting for it."""
     _trail: task_output.Trail | None = None
+    """The dependencies whose printed text is shown before this call's own."""
 
     def __init__(self) -> None:
         # This repeats `Future.__init__` with a cheaper condition. A test checks that both

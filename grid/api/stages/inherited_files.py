@@ -60,6 +60,7 @@ def inherit(dependencies: Iterable[OrderedFuture], seen_until: int) -> tuple[Lay
         seen_until = 0
     needed_layers: list[Layer] = []
     replaced_paths: set[str] = set()
+    # Go from the latest call back, and skip a layer if later ones replace all of its files.
     for _, layer in sorted(layer_by_call.items(), reverse=True):
         if layer.settled >= seen_until and not layer.names <= replaced_paths:
             needed_layers.append(layer)

@@ -47,8 +47,8 @@ segment to fill could deadlock, because the input iterator may itself be waiting
 results.
 """
 FIRST_STALL_S = 2.0
-"""After a takeover, a map's first stall may last this long. The input may merely be slow, and the
-results of running tasks count only if their segment is cut as before.
+"""When a new leader replays the script, a map's first stall may last this long. The input may
+merely be slow, and the results of running tasks count only if their segment is cut as before.
 """
 PLAIN = frozenset({int, float, bool, str, bytes, type(None)})
 """Results arrive in batches. Results of these types may stay in memory until the caller has read
@@ -129,6 +129,7 @@ class MapStage(Stage):
         self._unwanted = False
         """True once the caller has closed the iterator. The next `flush` cancels the stage."""
         self._failed = 0
+        """The number of errors that were dropped unread. `finish` reports them."""
         self._failures_arrived = 0
         self._has_files = False
         self._files_arrived = False
@@ -139,6 +140,7 @@ class MapStage(Stage):
         super().__init__(session, function, iterables, name, ordered, options, kind)
         session.stages.maps.add(self)
         self._cuts = session.stages.recorded_cuts.take(name, ordered)
+        # See `previews.py`. A session has a `judge` only under `--reuse`.
         self._is_previewable = ordered and len(self._cuts) == 1 and not session.judge
         if self._cuts:
             # A replay ends a segment before it knows whether the input ends there too. Without
@@ -238,6 +240,7 @@ class MapStage(Stage):
         with self._lock:
             if self.over or not (self._segments or self._writer.count):
                 return
+            # A segment of several buffers may refer to large arguments without copying them.
             shares_memory = bool(self._segments) and len(self._segments[-1][0]) > 1
             if self.held and not shares_memory:
                 return
@@ -250,7 +253,7 @@ class MapStage(Stage):
                 self._send_page(cut=False)
 
     def _send_page(self, final: bool = False, cut: bool = True) -> None:
-        """Send a page, unless it is a whole map whose results a preview can supply."""
+        """Send a page, unless it is a whole map whose recorded results were prefetched."""
         session, previews = self.session, self.session.stages.previews
         if self.flushed or session.worker or not session.setup.replay:
             super()._send_page(final, cut)
@@ -303,6 +306,7 @@ class MapStage(Stage):
             self._give_credit(arrived.size)
 
     def _drop(self, arrived: Arrived) -> None:
+        """Free results that nobody will read. After `finish`, write their tasks' files first."""
         if self._discarding:
             try:
                 self._arrive_files(arrived)
@@ -321,15 +325,18 @@ class MapStage(Stage):
         return size
 
     def _check_over(self) -> None:
+        """End the stage if its input has ended and every task's result or error has arrived."""
         if self.total is not None and self._settled >= self.total and not self.over:
             self.over = True
             self.session.stages.remove(self)
+            # If the caller never reads, `finish` must still report the errors and write the files.
             if (self._first_failure or self._has_files) and not self.reading:
                 self.session.stages.remember(self, self._has_files)
 
     def on_cancelled(self, lo: int, hi: int) -> None:
         error = concurrent.futures.CancelledError(f"{self.name} was cancelled")
         with self.changed:
+            # The map goes on only if a single task is cancelled, and is known not to be the last.
             if hi < 0 or self.total is None or hi >= self.total or hi - lo > 1:
                 self.fail(error)
             else:
@@ -419,6 +426,7 @@ class MapStage(Stage):
                 if files:
                     yield self._with_files(values, files, skip, lo)
                 elif type(values) is list and type(values[0]) not in PLAIN:
+                    # Popping each result drops our reference to it (see `PLAIN`).
                     values.reverse()
                     yield map(values.pop, repeat(-1, len(values)))
                 else:

@@ -5,7 +5,9 @@ the user's code and can block: it may import a module that another thread is imp
 stored object. The reader therefore only wraps the bytes in an `Outcome`. The thread that wants the
 result calls `Outcome.load`.
 
-Results arrive in segments. A segment holds the pickled results of consecutive tasks.
+Results arrive in segments. A segment holds the pickled results of consecutive tasks. A dependent
+call has another call's future as an argument. It gets that result still pickled, so a future keeps
+its segment (`Unloaded`) even after its value was read.
 """
 
 from __future__ import annotations
@@ -133,6 +135,7 @@ class Unloaded(Outcome):
             self._own(path)
 
     def _own(self, path: str) -> None:
+        """Have the file at `path` removed when this object is freed."""
         session = self._session
         weakref.finalize(self, session.flusher.soon, _Removal(session, path)).atexit = False
 
@@ -179,6 +182,7 @@ class Unloaded(Outcome):
         return placeholders.segment_of(location)
 
     def _store(self) -> str:
+        """Store the segment as a blob, and return the blob's name."""
         requests = self._session.requests
         if self._is_from_peer:
             return requests.ask(lambda number: wire.Put(number, self._path, is_result=True)).text

@@ -46,7 +46,9 @@ class Preview:
         self._lease: Lease | None = None
         """The function that `_stages` call."""
         self._size = self._pause = 1
+        """The numbers of stages in the next preview, and of maps in the next pause."""
         self._paused = 0
+        """The number of maps that are still to be sent as usual in the current pause."""
 
     def take(
         self, session: Session, stage: int, lease: Lease, arguments: bytes | None

@@ -6,6 +6,7 @@ through which this process makes calls on the grid. To settle a future means to 
 
 - Calls that follow each other in quick succession are buffered and sent together, in a message
   called a page. An isolated call is sent at once, by the thread that makes it.
+- While the stage is `held`, the peer has asked for a pause, and calls are only buffered.
 - The arguments are copied before `submit` returns, so the caller may change them afterwards.
 - A call with futures among its arguments only reserves its number. `dependents.py` supplies its
   arguments later, and they are sent in a page of their own, even if the stage is closed by then.
@@ -75,6 +76,7 @@ class SubmitStage(Stage):
         self._announced = 0
         """The peer has been told of the reserved calls below this number."""
         self._reserved_until = 0
+        """The number after that of the last reserved call."""
         self.seen_until = 0 if folder.current is None else next_settled()
         """The stage's tasks see the files of the futures whose `settled` is below this number."""
         super().__init__(
@@ -88,6 +90,7 @@ class SubmitStage(Stage):
             capture=Captures,
         )
         self._first_at = 0.0
+        """The time at which the current segment (batch of arguments) got its first call."""
         session.flusher.start()
 
     @property
@@ -136,6 +139,7 @@ class SubmitStage(Stage):
                 self._input_reads += [(index, *read[1:]) for read in reads]
             writer = self._writer
             writer.add_pickled(item)
+            # A large call is normally sent without a copy. During a pause it must be copied.
             if is_large and self.held:
                 assert isinstance(item, Pickled)
                 item.freeze()
@@ -234,6 +238,7 @@ class SubmitStage(Stage):
             if index != first_index + writer.count or index not in self._futures or item.refs:
                 break
             writer.add_pickled(heapq.heappop(released)[1])
+        # A page's tasks are numbered from `flushed`, so rewind it to the reserved number.
         self.flushed = first_index
         try:
             self._send_page()

@@ -194,4 +194,5 @@ class _PoolFuture:
         future = self._future
         # The future's callback refers to this object, so break the cycle to free the result early.
         del self._running[future], self._future
+        # Dask expects (key, (result, worker id), whether it failed).
         return [(self._key, (future.result(), None), False)]
