@@ -131,9 +131,9 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **given: Any) -> int:
         """Give `parallel` a backend of its own, because several `Parallel`s may run at once."""
-        count = self.effective_n_jobs(n_jobs)
+        job_count = self.effective_n_jobs(n_jobs)
         if n_jobs == -1 and str(parallel.pre_dispatch).replace(" ", "") == "2*n_jobs":
-            parallel.pre_dispatch = max(AHEAD_CALLS, 4 * count)
+            parallel.pre_dispatch = max(AHEAD_CALLS, 4 * job_count)
         options = self._options | {name: given[name] for name in _OPTIONS if name in given}
         if (thread_count := self.inner_max_num_threads) is not None:
             if not isinstance(thread_count, numbers.Integral) or thread_count < 1:
@@ -141,9 +141,9 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
                     f"inner_max_num_threads must be a whole number above 0, not {thread_count!r}"
                 )
             current().need("libraries")
-        parallel._backend = own = _Configured(self.nesting_level, thread_count, **options)
-        own._slots, own.limit = self._slots, None if n_jobs == -1 else count
-        return count
+        parallel._backend = backend = _Configured(self.nesting_level, thread_count, **options)
+        backend._slots, backend.limit = self._slots, None if n_jobs == -1 else job_count
+        return job_count
 
 
 class _RunOwner:

@@ -116,8 +116,8 @@ class Setups:
         with own_variables.importing() as imported_variables:
             pickled = dump_function(function)
         digest = hashlib.blake2b(pickled, digest_size=16).hexdigest()
-        same_function_keys = [step.key for step in self._own() if _digest(step) == digest]
-        key = f"{digest}/{int(same_function_keys[-1].partition('/')[2]) + 1 if same_function_keys else 0}"
+        earlier_keys = [step.key for step in self._own() if _digest(step) == digest]
+        key = f"{digest}/{int(earlier_keys[-1].partition('/')[2]) + 1 if earlier_keys else 0}"
         step, snapshot = self._begin(key, name, "", pickled)
         # A task may register what an earlier task or the script has already run in this worker.
         if self.running_task is None or key not in self._called:

@@ -76,26 +76,28 @@ def to_table(
     can't be read or don't fit together.
     """
     options = checked(kind, options) | {"as_text": as_text}
-    whole = [
+    whole_files = [
         Chunk(
             file,
             kind,
-            {key: values[at] for key, values in partitions.items()},
+            {key: values[index] for key, values in partitions.items()},
             options=options,
         )
-        for at, file in enumerate(files)
+        for index, file in enumerate(files)
     ]
-    if kind in CSV and (len(whole) > 1 or isinstance(options.get("types"), list)):
-        whole = _with_model(whole)
+    if kind in CSV and (len(whole_files) > 1 or isinstance(options.get("types"), list)):
+        whole_files = _with_model(whole_files)
     # Only a large table is reduced to what the query needs. A small table keeps all its columns, so
     # that the error for a misspelt column can suggest the right name.
-    if sum(map(_cost, whole)) > TASK_BYTES:
-        needed, rows = text.columns(query), text.rows(query)
-        whole = [chunk._replace(columns=needed, rows=rows) for chunk in whole]
+    if sum(map(_cost, whole_files)) > TASK_BYTES:
+        needed_columns, rows = text.columns(query), text.rows(query)
+        whole_files = [chunk._replace(columns=needed_columns, rows=rows) for chunk in whole_files]
     try:
-        return _converted(name, [chunk for each in whole for chunk in _cut(each)], union_by_name)
+        return _converted(
+            name, [chunk for whole_file in whole_files for chunk in _cut(whole_file)], union_by_name
+        )
     except CutInQuotes:
-        return _converted(name, whole, union_by_name)
+        return _converted(name, whole_files, union_by_name)
 
 
 def _with_model(chunks: list[Chunk]) -> list[Chunk]:
@@ -121,8 +123,8 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
     In the first round, each task picks the types that suit its own share. The second round repeats
     the shares that were not written with the types and notations of the whole table.
     """
-    shares, read = list(_shares(chunks)), progress.Named("read", read_share)
-    results = list(progress.counted(grid.map(read, shares), "reading files", len(shares)))
+    shares, read_task = list(_shares(chunks)), progress.Named("read", read_share)
+    results = list(progress.counted(grid.map(read_task, shares), "reading files", len(shares)))
     evidence, options = _combined(results), chunks[0].options or {}
     if not evidence:
         raise SqlError(f"{name} is empty: it has no columns")
@@ -132,55 +134,71 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
     rules = {column: columns.rules_of(column, options) for column in evidence}
     readings = columns.decided(evidence, rules)
     notes = [note for result in results for note in result.notes]
-    named = ((s[0].file.name, result.evidence) for s, result in zip(shares, results, strict=True))
-    notes += drift.notes(chunks[0].kind, named)
-    seen = {note.kind for note in notes}
+    evidence_by_name = (
+        (share[0].file.name, result.evidence) for share, result in zip(shares, results, strict=True)
+    )
+    notes += drift.notes(chunks[0].kind, evidence_by_name)
+    noted_kinds = {note.kind for note in notes}
     if union_by_name:
         notes = [note for note in notes if not note.kind.startswith(drift.KIND)]
-    own = _by_file(shares, results, evidence)
+    file_evidence = _by_file(shares, results, evidence)
     why_text, remarks = findings.explained(
-        name, chunks[0].kind, evidence, readings, rules, notes, options, [*itertools.chain(*own)]
+        name,
+        chunks[0].kind,
+        evidence,
+        readings,
+        rules,
+        notes,
+        options,
+        [*itertools.chain(*file_evidence)],
     )
     # Prepare the second round. Its readers get this schema, in which unparsed text is still text.
-    given = pa.schema(
-        columns.guessed(column) if evidence[column].is_text else pa.field(column, each.kind)
-        for column, each in readings.items()
+    input_schema = pa.schema(
+        columns.guessed(column) if evidence[column].is_text else pa.field(column, reading.kind)
+        for column, reading in readings.items()
     )
     # A task reads all its chunks alike, so a share is split where its files' notations differ.
     parts = [
-        ([chunk for chunk, _ in part], wanted, result, whole)
-        for whole, files, result in zip(shares, own, results, strict=True)
-        for wanted, part in itertools.groupby(
-            zip(whole, files, strict=True), lambda pair: columns.for_file(readings, pair[1])
+        ([chunk for chunk, _ in part], wanted_readings, result, whole_share)
+        for whole_share, files, result in zip(shares, file_evidence, results, strict=True)
+        for wanted_readings, part in itertools.groupby(
+            zip(whole_share, files, strict=True), lambda pair: columns.for_file(readings, pair[1])
         )
     ]
     shares, results = [part[0] for part in parts], [part[2] for part in parts]
-    again = {
-        at: wanted
-        for at, (part, wanted, result, whole) in enumerate(parts)
+    to_repeat = {
+        index: wanted_readings
+        for index, (part, wanted_readings, result, whole_share) in enumerate(parts)
         if result.file is None
-        or len(part) < len(whole)
-        or [*result.readings.items()] != [*wanted.items()]
+        or len(part) < len(whole_share)
+        or [*result.readings.items()] != [*wanted_readings.items()]
     }
-    repeated = grid.map(read, [shares[at] for at in again], [*again.values()], [given] * len(again))
-    for at, result in zip(again, repeated, strict=True):
+    new_results = grid.map(
+        read_task,
+        [shares[index] for index in to_repeat],
+        [*to_repeat.values()],
+        [input_schema] * len(to_repeat),
+    )
+    for index, result in zip(to_repeat, new_results, strict=True):
         if result.file is None:
             raise SqlError(
-                f"the columns of {shares[at][0].file.name} don't fit those of the other files of "
+                f"the columns of {shares[index][0].file.name} don't fit those of the other files of "
                 f"{name}. Read that file as a table of its own"
             )
-        results[at] = result
+        results[index] = result
     files = [result.file for result in results if result.file is not None]
     # Some losses show only when values get the type of the whole table.
-    late = [note for result in results for note in result.notes if note.kind not in seen]
-    return Table(files, why_text=why_text, remarks=(*remarks, *findings.warnings(late)))
+    late_notes = [
+        note for result in results for note in result.notes if note.kind not in noted_kinds
+    ]
+    return Table(files, why_text=why_text, remarks=(*remarks, *findings.warnings(late_notes)))
 
 
 def _combined(shares: list[Share]) -> TableEvidence:
     evidence: TableEvidence = {}
     for share in shares:
-        for name, known in _respelled(share, evidence):
-            evidence[name] = evidence.get(name, Evidence()) + known
+        for name, column_evidence in _respelled(share, evidence):
+            evidence[name] = evidence.get(name, Evidence()) + column_evidence
     return evidence
 
 
@@ -192,20 +210,26 @@ def _by_file(
     It covers only columns whose notation differs between countries. The chunks of one file get the
     same dict.
     """
-    found = []
-    own: TableEvidence = {}
+    by_share = []
+    current_file: TableEvidence = {}
     for chunks, result in zip(shares, results, strict=True):
-        files = []
+        per_chunk = []
         for chunk in chunks:
             if not chunk.start:  # A new file begins.
-                own = {}
-            files.append(own)
-        for name, known in _respelled(result, names):
-            for file, part in zip(files, known.by_chunk, strict=False):
-                if part.kinds:
-                    file[name] = file[name] + part if name in file else part
-        found.append(files)
-    return found
+                current_file = {}
+            per_chunk.append(current_file)
+        for name, column_evidence in _respelled(result, names):
+            for file_evidence, chunk_evidence in zip(
+                per_chunk, column_evidence.by_chunk, strict=False
+            ):
+                if chunk_evidence.kinds:
+                    file_evidence[name] = (
+                        file_evidence[name] + chunk_evidence
+                        if name in file_evidence
+                        else chunk_evidence
+                    )
+        by_share.append(per_chunk)
+    return by_share
 
 
 def _respelled(share: Share, names: Collection[str]) -> Iterator[tuple[str, Evidence]]:
@@ -213,15 +237,15 @@ def _respelled(share: Share, names: Collection[str]) -> Iterator[tuple[str, Evid
     return zip(schemas.respelled([*share.evidence], names), share.evidence.values(), strict=True)
 
 
-def _check_named_columns(name: str, options: dict[str, Any], found: Collection[str]) -> None:
+def _check_named_columns(name: str, options: dict[str, Any], column_names: Collection[str]) -> None:
     """Raise SqlError if an option is about a column that the table `name` doesn't have."""
-    known = {*map(schemas.folded, found)}
+    folded_names = {*map(schemas.folded, column_names)}
     for key in ("types", "dateformat", "timestampformat"):
         for column in options[key] if isinstance(options.get(key), dict) else ():
-            if schemas.folded(column) not in known:
+            if schemas.folded(column) not in folded_names:
                 raise SqlError(
                     f"the option {key} names the column {column}, but {name} has only "
-                    f"{', '.join(found)}"
+                    f"{', '.join(column_names)}"
                 )
 
 
@@ -241,9 +265,9 @@ def _cut(chunk: Chunk) -> Iterator[Chunk]:
         with blocks.explaining(chunk):
             layout, can_cut = csv_files.layout_of(chunk)
     with file.open("rb") as data:
-        first = data.readline(readers.BLOCK_BYTES)
+        first_line = data.readline(readers.BLOCK_BYTES)
         if chunk.kind not in CSV:
-            can_cut = first.endswith(b"\n") and json_files.is_record(first)
+            can_cut = first_line.endswith(b"\n") and json_files.is_record(first_line)
         if not can_cut:
             yield chunk
             return
@@ -253,7 +277,7 @@ def _cut(chunk: Chunk) -> Iterator[Chunk]:
             data.readline()
             yield chunk._replace(
                 file=file.part(start, data.tell() - start),
-                first_line=first,
+                first_line=first_line,
                 start=start,
                 layout=layout,
             )
@@ -285,11 +309,11 @@ def read_files(chunks: list[Chunk], schema: Any = None) -> Converted:
     The file has the given `schema`, or by default the schema that the share's rows need.
     """
     if schema is not None:
-        decided = {each.name: Reading(each.type) for each in schema}
-        return Converted(schema, read_share(chunks, decided, schema).file)
+        readings = {field.name: Reading(field.type) for field in schema}
+        return Converted(schema, read_share(chunks, readings, schema).file)
     share = read_share(chunks)
     kinds = {
-        name: known.reading(columns.rules_of(name, OPTIONS_0_1_0)).kind
-        for name, known in share.evidence.items()
+        name: evidence.reading(columns.rules_of(name, OPTIONS_0_1_0)).kind
+        for name, evidence in share.evidence.items()
     }
     return Converted(pa.schema(kinds), share.file)

@@ -50,8 +50,8 @@ def at(message: str, text: str, start: int, end: int) -> SqlError:
 
 def at_word(message: str, text: str, word: str) -> SqlError:
     """Return an error that underlines the first `word` in the query `text`, if there is one."""
-    found = re.search(rf"""(?i)(?<!\w)(['"`]?){re.escape(word)}\1(?!\w)""", text)
-    return at(message, text, *found.span()) if found and word else SqlError(message)
+    match = re.search(rf"""(?i)(?<!\w)(['"`]?){re.escape(word)}\1(?!\w)""", text)
+    return at(message, text, *match.span()) if match and word else SqlError(message)
 
 
 def no_table(name: str) -> str:

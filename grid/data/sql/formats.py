@@ -97,29 +97,31 @@ def created(path: StrPath) -> Iterator[Any]:
     import lzma
 
     name, codec = os.fspath(path), codec_of(path)
-    here = str(grid.scratch()) if fs.is_url(name) else name
-    with lzma.open(here, "wb") if codec == "xz" else pa.output_stream(here, codec) as out:
+    local_path = str(grid.scratch()) if fs.is_url(name) else name
+    with (
+        lzma.open(local_path, "wb") if codec == "xz" else pa.output_stream(local_path, codec) as out
+    ):
         yield out
-    if here != name:
-        fs.put([(here, name)])
-        os.unlink(here)
+    if local_path != name:
+        fs.put([(local_path, name)])
+        os.unlink(local_path)
 
 
 def write_parquet(reader: Any, out: Any, **options: Any) -> None:
     """Write a `RecordBatchReader`'s rows as Parquet. Intervals become text (`types.storable`)."""
     schema = types.storable(reader.schema)
     with pq.ParquetWriter(out, schema, **options) as writer:
-        held, size = [], 0
+        row_group, size = [], 0
         for batch in reader:
             if schema != reader.schema:
                 batch = pa.record_batch(list(map(_without_intervals, batch.columns)), schema=schema)
-            held.append(batch)
+            row_group.append(batch)
             size += batch.nbytes
             if size >= ROW_GROUP_BYTES:
-                writer.write_table(pa.Table.from_batches(held))
-                held, size = [], 0
-        if held:
-            writer.write_table(pa.Table.from_batches(held))
+                writer.write_table(pa.Table.from_batches(row_group))
+                row_group, size = [], 0
+        if row_group:
+            writer.write_table(pa.Table.from_batches(row_group))
 
 
 def write_arrow(reader: Any, out: IO[bytes]) -> None:
@@ -139,10 +141,12 @@ def write_csv(reader: Any, out: IO[bytes], delimiter: str = ",") -> None:
         texts = as_text(column)
         if (
             not _is_number(column.type)
-            and pc.any(odd := pc.match_substring_regex(texts, f'^$|["\r\n{delimiter}]')).as_py()
+            and pc.any(
+                needs_quotes := pc.match_substring_regex(texts, f'^$|["\r\n{delimiter}]')
+            ).as_py()
         ):
             texts = pc.if_else(
-                odd,
+                needs_quotes,
                 pc.binary_join_element_wise('"', pc.replace_substring(texts, '"', '""'), '"', ""),
                 texts,
             )
@@ -164,13 +168,13 @@ def watched_for_formulas(reader: Any) -> Any:
         if column.type not in (pa.string(), pa.large_string(), pa.string_view()):
             return pa.types.is_dictionary(column.type) and warn(name, column.dictionary_decode())
         texts = column.cast(pa.large_string())
-        if found := texts.filter(pc.match_substring_regex(texts, FORMULA))[:1].to_pylist():
+        if formulas := texts.filter(pc.match_substring_regex(texts, FORMULA))[:1].to_pylist():
             print(
-                f"warning: the column {_shown(name)} has the text {found[0][:50]!r}, which a "
+                f"warning: the column {_shown(name)} has the text {formulas[0][:50]!r}, which a "
                 "spreadsheet would run as a formula. To keep it text there, write an .xlsx file",
                 file=sys.stderr,
             )
-        return bool(found)
+        return bool(formulas)
 
     def batches() -> Iterator[Any]:
         names = reader.schema.names

@@ -84,12 +84,12 @@ def register(
     """
     from grid.data.sql.language.checker import Checker
 
-    numbered, first, size = enumerate(paths), 0, 0
+    numbered_paths, first_file, size = enumerate(paths), 0, 0
     queries = queries_of(query, tables)
-    summed = {name for each in queries for name in text.summed(each)}
-    read = _read_columns(queries)
-    bounds: Counter[str] = Counter()
-    misleads = False
+    summed_columns = {name for each in queries for name in text.summed(each)}
+    read_columns = _read_columns(queries)
+    sum_bounds: Counter[str] = Counter()
+    has_bad_stats = False
     layouts: _Layouts = {}
     marks: dict[str, _Column] = {}
     for index, (name, table) in enumerate(tables.items()):
@@ -97,50 +97,69 @@ def register(
             continue
         root = folder / f"table{index}"
         root.mkdir()
-        table = _as_declared(table, paths[first:])
-        first += len(table.files)
-        keys = {key: _pieces(key, values) for key, values in table.partitions.items()}
+        table = _as_declared(table, paths[first_file:])
+        first_file += len(table.files)
+        folder_names = {key: _pieces(key, values) for key, values in table.partitions.items()}
         links: list[Path] = []
-        schemas: dict[Any, list[int]] = {}
-        forms: list[tuple[Any, Any, Any]] = []
-        for at, (number, path) in enumerate(itertools.islice(numbered, len(table.files))):
-            place = root.joinpath(
-                *(f"{key}={values[at]}" for each in keys.values() for key, values in each.items())
+        files_by_schema: dict[Any, list[int]] = {}
+        schema_cache: list[tuple[Any, Any, Any]] = []
+        for position, (number, path) in enumerate(
+            itertools.islice(numbered_paths, len(table.files))
+        ):
+            link_folder = root.joinpath(
+                *(
+                    f"{key}={values[position]}"
+                    for each in folder_names.values()
+                    for key, values in each.items()
+                )
             )
-            place.mkdir(parents=True, exist_ok=True)
-            links.append(place / f"{number:08}.parquet")
-            links[at].symlink_to(path)
-            footer = _footer(table, links, at)
-            size += footers.memory_bytes(footer, read)
-            bounds.update(footers.sum_bounds(footer, summed))
-            misleads = misleads or footers.has_constant_floats(footer, read)
-            misleads = misleads or footers.has_partial_statistics(footer, read)
-            schemas.setdefault(_stored(footer, forms, table), []).append(at)
-        found = layouts[name] = layout.of_table(
-            table, list(schemas.items()), functools.partial(_footer, table, links)
+            link_folder.mkdir(parents=True, exist_ok=True)
+            links.append(link_folder / f"{number:08}.parquet")
+            links[position].symlink_to(path)
+            footer = _footer(table, links, position)
+            size += footers.memory_bytes(footer, read_columns)
+            sum_bounds.update(footers.sum_bounds(footer, summed_columns))
+            has_bad_stats = has_bad_stats or footers.has_constant_floats(footer, read_columns)
+            has_bad_stats = has_bad_stats or footers.has_partial_statistics(footer, read_columns)
+            files_by_schema.setdefault(_stored(footer, schema_cache, table), []).append(position)
+        table_layout = layouts[name] = layout.of_table(
+            table, list(files_by_schema.items()), functools.partial(_footer, table, links)
         )
-        drift.warn_of_parquet(table, schemas, read)
-        absent = {
-            column: f"grid_unfit_{index}_{at}_"
-            for at, column in enumerate(found.schema.names)
-            if column in found.unfit or column in found.conflicts
+        drift.warn_of_parquet(table, files_by_schema, read_columns)
+        mark_by_column = {
+            column: f"grid_unfit_{index}_{position}_"
+            for position, column in enumerate(table_layout.schema.names)
+            if column in table_layout.unfit or column in table_layout.conflicts
         }
-        marks |= {mark: (name, column) for column, mark in absent.items()}
+        marks |= {mark: (name, column) for column, mark in mark_by_column.items()}
         # DataFusion infers the same schema from such files, except that it takes ENUM for bytes.
-        is_plain = list(schemas) == [found.schema] and not absent and not keys
-        is_plain = is_plain and all(each.converted_type != "ENUM" for each in forms[0][0])
+        is_plain = (
+            list(files_by_schema) == [table_layout.schema]
+            and not mark_by_column
+            and not folder_names
+        )
+        is_plain = is_plain and all(each.converted_type != "ENUM" for each in schema_cache[0][0])
         # For a table with structs, reading only the needed fields saves more than views do.
-        uses_views = bool(query) and not any(map(pa.types.is_nested, found.schema.types))
-        frame = _scan(session, root, table, found.schema, keys, absent, is_plain, uses_views)
+        uses_views = bool(query) and not any(map(pa.types.is_nested, table_layout.schema.types))
+        frame = _scan(
+            session,
+            root,
+            table,
+            table_layout.schema,
+            folder_names,
+            mark_by_column,
+            is_plain,
+            uses_views,
+        )
         session.register_view(text.quoted(name), frame)
     # DataFusion answers from a file's statistics where it can. For example, if they show one value
     # for a column, it repeats that value instead of reading the column.
-    if misleads:
+    if has_bad_stats:
         configure(session, {"execution.collect_statistics": False})
-    huge = {name for name, bound in bounds.items() if bound >= 1 << 63}
+    huge_columns = {name for name, bound in sum_bounds.items() if bound >= 1 << 63}
     check = Checker(lambda name, column: sample(tables[name], column)).check
-    _add_views(session, tables, query, Registered(size, huge, check), layouts, marks)
-    return Registered(size, huge, check)
+    _add_views(session, tables, query, Registered(size, huge_columns, check), layouts, marks)
+    return Registered(size, huge_columns, check)
 
 
 def _read_columns(queries: list[str]) -> set[str]:
@@ -148,10 +167,10 @@ def _read_columns(queries: list[str]) -> set[str]:
 
     The result is empty if they may read any column.
     """
-    named = list(map(text.columns, queries))
-    if not all(named):
+    words_by_query = list(map(text.columns, queries))
+    if not all(words_by_query):
         return set()
-    return {name for each in named for name in each}
+    return {name for words in words_by_query for name in words}
 
 
 def _as_declared(table: Table, paths: Sequence[str]) -> Table:
@@ -187,8 +206,8 @@ def sample(table: Table, column: str) -> list[str]:
                 batches = parquet.iter_batches(SAMPLED_ROWS, columns=[column], use_threads=False)
                 values += next((batch[0].to_pylist() for batch in batches), [])
                 groups = footers.row_groups(parquet.metadata)
-                known = (group.column(names.index(column)).statistics for group in groups)
-                values += [value for each in known if each for value in (each.min, each.max)]
+                statistics = (group.column(names.index(column)).statistics for group in groups)
+                values += [value for each in statistics if each for value in (each.min, each.max)]
     return [each for each in dict.fromkeys(values) if isinstance(each, str)]
 
 
@@ -196,7 +215,7 @@ def _add_views(
     session: Any,
     tables: Tables,
     query: str,
-    found: Registered,
+    facts: Registered,
     layouts: _Layouts,
     marks: dict[str, _Column],
 ) -> None:
@@ -205,27 +224,27 @@ def _add_views(
     `marks` maps the made-up name of each such column to its table and its real name.
     """
     try:
-        register_views(session, tables, found.huge, found.check)
-        plan = frame_of(session, query, tables, found.huge) if marks and query else None
-        shown = "" if plan is None else plan.optimized_logical_plan().display_indent()
+        register_views(session, tables, facts.huge, facts.check)
+        plan = frame_of(session, query, tables, facts.huge) if marks and query else None
+        plan_text = "" if plan is None else plan.optimized_logical_plan().display_indent()
     # DataFusion raises plain `Exception`s.
     except Exception:
         # The query may have failed because of the type that we made up for a conflicting column.
         words = {word for each in queries_of(query, tables) for word in text.names(each)}
         _refuse_conflicts(layouts, [each for each in marks.values() if each[1].lower() in words])
         raise
-    if used := [each for mark, each in marks.items() if mark in shown]:
-        _refuse_conflicts(layouts, used)
-        raise _needed(tables, layouts, used, queries_of(query, tables))
+    if used_columns := [each for mark, each in marks.items() if mark in plan_text]:
+        _refuse_conflicts(layouts, used_columns)
+        raise _needed(tables, layouts, used_columns, queries_of(query, tables))
 
 
-def _footer(table: Table, links: Sequence[Path], at: int) -> Any:
+def _footer(table: Table, links: Sequence[Path], index: int) -> Any:
     """Read the footer of one of the table's files. Raises SqlError if there is none."""
     try:
-        return pq.read_metadata(links[at])
+        return pq.read_metadata(links[index])
     except (OSError, pa.ArrowException):
-        name = table.path(at)
-        with links[at].open("rb") as data:
+        name = table.path(index)
+        with links[index].open("rb") as data:
             signatures.refuse_unsupported(name, data.read(signatures.HEAD_BYTES))
         raise SqlError(
             f"{name} is not a Parquet file, or it is damaged. "
@@ -233,14 +252,14 @@ def _footer(table: Table, links: Sequence[Path], at: int) -> Any:
         ) from None
 
 
-def _stored(footer: Any, forms: list[tuple[Any, Any, Any]], table: Table) -> Any:
-    """Return a file's stored schema. `forms` caches the answers, since most files are alike."""
+def _stored(footer: Any, cache: list[tuple[Any, Any, Any]], table: Table) -> Any:
+    """Return a file's stored schema. `cache` caches the answers, since most files are alike."""
     form = footer.schema, footer.schema.to_arrow_schema()
-    for *known, schema in forms:
-        if tuple(known) == form:
+    for *cached_form, schema in cache:
+        if tuple(cached_form) == form:
             return schema
-    forms.append((*form, types.stored_schema(footer, is_literal=not table.is_rewritable)))
-    return forms[-1][2]
+    cache.append((*form, types.stored_schema(footer, is_literal=not table.is_rewritable)))
+    return cache[-1][2]
 
 
 def _pieces(key: str, values: Sequence[Any]) -> dict[str, list[str]]:
@@ -284,21 +303,23 @@ def _scan(
     """
     from datafusion import column, functions, literal
 
-    texts = {each.name for each in schema if uses_views and each.type == pa.string()} - {*absent}
+    view_columns = {each.name for each in schema if uses_views and each.type == pa.string()} - {
+        *absent
+    }
 
     def as_scanned(field: Any) -> Any:
         if field.name in absent:
             return pa.field(absent[field.name], field.type)
-        return field.with_type(pa.string_view()) if field.name in texts else field
+        return field.with_type(pa.string_view()) if field.name in view_columns else field
 
-    scanned = pa.schema(as_scanned(each) for each in schema if each.name not in keys)
+    scan_schema = pa.schema(as_scanned(each) for each in schema if each.name not in keys)
     partition_columns = [(key, pa.string()) for each in keys.values() for key in each]
     frame = session.read_parquet(
         f"{root}/",
         table_partition_cols=partition_columns,
-        schema=None if is_plain and not texts else scanned,
+        schema=None if is_plain and not view_columns else scan_schema,
     )
-    if not keys and not absent and not texts:
+    if not keys and not absent and not view_columns:
         return frame
 
     def folder(name: str) -> Any:
@@ -308,7 +329,7 @@ def _scan(
     def value(name: str, nulls: Collection[str]) -> Any:
         if name not in keys:
             stored = column(text.quoted(absent.get(name, name)))
-            return stored.cast(pa.string()) if name in texts else stored
+            return stored.cast(pa.string()) if name in view_columns else stored
         kinds = [each.type for each in schema if each.name == name]
         kinds += [pa.array(table.partitions[name]).type, pa.string()]
         kind = next(each for each in kinds if not pa.types.is_null(each))
@@ -358,22 +379,31 @@ def _needed(
     queries: list[str],
 ) -> Exception:
     """Return the exception that asks the script to rewrite files for the `used` columns."""
-    read = _read_columns(queries)
+    read_columns = _read_columns(queries)
     rows = text.rows(queries[0]) if len(queries) == 1 else None
     orders = {}
     for name in dict.fromkeys(name for name, _ in used):
-        found, needed = layouts[name], [column for table, column in used if table == name]
+        table_layout, unfit_columns = (
+            layouts[name],
+            [column for table, column in used if table == name],
+        )
         if not tables[name].is_rewritable:
             return SqlError(
-                f"the files of {name} spell the column {needed[0]} differently, or give it "
+                f"the files of {name} spell the column {unfit_columns[0]} differently, or give it "
                 "different types. Upgrade peergrid on the machine that runs the job's script"
             )
-        others = [
+        fit_columns = [
             column
-            for column in found.schema.names
-            if (not read or column.lower() in read)
-            and column not in {*found.unfit, *found.conflicts, *tables[name].partitions}
+            for column in table_layout.schema.names
+            if (not read_columns or column.lower() in read_columns)
+            and column
+            not in {*table_layout.unfit, *table_layout.conflicts, *tables[name].partitions}
         ]
-        order = refit.Order(found.schema, [*needed, *others], rows, found.differences)
-        orders[name] = order, sorted({at for column in needed for at in found.unfit[column]})
+        order = refit.Order(
+            table_layout.schema, [*unfit_columns, *fit_columns], rows, table_layout.differences
+        )
+        orders[name] = (
+            order,
+            sorted({index for column in unfit_columns for index in table_layout.unfit[column]}),
+        )
     return refit.Needed(orders)

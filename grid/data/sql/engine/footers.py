@@ -83,11 +83,11 @@ def has_partial_statistics(footer: Any, names: Collection[str]) -> bool:
 
 def _known(chunk: Any) -> tuple[bool, bool] | None:
     """Return whether a chunk has bounds and a count of nulls, or None if it has only nulls."""
-    found = chunk.statistics
-    if found is None:
+    stats = chunk.statistics
+    if stats is None:
         return False, False
     return (
-        None if found.null_count == chunk.num_values else (found.has_min_max, found.has_null_count)
+        None if stats.null_count == chunk.num_values else (stats.has_min_max, stats.has_null_count)
     )
 
 
@@ -105,16 +105,16 @@ def is_within(footer: Any, name: str, limit: int) -> bool:
     """
 
     def fits(chunk: Any) -> bool:
-        found = chunk.statistics
-        if found is None or chunk.physical_type not in ("INT32", "INT64"):
+        stats = chunk.statistics
+        if stats is None or chunk.physical_type not in ("INT32", "INT64"):
             return False
-        if not found.has_min_max:
-            return bool(found.null_count == chunk.num_values)
+        if not stats.has_min_max:
+            return bool(stats.null_count == chunk.num_values)
         # The raw form of a huge unsigned integer is negative.
         low, high = (
-            (found.min, found.max)
-            if found.logical_type.type == "INT"
-            else (found.min_raw, found.max_raw)
+            (stats.min, stats.max)
+            if stats.logical_type.type == "INT"
+            else (stats.min_raw, stats.max_raw)
         )
         return bool(max(-low, high) <= limit)
 

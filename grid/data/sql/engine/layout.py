@@ -55,20 +55,28 @@ def of_table(
     # Collect the table's column names. Of two that differ only in case, the first is used.
     names = dict.fromkeys(table.schema.names if is_declared else table.partitions)
     for schema, files in () if is_declared else schemas:
-        own = schema.names
-        if len({*own}) < len(own):
-            twice = next(name for name in own if own.count(name) > 1)
+        file_columns = schema.names
+        if len({*file_columns}) < len(file_columns):
+            duplicate = next(name for name in file_columns if file_columns.count(name) > 1)
             raise SqlError(
-                f"{table.path(files[0])} has two columns named {twice}. Rename one of them"
+                f"{table.path(files[0])} has two columns named {duplicate}. Rename one of them"
             )
-        known = list(names)
-        names |= {name: None for name in own if types.match(name, own, known) is None}
+        table_columns = list(names)
+        names |= {
+            name: None
+            for name in file_columns
+            if types.match(name, file_columns, table_columns) is None
+        }
     # Collect the spellings and types that each column has in the files.
     columns: dict[str, list[_Variant]] = {name: [] for name in names}
     for schema, files in schemas:
-        own = schema.names
+        file_columns = schema.names
         for each in schema:
-            name = each.name if each.name in names else types.match(each.name, own, list(names))
+            name = (
+                each.name
+                if each.name in names
+                else types.match(each.name, file_columns, list(names))
+            )
             if name is not None:
                 columns[name].append(_Variant(each.name, each.type, files))
 
@@ -78,10 +86,11 @@ def of_table(
         if is_declared:
             kind = types.queried(table.schema.field(name).type)
         else:
-            kind, pair = _common(variants, footer)
-            if pair:
+            kind, differing_pair = _common(variants, footer)
+            if differing_pair:
                 one, other = (
-                    f"{types.queried(each.kind)} in {table.path(each.files[0])}" for each in pair
+                    f"{types.queried(each.kind)} in {table.path(each.files[0])}"
+                    for each in differing_pair
                 )
                 layout.differences[name] = f"the column {name} is {one}, but {other}"
         if kind is None and name in table.partitions:
@@ -93,12 +102,12 @@ def of_table(
                 layout.conflicts.add(name)
         # Find the files that must be rewritten before the column can be scanned as `kind`.
         is_checked = table.is_rewritable and not is_declared
-        unfit: list[int] = []
+        unfit_files: list[int] = []
         if name not in table.partitions:
             for variant in variants:
-                unfit += _unfit(variant, name, kind, footer if is_checked else None)
-        if unfit and (table.is_rewritable or not is_declared):
-            layout.unfit[name] = unfit
+                unfit_files += _unfit(variant, name, kind, footer if is_checked else None)
+        if unfit_files and (table.is_rewritable or not is_declared):
+            layout.unfit[name] = unfit_files
         if is_declared:
             fields.append(table.schema.field(name).with_type(kind))
         else:
@@ -122,17 +131,21 @@ def _common(variants: list[_Variant], footer: Callable[[int], Any]) -> tuple[Any
         def counts(at: int, name: str) -> bool:
             return footers.has_values(footer(at), name) if kind is None else footer(at).num_rows > 0
 
-        filled = [
-            _Variant(each.name, each.kind, files)
-            for each in variants
-            if (files := [at for at in each.files if counts(at, each.name)])
+        non_empty = [
+            _Variant(variant.name, variant.kind, files)
+            for variant in variants
+            if (files := [at for at in variant.files if counts(at, variant.name)])
         ]
-        if kind is None or filled:
-            kind, pair = _widest(filled)
-    is_fine = pair and kind is not None and pa.types.is_timestamp(kind) and kind.unit == "ns"
+        if kind is None or non_empty:
+            kind, pair = _widest(non_empty)
+    is_widened_to_ns = (
+        pair and kind is not None and pa.types.is_timestamp(kind) and kind.unit == "ns"
+    )
     # Some dates may be outside the range of nanoseconds, so use microseconds. Dates such as
     # 9999-12-31 are more common than values that need nanosecond precision.
-    if is_fine and any(_unfit(each, each.name, kind, footer) for each in variants):
+    if is_widened_to_ns and any(
+        _unfit(variant, variant.name, kind, footer) for variant in variants
+    ):
         kind = pa.timestamp("us", kind.tz)
     return kind, pair
 
@@ -142,11 +155,13 @@ def _widest(variants: list[_Variant]) -> tuple[Any, list[_Variant]]:
     typed = [each for each in variants if not pa.types.is_null(each.kind)]
     kinds = [types.queried(each.kind) for each in typed]
     kind, pair = kinds[0] if kinds else pa.null(), list[_Variant]()
-    for at, own in enumerate(kinds):
-        if own != kinds[0]:
-            other = next((n for n in range(at) if types.wider(own, kinds[n]) is None), 0)
-            pair = [typed[other], typed[at]]
-            if (kind := types.wider(kind, own)) is None:
+    for index, variant_kind in enumerate(kinds):
+        if variant_kind != kinds[0]:
+            other_index = next(
+                (n for n in range(index) if types.wider(variant_kind, kinds[n]) is None), 0
+            )
+            pair = [typed[other_index], typed[index]]
+            if (kind := types.wider(kind, variant_kind)) is None:
                 break
     return kind, pair
 

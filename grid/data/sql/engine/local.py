@@ -76,16 +76,16 @@ def call_each(download: Callable[..., T], calls: Sequence[tuple[Any, ...]]) -> l
     threads = ThreadPoolExecutor(DOWNLOADS_MAX)
     try:
         futures = {
-            at: threads.submit(download, *each)
-            for at, each in enumerate(calls)
-            if is_external(each[0])
+            index: threads.submit(download, *args)
+            for index, args in enumerate(calls)
+            if is_external(args[0])
         }
         results = []
-        for at, each in enumerate(calls):
-            if at in futures:
-                results.append(futures[at].result())
+        for index, args in enumerate(calls):
+            if index in futures:
+                results.append(futures[index].result())
             else:
-                results.append(download(*each))
+                results.append(download(*args))
         return results
     finally:
         threads.shutdown(cancel_futures=True)
@@ -140,7 +140,7 @@ def _needed(footer: Any, size: int, span: tuple[int, int], scan: str) -> Iterato
 
     # A lone scan with a limit and no filter stops reading when it has enough rows.
     limit = None if "predicate=" in scan else re.fullmatch(r".*\], limit=(\d+), .*\s*", scan)
-    tail, rows_left = 0, int(limit[1]) if limit else footer.num_rows
+    data_end, rows_left = 0, int(limit[1]) if limit else footer.num_rows
     for group in row_groups(footer):
         chunks = list(map(group.column, range(group.num_columns)))
         starts = [chunk.dictionary_page_offset or chunk.data_page_offset for chunk in chunks]
@@ -149,8 +149,8 @@ def _needed(footer: Any, size: int, span: tuple[int, int], scan: str) -> Iterato
             rows_left -= group.num_rows
         for chunk, start in zip(chunks, starts, strict=True):
             end = start + chunk.total_compressed_size
-            tail = max(tail, end)
+            data_end = max(data_end, end)
             if is_read and is_named(chunk.path_in_schema):
                 yield start, end
     # The rest of the file holds the page indexes and the footer.
-    yield tail, size
+    yield data_end, size

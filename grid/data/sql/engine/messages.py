@@ -157,38 +157,40 @@ _REWORDINGS = (
 
 def explained(error: BaseException, text: str) -> SqlError:
     """Turn an exception that DataFusion raised for the query `text` into a readable SqlError."""
-    if found := _OWN_ERROR.search(str(error)):
-        return SqlError(ast.literal_eval(found[1]))
-    said = " ".join(_PREFIXES.sub("", str(error)).partition("Candidate functions:")[0].split())
-    if found := re.match(
-        r'(?:Parser|Tokenizer)Error\("(.*?)(?: at Line: (\d+), Column: (\d+))?"\)', said
+    if match := _OWN_ERROR.search(str(error)):
+        return SqlError(ast.literal_eval(match[1]))
+    engine_text = " ".join(
+        _PREFIXES.sub("", str(error)).partition("Candidate functions:")[0].split()
+    )
+    if match := re.match(
+        r'(?:Parser|Tokenizer)Error\("(.*?)(?: at Line: (\d+), Column: (\d+))?"\)', engine_text
     ):
-        return _syntax_error(found[1].replace('\\"', '"'), found[2], found[3], text)
-    if found := re.match(r"Invalid function '(.*?)'", said):
-        return errors.at_word(_no_function(found[1]), text, found[1])
-    if _is_engines_fault(error, said, text):
+        return _syntax_error(match[1].replace('\\"', '"'), match[2], match[3], text)
+    if match := re.match(r"Invalid function '(.*?)'", engine_text):
+        return errors.at_word(_no_function(match[1]), text, match[1])
+    if _is_engines_fault(error, engine_text, text):
         return SqlError(UNSUPPORTED)
-    if found := re.match(r"No field named (\S*?\"?([^\s.\"]+)\"?)\.(?: |$)", said):
-        return errors.at_word(errors.no_column(_tidied(found[1]), found[2], []), text, found[2])
-    if found := re.match(r"table '(?:datafusion\.)?(?:public\.)?(.*)' not found", said):
-        return errors.at_word(errors.no_table(found[1]), text, found[1].partition(".")[0])
+    if match := re.match(r"No field named (\S*?\"?([^\s.\"]+)\"?)\.(?: |$)", engine_text):
+        return errors.at_word(errors.no_column(_tidied(match[1]), match[2], []), text, match[2])
+    if match := re.match(r"table '(?:datafusion\.)?(?:public\.)?(.*)' not found", engine_text):
+        return errors.at_word(errors.no_table(match[1]), text, match[1].partition(".")[0])
     for pattern, message in _REWORDINGS:
-        if found := re.search(pattern, said):
-            word = found.groupdict().get("word", "")
-            return errors.at_word(_tidied(found.expand(message)), text, word)
-    quoted = re.search(r"'([^'(]+)['(]", said)
-    return errors.at_word(_tidied(said), text, quoted[1] if quoted else "")
+        if match := re.search(pattern, engine_text):
+            word = match.groupdict().get("word", "")
+            return errors.at_word(_tidied(match.expand(message)), text, word)
+    quoted = re.search(r"'([^'(]+)['(]", engine_text)
+    return errors.at_word(_tidied(engine_text), text, quoted[1] if quoted else "")
 
 
-def _is_engines_fault(error: BaseException, said: str, text: str) -> bool:
+def _is_engines_fault(error: BaseException, engine_text: str, text: str) -> bool:
     """Return whether DataFusion has lost track of a plan of its own making."""
-    if is_in_data(error) or any(re.search(pattern, said) for pattern, _ in _REWORDINGS):
+    if is_in_data(error) or any(re.search(pattern, engine_text) for pattern, _ in _REWORDINGS):
         return False
     if _OWN_PLAN.search(str(error)):
         return True
-    if found := re.match(r"No field named (\S*?\"?([^\s.\"]+)\"?)\.(?: |$)", said):
-        return found[2].lower() not in text.lower()
-    return said.startswith("No field named")
+    if match := re.match(r"No field named (\S*?\"?([^\s.\"]+)\"?)\.(?: |$)", engine_text):
+        return match[2].lower() not in text.lower()
+    return engine_text.startswith("No field named")
 
 
 def _tidied(message: str) -> str:
@@ -197,30 +199,30 @@ def _tidied(message: str) -> str:
     message = message.replace("This feature is not implemented: ", "not supported: ")
     # Leave the user's own values alone, which are in quotes.
     parts = re.split(r"((?<!\w)'[^']*')", message)
-    for at in range(0, len(parts), 2):
-        parts[at] = re.sub(r"\b_table\d+\.", "", parts[at])
+    for index in range(0, len(parts), 2):
+        parts[index] = re.sub(r"\b_table\d+\.", "", parts[index])
         for pattern, name in _TYPES.items():
-            parts[at] = re.sub(rf"\b{pattern}(?!\w)", name, parts[at])
+            parts[index] = re.sub(rf"\b{pattern}(?!\w)", name, parts[index])
     message = "".join(parts).rstrip(" :,")
     return shortened(message, MESSAGE_CHARS_MAX)
 
 
-def _syntax_error(said: str, line: str | None, column: str | None, text: str) -> SqlError:
+def _syntax_error(engine_text: str, line: str | None, column: str | None, text: str) -> SqlError:
     """Return the error for a query that DataFusion's parser has rejected at `line` and `column`."""
     from grid.data.sql.language import parsing
 
     if parsing.parse(text):
         # The position is one in the translated query.
-        word = said.partition("found: ")[2]
+        word = engine_text.partition("found: ")[2]
         return errors.at_word(f"the syntax at or before {word} is not supported", text, word)
     start = len(text.rstrip())
     if line and column:
         start = sum(len(each) + 1 for each in text.split("\n")[: int(line) - 1]) + int(column) - 1
-    message = said.replace("Expected:", "expected").replace("found: EOF", "found the end")
+    message = engine_text.replace("Expected:", "expected").replace("found: EOF", "found the end")
     message = _tidied(message.replace("found:", "found"))
     # DataFusion may have stumbled over valid syntax that it lacks, before the real mistake.
-    if (later := parsing.first_mistake(text)) > start + len(text[start:].partition(" ")[0]):
-        start, message = later, "this was not expected"
+    if (mistake_start := parsing.first_mistake(text)) > start + len(text[start:].partition(" ")[0]):
+        start, message = mistake_start, "this was not expected"
     end = start + len(re.split(r"\W", text[start:], maxsplit=1)[0])
     return errors.at(f"syntax error: {message}", text, start, end)
 
@@ -234,22 +236,24 @@ def _no_function(name: str) -> str:
     from grid.data.sql.language.engine import builtin_functions
     from grid.data.sql.language.functions.calls import TEMPLATES, TRANSLATIONS
 
-    known = {*builtin_functions(), *TEMPLATES, *TRANSLATIONS}
-    if name in known:
+    function_names = {*builtin_functions(), *TEMPLATES, *TRANSLATIONS}
+    if name in function_names:
         return f"{name} can't be used in this way. A window function needs OVER (…) after it"
     letters = "abcdefghijklmnopqrstuvwxyz_"
-    near = {
+    one_edit_away = {
         variant
-        for at in range(1, len(name) + 1)
-        for head, tail in [(name[:at], name[at:])]
+        for index in range(1, len(name) + 1)
+        for head, tail in [(name[:index], name[index:])]
         for variant in (
             head + tail[1:],
             head + tail[1:2] + tail[:1] + tail[2:],
             *(head + letter + tail for letter in letters),
         )
     }
-    close = sorted(near & known) if len(name) >= 4 else []
-    return f"no function is named {name}" + (f". Did you mean {close[0]}?" if close else "")
+    suggestions = sorted(one_edit_away & function_names) if len(name) >= 4 else []
+    return f"no function is named {name}" + (
+        f". Did you mean {suggestions[0]}?" if suggestions else ""
+    )
 
 
 def is_out_of_memory(error: BaseException) -> bool:

@@ -69,22 +69,26 @@ def retried(attempt: Callable[[], T], tables: Tables) -> T:
 def _rewritten(table: Table, order: Order, indexes: list[int]) -> Table:
     """Return `table` with the files at `indexes` replaced. A large file becomes several."""
     paths = list(map(table.path, range(len(table.files))))
-    shares = [(at, start) for at in indexes for start in range(0, table.files[at].size, TASK_BYTES)]
+    shares = [
+        (index, start)
+        for index in indexes
+        for start in range(0, table.files[index].size, TASK_BYTES)
+    ]
     results = grid.options(tags=local.tags_of(table.files)).map(
         progress.Named("convert", rewrite_file),
-        [table.files[at] for at, _ in shares],
-        [paths[at] for at, _ in shares],
+        [table.files[index] for index, _ in shares],
+        [paths[index] for index, _ in shares],
         [(start, start + TASK_BYTES) for _, start in shares],
         [order] * len(shares),
     )
     files = [[file] for file in table.files]
     counted = progress.counted(results, "converting columns", len(shares))
-    for (at, start), file in zip(shares, counted, strict=True):
-        files[at] = [*(files[at] if start else ()), file.part()]
-    origins = [at for at, each in enumerate(files) for _ in each]
+    for (index, start), file in zip(shares, counted, strict=True):
+        files[index] = [*(files[index] if start else ()), file.part()]
+    origins = [index for index, each in enumerate(files) for _ in each]
 
     def repeated(columns: Partitions) -> Partitions:
-        return {key: [values[at] for at in origins] for key, values in columns.items()}
+        return {key: [values[index] for index in origins] for key, values in columns.items()}
 
     return replace(
         table,
@@ -92,7 +96,7 @@ def _rewritten(table: Table, order: Order, indexes: list[int]) -> Table:
         schema=order.schema,
         partitions=repeated(table.partitions),
         spelled=repeated(table.spelled),
-        paths=[paths[at] for at in origins],
+        paths=[paths[index] for index in origins],
     )
 
 
@@ -104,41 +108,47 @@ def rewrite_file(file: grid.File, path: str, span: tuple[int, int], order: Order
     """
     with local.scratch() as folder:
         with file.open("rb") as data:
-            stored = types.stored_schema(pq.read_metadata(data))
-        own, all_names = stored.names, order.schema.names
-        matches = {name: types.match(name, own, all_names) for name in own}
+            stored_schema = types.stored_schema(pq.read_metadata(data))
+        file_columns, table_columns = stored_schema.names, order.schema.names
+        matches = {name: types.match(name, file_columns, table_columns) for name in file_columns}
         names = {name: target for name, target in matches.items() if target in order.columns}
         schema = pa.schema((name, order.schema.field(name).type) for name in names.values())
         source = pq.ParquetFile(
             local.parquet(file, folder, span, " ".join(names)), coerce_int96_timestamp_unit="us"
         )
-        firsts = (group.column(0) for group in row_groups(source.metadata))
+        first_chunks = (group.column(0) for group in row_groups(source.metadata))
         groups = [
-            at
-            for at, first in enumerate(firsts)
-            if span[0] <= (first.dictionary_page_offset or first.data_page_offset) < span[1]
+            index
+            for index, chunk in enumerate(first_chunks)
+            if span[0] <= (chunk.dictionary_page_offset or chunk.data_page_offset) < span[1]
         ]
 
         def column(batch: Any, name: str, target: str) -> Any:
             try:
-                return _conformed(batch[name], stored.field(name).type, schema.field(target).type)
+                return _conformed(
+                    batch[name], stored_schema.field(name).type, schema.field(target).type
+                )
             except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
-                what = order.differences.get(target, f"the column {target} has another type")
-                raise SqlError(f"{what}, and {path} can't be converted: {error}. {UNION}") from None
+                difference = order.differences.get(target, f"the column {target} has another type")
+                raise SqlError(
+                    f"{difference}, and {path} can't be converted: {error}. {UNION}"
+                ) from None
 
         def batches() -> Iterator[Any]:
             rows = 0
             for batch in source.iter_batches(BATCH_ROWS, groups, list(names)) if groups else ():
-                yield pa.record_batch([column(batch, *each) for each in names.items()], schema=text)
+                yield pa.record_batch(
+                    [column(batch, *each) for each in names.items()], schema=output_schema
+                )
                 rows += len(batch)
                 if order.rows is not None and rows >= order.rows:
                     return
 
         # This is the schema to write, which has text in place of intervals.
-        text = types.storable(schema).remove_metadata()
+        output_schema = types.storable(schema).remove_metadata()
         try:
             formats.write_parquet(
-                pa.RecordBatchReader.from_batches(text, batches()), folder / file.name
+                pa.RecordBatchReader.from_batches(output_schema, batches()), folder / file.name
             )
         except pa.ArrowInvalid as error:
             raise SqlError(f"{path} is damaged: {error}") from None
@@ -152,7 +162,7 @@ def _conformed(array: Any, stored: Any, target: Any) -> Any:
     if array.null_count == len(array):
         return pa.nulls(len(array), kind)
     if nested.shape(stored) and nested.shape(stored) == nested.shape(target):
-        own = dict(
+        stored_members = dict(
             zip(
                 types.names_in(stored, target),
                 zip(
@@ -164,7 +174,7 @@ def _conformed(array: Any, stored: Any, target: Any) -> Any:
         members = nested.members(target)
         parts = []
         for member in members:
-            part, part_type = own.get(member.name) or (pa.nulls(len(array)), pa.null())
+            part, part_type = stored_members.get(member.name) or (pa.nulls(len(array)), pa.null())
             parts.append(_conformed(part, part_type, member.type))
         array = nested.with_parts(array, parts, [each.name for each in members])
     elif types.is_interval(stored) and array.type != pa.string():

@@ -90,7 +90,7 @@ def open_session(
     from datafusion import RuntimeEnvBuilder, SessionConfig, SessionContext
 
     pool = pool_bytes() * cores
-    chosen = {
+    all_settings = {
         "execution.target_partitions": 1,
         "execution.batch_size": 16384 if pool >= ROOMY_BYTES else 8192,
         # A sort reserves this memory for merging its batches before it spills them to disk.
@@ -101,7 +101,7 @@ def open_session(
         **(settings or {}),
     }
     config = SessionConfig(
-        {f"datafusion.{key}": str(value).lower() for key, value in chosen.items()}
+        {f"datafusion.{key}": str(value).lower() for key, value in all_settings.items()}
     )
     runtime = RuntimeEnvBuilder().with_temp_file_path(folder)
     runtime = (
@@ -162,8 +162,8 @@ def frame_of(
     options = SQLOptions().with_allow_ddl(allow=False).with_allow_dml(allow=False)
     options = options.with_allow_statements(allow=False)
     plan = functools.partial(session.sql, options=options)
-    shown = [name for name, table in tables.items() if not table.hidden]
-    translated = translate(query, shown, plan, huge, check, is_view)
+    visible_tables = [name for name, table in tables.items() if not table.hidden]
+    translated = translate(query, visible_tables, plan, huge, check, is_view)
     if frugal and _breaks_merge_join(plan, translated):
         configure(session, {"optimizer.prefer_hash_join": True})
     return plan(translated)
@@ -210,15 +210,15 @@ def register_views(
     if not views:
         return
     frames = {name: session.table(text.quoted(name)) for name in tables if name not in views}
-    shown = list(frames)
+    registered_names = list(frames)
 
     def show(scope: ViewScope) -> None:
         """Replace the registered tables with `scope`, which maps names to keys of `frames`."""
-        for name in shown:
+        for name in registered_names:
             session.deregister_table(text.quoted(name))
         for name, key in scope.items():
             session.register_view(text.quoted(name), frames[key])
-        shown[:] = scope
+        registered_names[:] = scope
 
     for name, (query, scope) in views.items():
         show(scope)

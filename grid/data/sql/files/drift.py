@@ -26,18 +26,18 @@ def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Not
     JSON writers often omit keys that have no value. A JSON file is therefore reported only if it
     also has a key that the file with the column lacks, which suggests a renaming.
     """
-    distinct = {tuple(names): file for file, names in reversed([*files])}
+    file_by_columns = {tuple(names): file for file, names in reversed([*files])}
     # Names match in any case, and except in Parquet also whatever their spaces.
     gap = " " if kind == "parquet" else ""
-    forms = [
+    layouts = [
         (file, {gap.join(n.lower().split()): n for n in names})
-        for names, file in distinct.items()
+        for names, file in file_by_columns.items()
         if names
     ]
-    owners = {key: (file, names) for file, names in forms for key in names}
-    for key, (owner, names) in owners.items():
-        for file, own in (each for each in forms if key not in each[1]):
-            extra = next((name for other, name in own.items() if other not in names), "")
+    owner_by_key = {key: (file, names) for file, names in layouts for key in names}
+    for key, (owner, names) in owner_by_key.items():
+        for file, file_columns in (each for each in layouts if key not in each[1]):
+            extra = next((name for other, name in file_columns.items() if other not in names), "")
             if extra or kind != "json":
                 instead = f". It has the column {extra}, which that file lacks" if extra else ""
                 yield Note(
@@ -57,7 +57,7 @@ def warn_of_parquet(table: Table, schemas: Mapping[Any, list[int]], read: Collec
     `schemas` has the indexes of the files with each schema. `read` has the query's words in lower
     case, or is empty if the query may read any column.
     """
-    files = ((table.path(at[0]), schema.names) for schema, at in schemas.items())
+    files = ((table.path(indexes[0]), schema.names) for schema, indexes in schemas.items())
     for note in notes("parquet", files) if table.paths and not table.mixes else ():
         column = note.kind.removeprefix(KIND)
         if (not read or column.lower() in read) and column not in table.partitions:

@@ -55,25 +55,27 @@ def find(place: StrPath) -> list[Found]:
     if isinstance(place, grid.File):
         path = _path(place)
         return [Found(place, path, _last_partitions(path.split("/")[:-1]))]
-    typed = os.path.expanduser(place)
-    given = typed.replace(TYPED, "/")
-    is_relative = not os.path.isabs(given) and "://" not in given
+    typed_path = os.path.expanduser(place)
+    plain_path = typed_path.replace(TYPED, "/")
+    is_relative = not os.path.isabs(plain_path) and "://" not in plain_path
     bases = (
-        [os.path.relpath(given or os.devnull, script_folder()), given] if is_relative else [given]
+        [os.path.relpath(plain_path or os.devnull, script_folder()), plain_path]
+        if is_relative
+        else [plain_path]
     )
-    if not is_relative and TYPED in typed:
-        typed = typed.partition(TYPED)[2]
-        bases = [given if "://" in given else posixpath.normpath(given)]
+    if not is_relative and TYPED in typed_path:
+        typed_path = typed_path.partition(TYPED)[2]
+        bases = [plain_path if "://" in plain_path else posixpath.normpath(plain_path)]
     # Try the text as a literal name before trying it as a pattern, since `a[1].csv` could be
     # either.
     for pattern in dict.fromkeys(each for base in bases for each in (glob.escape(base), base)):
         try:
             files = grid.files(pattern)
         except FileNotFoundError as error:
-            missing = error
+            last_error = error
         else:
-            return data_among(typed, pattern, files)
-    raise missing
+            return data_among(typed_path, pattern, files)
+    raise last_error
 
 
 def _path(file: grid.File) -> str:
@@ -106,13 +108,13 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
     """
     # With its escaped characters masked, the pattern splits at its first real wildcard.
     root, rest = split_pattern(re.sub(r"\[[*?[]\]", "_", pattern))
-    depth, wild = len(_parts(root, script_folder())), _parts(rest, "")
-    start = typed.rstrip("/").split("/")
-    start = start[: max(0, len(start) - len(wild))]
+    depth, wildcard_parts = len(_parts(root, script_folder())), _parts(rest, "")
+    fixed_parts = typed.rstrip("/").split("/")
+    fixed_parts = fixed_parts[: max(0, len(fixed_parts) - len(wildcard_parts))]
     # In `sales/year=2024/*.parquet`, the table's own folder is `sales`.
-    spelled = _last_partitions(start) if wild else ()
-    here = os.getcwd()
-    tails = [tuple(_parts(_path(file), here)[depth:]) for file in files]
+    fixed_partitions = _last_partitions(fixed_parts) if wildcard_parts else ()
+    cwd = os.getcwd()
+    tails = [tuple(_parts(_path(file), cwd)[depth:]) for file in files]
     if "json" not in pattern and any(
         "_delta_log" in tail or file.name.endswith(".metadata.json")
         for file, tail in zip(files, tails, strict=True)
@@ -121,12 +123,12 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
             f"{typed} holds a Delta or Iceberg table, whose files include old rows: "
             "name the table's own folder"
         )
-    found = [
-        Found(file, "/".join([*start, *tail]), (*spelled, *tail[:-1]))
+    candidates = [
+        Found(file, "/".join([*fixed_parts, *tail]), (*fixed_partitions, *tail[:-1]))
         for file, tail in zip(files, tails, strict=True)
     ]
-    is_match = matcher("/".join(wild) or "/", whole=True)
-    is_bare = not wild or not wild[-1].strip("*")
+    is_match = matcher("/".join(wildcard_parts) or "/", whole=True)
+    is_bare = not wildcard_parts or not wildcard_parts[-1].strip("*")
 
     def is_asked_for(tail: tuple[str, ...]) -> bool:
         """Return whether the pattern picks this very file, and not just a folder that holds it."""
@@ -139,38 +141,38 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
     # Ordinary files show which suffixes the table's data has. Among CSV files, `license.csv` is
     # data, and among Parquet files, `_manifest.json` is not.
     suffixes = {
-        each.file.suffix
-        for each, tail in zip(found, tails, strict=True)
-        if not _is_hidden(tail) and not _is_note(each.file)
+        candidate.file.suffix
+        for candidate, tail in zip(candidates, tails, strict=True)
+        if not _is_hidden(tail) and not _is_note(candidate.file)
     }
     data, skipped = [], []
-    for each, tail in zip(found, tails, strict=True):
-        file = each.file
+    for candidate, tail in zip(candidates, tails, strict=True):
+        file = candidate.file
         # Excel keeps such a lock file beside a workbook that is open.
         if file.name.startswith("~$") and formats.of_path(file, "") == "xlsx":
             continue
-        is_alike = file.suffix in suffixes or not suffixes
+        has_data_suffix = file.suffix in suffixes or not suffixes
         if is_bare and _CHECKSUMS.fullmatch(file.name) and len(files) > 1:
             is_data = False
-        elif is_asked_for(tail) and (is_alike or not is_bare):
+        elif is_asked_for(tail) and (has_data_suffix or not is_bare):
             is_data = True
         elif _is_hidden(tail):
             is_data = False
         else:
-            is_data = not _is_note(file) or (is_alike and bool(formats.of_path(file, "")))
+            is_data = not _is_note(file) or (has_data_suffix and bool(formats.of_path(file, "")))
         if is_data:
-            data.append(each)
-        elif is_alike and file.suffix and file.size and UNFINISHED not in tail:
-            skipped.append(each)
+            data.append(candidate)
+        elif has_data_suffix and file.suffix and file.size and UNFINISHED not in tail:
+            skipped.append(candidate)
     if data and skipped:
         others = f" and {len(skipped) - 1:,} more" if len(skipped) > 1 else ""
         print(
             f"warning: {typed} is read without {skipped[0].path}{others}, because such a name "
             "usually marks a file that is not data. To read all, use a pattern such as "
-            f"'{'/'.join([*start, '**', '*' + skipped[0].file.suffix])}'",
+            f"'{'/'.join([*fixed_parts, '**', '*' + skipped[0].file.suffix])}'",
             file=sys.stderr,
         )
-    return data or skipped or found
+    return data or skipped or candidates
 
 
 def _is_hidden(tail: Sequence[str]) -> bool:

@@ -28,14 +28,16 @@ def spelled(files: Sequence[Found], everywhere: bool = False) -> dict[str, list[
     If the files come from several places, such as `t/year=2023` and `t/year=2024`, the table's own
     folder is the one that holds them all. With `everywhere`, every folder of a path counts.
     """
-    folders = [tuple(each.path.split("/")[:-1]) for each in files]
+    folders = [tuple(file.path.split("/")[:-1]) for file in files]
     levels = zip(*folders, strict=False)
-    shared = sum(1 for _ in itertools.takewhile(lambda names: len({*names}) == 1, levels))
-    shared = 0 if everywhere else shared
+    common_depth = sum(1 for _ in itertools.takewhile(lambda names: len({*names}) == 1, levels))
+    common_depth = 0 if everywhere else common_depth
     spellings: dict[str, str] = {}
     rows = []
-    for each, path in zip(files, folders, strict=True):
-        pairs = (name.split("=", 1) for name in (*path[shared:], *each.below) if "=" in name[1:])
+    for file, path in zip(files, folders, strict=True):
+        pairs = (
+            name.split("=", 1) for name in (*path[common_depth:], *file.below) if "=" in name[1:]
+        )
         rows.append({spellings.setdefault(key.lower(), key): value for key, value in pairs})
     return {key: [row.get(key, NULL_PARTITION) for row in rows] for key in spellings.values()}
 
@@ -53,13 +55,13 @@ def declared_types(footer: Any) -> dict[str, Any]:
     kinds = {each.name.lower(): types.queried(each.type) for each in types.stored_schema(footer)}
     with contextlib.suppress(KeyError, TypeError, ValueError):
         for column in json.loads(footer.metadata[b"pandas"])["columns"]:
-            name, written = str(column["name"]).lower(), str(column["pandas_type"])
+            name, pandas_type = str(column["name"]).lower(), str(column["pandas_type"])
             # Only a category that is text can have the leading zero that `as_declared` looks for.
-            if written in ("unicode", "object", "categorical"):
+            if pandas_type in ("unicode", "object", "categorical"):
                 kinds.setdefault(name, pa.string())
-            elif written.startswith("float"):
+            elif pandas_type.startswith("float"):
                 kinds.setdefault(name, pa.float64())
-            elif written == "datetimetz":
+            elif pandas_type == "datetimetz":
                 kinds.setdefault(name, pa.timestamp("us", column["metadata"]["timezone"]))
     return kinds
 

@@ -140,8 +140,8 @@ _BINDING: Final[dict[type, int]] = {
 def _division(node: exp.Expr, context: Context) -> None:
     sides = node.this, node.expression
     if all(map(is_whole, sides)):
-        one, other = map(exact, sides)
-        if one is None or not other or one % other:
+        dividend, divisor = map(exact, sides)
+        if dividend is None or not divisor or dividend % divisor:
             context.doubt(DIVISION)
     elif all(is_a(each, "integer", "decimal") for each in sides):
         _quotient(node, sides, context)
@@ -337,10 +337,14 @@ def _inexact(values: list[exp.Expr], context: Context) -> None:
         else:
             leaves.append(node)
     fractions = [value for value in map(exact, leaves) if isinstance(value, Decimal)]
-    others = [each for each in leaves if exact(each) is None]
-    if not (fractions and others and all(is_a(each, "integer", "decimal") for each in others)):
+    non_constants = [each for each in leaves if exact(each) is None]
+    if not (
+        fractions
+        and non_constants
+        and all(is_a(each, "integer", "decimal") for each in non_constants)
+    ):
         return
-    if not all(map(is_whole, others)) or any(float(each) != each for each in fractions):
+    if not all(map(is_whole, non_constants)) or any(float(each) != each for each in fractions):
         context.doubt(LITERAL)
 
 
