@@ -197,6 +197,7 @@ class _Run:
         self._waiting: deque[tuple[Any, Callback]] = deque()
         self._running: dict[Future[Any], Callback] = {}
         self._done: queue.PriorityQueue[tuple[int, int, Any]] = queue.PriorityQueue()
+        """The finished batches, each as (place in the order of completion, tie-breaker, future)."""
         threading.Thread(target=self._run_callbacks, name="grid-joblib", daemon=True).start()
 
     def add(self, batch: Any, callback: Callback) -> None:

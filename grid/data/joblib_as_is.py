@@ -88,6 +88,7 @@ class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
             calls = grid.Executor(None, *self._initializer, options=per_machine(self._size))
             self._run = _Run(calls, None, self.inner_max_num_threads)
         self._scan.collect(batch.items)
+        # The full check is repeated only if this batch reaches code that no earlier one did.
         if len(self._scan.code) > self._checked:
             self._checked = len(self._scan.code)
             self._scan.collect_call(batch.items)

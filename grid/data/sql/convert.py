@@ -9,6 +9,10 @@ evidence and decides for the whole table (`reading/columns.py`). Any task that d
 runs again. For example, if a column has integers in one share and floats in another, the first
 share is converted again with floats.
 
+A *chunk* is a file or a piece of one, and a share is a list of chunks. *Evidence* sums up which
+kinds of values a column has. A *reading* is the decision for a column: its type and its notation,
+such as the order of day and month.
+
 A large text file is cut at line ends. If a cut may have fallen inside a quoted value, the
 conversion starts again with whole files.
 """
@@ -158,6 +162,7 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
         for column, reading in readings.items()
     )
     # A task reads all its chunks alike, so a share is split where its files' notations differ.
+    # Each part is (its chunks, the readings they need, the share's first result, the whole share).
     parts = [
         ([chunk for chunk, _ in part], wanted_readings, result, whole_share)
         for whole_share, files, result in zip(shares, file_evidence, results, strict=True)
@@ -166,6 +171,7 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
         )
     ]
     shares, results = [part[0] for part in parts], [part[2] for part in parts]
+    # A first result stands only if it has a file, and its share is unsplit and was read correctly.
     to_repeat = {
         index: wanted_readings
         for index, (part, wanted_readings, result, whole_share) in enumerate(parts)

@@ -102,6 +102,7 @@ def register(
         folder_names = {key: _pieces(key, values) for key, values in table.partitions.items()}
         links: list[Path] = []
         files_by_schema: dict[Any, list[int]] = {}
+        # Each entry is (Parquet schema, Arrow schema, stored schema). `_stored` fills it.
         schema_cache: list[tuple[Any, Any, Any]] = []
         for position, (number, path) in enumerate(
             itertools.islice(numbered_paths, len(table.files))
@@ -253,7 +254,10 @@ def _footer(table: Table, links: Sequence[Path], index: int) -> Any:
 
 
 def _stored(footer: Any, cache: list[tuple[Any, Any, Any]], table: Table) -> Any:
-    """Return a file's stored schema. `cache` caches the answers, since most files are alike."""
+    """Return a file's stored schema.
+
+    Most files are alike, so `cache` keeps each (Parquet schema, Arrow schema, answer).
+    """
     form = footer.schema, footer.schema.to_arrow_schema()
     for *cached_form, schema in cache:
         if tuple(cached_form) == form:

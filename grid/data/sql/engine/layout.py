@@ -98,6 +98,7 @@ def of_table(
         elif kind is None:
             is_flat = not any(nested.shape(each.kind) for each in variants)
             kind = pa.string() if is_flat else types.queried(variants[0].kind)
+            # With `union_by_name` (`mixes`), a flat column of clashing types is read as text.
             if not (table.mixes and is_flat):
                 layout.conflicts.add(name)
         # Find the files that must be rewritten before the column can be scanned as `kind`.

@@ -189,6 +189,7 @@ def _is_engines_fault(error: BaseException, engine_text: str, text: str) -> bool
     if _OWN_PLAN.search(str(error)):
         return True
     if match := re.match(r"No field named (\S*?\"?([^\s.\"]+)\"?)\.(?: |$)", engine_text):
+        # If the user never wrote the missing name, it was made up during planning.
         return match[2].lower() not in text.lower()
     return engine_text.startswith("No field named")
 

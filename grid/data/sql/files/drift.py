@@ -17,6 +17,7 @@ from grid.data.sql.table import Table
 KIND = "column "
 """The `kind` of this module's notes is this prefix, followed by the column's name."""
 _READERS = {"tsv": "csv", "arrow": "csv"}
+"""The `read_*` function to suggest for each format that has none of its own name."""
 
 
 def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Note]:
@@ -29,6 +30,7 @@ def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Not
     file_by_columns = {tuple(names): file for file, names in reversed([*files])}
     # Names match in any case, and except in Parquet also whatever their spaces.
     gap = " " if kind == "parquet" else ""
+    # A layout is (a file, its columns by normalized name). A column's owner is a file that has it.
     layouts = [
         (file, {gap.join(n.lower().split()): n for n in names})
         for names, file in file_by_columns.items()

@@ -141,6 +141,7 @@ def _division(node: exp.Expr, context: Context) -> None:
     sides = node.this, node.expression
     if all(map(is_whole, sides)):
         dividend, divisor = map(exact, sides)
+        # Only constants that divide evenly, as in `6 / 2`, mean the same in every engine.
         if dividend is None or not divisor or dividend % divisor:
             context.doubt(DIVISION)
     elif all(is_a(each, "integer", "decimal") for each in sides):
@@ -344,6 +345,7 @@ def _inexact(values: list[exp.Expr], context: Context) -> None:
         and all(is_a(each, "integer", "decimal") for each in non_constants)
     ):
         return
+    # Integers combined with a fraction such as 0.5, which a float holds exactly, lose nothing.
     if not all(map(is_whole, non_constants)) or any(float(each) != each for each in fractions):
         context.doubt(LITERAL)
 
@@ -357,6 +359,7 @@ def _numeric_call(node: exp.Expr, context: Context) -> None:
         user_of(node).meta["has_no_fraction"] = not rest or exact(rest[0]) == 0
         _inexact([first], context)
         constant = exact(first)
+        # A literal such as 2.675 is a tie as a decimal, but not as a float.
         if rest and str(constant).endswith("5") and float(constant or 0) != constant:
             context.doubt(LITERAL)
     elif is_call(node, "avg", "mean") and not isinstance(first, exp.Order):
