@@ -84,7 +84,8 @@ def start() -> Embedded:
     except OSError as error:
         our_socket.close()
         raise GridError(
-            f"the embedded grid can't be started with {sys.executable!r}: {error.strerror}"
+            f"the embedded grid can't be started with {sys.executable!r}: {error.strerror}. "
+            "To check the installation, run grid doctor"
         ) from error
     finally:
         child_socket.close()

@@ -268,12 +268,13 @@ class Session:
                 "restart it with grid set --restart"
             )
         elif self.closing:
-            text = "the grid's session is closed"
+            text = "the grid's session is closed: make calls and read their results before it ends"
         elif isinstance(cause, ChannelClosed):
             text = "the grid went away in the middle of this job: its peer stopped or was killed"
         else:
             text = (
                 f"this process can't go on using the grid, because of an internal error: {cause!r}"
+                ". Unless memory ran out, this is a bug of peergrid: please report it"
             )
             self._lost_work = True
             with contextlib.suppress(Exception):  # Memory may be short, or stderr closed.

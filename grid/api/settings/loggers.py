@@ -127,7 +127,11 @@ def _pack_handler(handler: logging.Handler) -> _Packed | None:
             f"the tasks' log records won't reach the logging handler {type(handler).__qualname__}, "
             "which can't be sent to workers"
         )
-        warn(f"{warning}: {error}", about=warning)
+        warn(
+            f"{warning}: {error}. "
+            "If tasks need the handler, add it in a function passed to grid.setup",
+            about=warning,
+        )
         return None
     if isinstance(handler, logging.FileHandler):
         _share(handler)
@@ -153,7 +157,8 @@ def _load_handler(name: str, data: bytes) -> logging.Handler:
     except Exception as error:
         return _Missing(
             f"the tasks' log records won't reach the logging handler {name}, "
-            f"which can't be loaded: {error}"
+            f"which can't be loaded: {error}. "
+            "If tasks need the handler, add it in a function passed to grid.setup"
         )
 
 

@@ -453,7 +453,9 @@ class MapStage(Stage):
         if not ready and not self.over:
             left_s = None if deadline is None else deadline - time.monotonic()
             if not self.session.wait(self.changed, lambda: ready or self.over, left_s):
-                raise TimeoutError(f"no result of {self.name} arrived in time")
+                raise TimeoutError(
+                    f"no result of {self.name} arrived in time: give the map a longer timeout"
+                )
         with self.changed:
             if not ready:
                 return None

@@ -162,7 +162,9 @@ class Unloaded(Outcome):
         try:
             return self._body or serialize.map_file(self._path)
         except OSError as error:
-            raise GridError(f"a future's result can't be read: {error}") from error
+            raise GridError(
+                f"a future's result can't be read: {error}. Submit its call again"
+            ) from error
 
     def files(self, index: int) -> list[Any]:
         return effects.in_segment(self._view())[index + self.offset].files
@@ -250,7 +252,9 @@ class Values(Outcome):
             try:
                 self._data = self.kept.open()
             except OSError as error:
-                return None, GridError(f"a future's result can't be read: {error}")
+                return None, GridError(
+                    f"a future's result can't be read: {error}. Submit its call again"
+                )
             except GridError as error:
                 return None, error
         offset = self.kept.offset

@@ -131,7 +131,7 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
     results = list(progress.counted(grid.map(read_task, shares), "reading files", len(shares)))
     evidence, options = _combined(results), chunks[0].options or {}
     if not evidence:
-        raise SqlError(f"{name} is empty: it has no columns")
+        raise SqlError(f"{name} is empty: it has no columns. Name a file that holds data")
     if not chunks[0].columns:
         _check_named_columns(name, options, evidence)
     # Decide how to read each column of the whole table, and word the warnings about it.
@@ -188,8 +188,8 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
     for index, result in zip(to_repeat, new_results, strict=True):
         if result.file is None:
             raise SqlError(
-                f"the columns of {shares[index][0].file.name} don't fit those of the other files of "
-                f"{name}. Read that file as a table of its own"
+                f"the columns of {shares[index][0].file.name} don't fit those of the other files "
+                f"of {name}. Read that file as a table of its own"
             )
         results[index] = result
     files = [result.file for result in results if result.file is not None]

@@ -101,8 +101,15 @@ _REWORDINGS = (
         r"Ambiguous reference to unqualified field \"?(?P<word>[^\s\"]+)\"?$",
         r"\g<word> is ambiguous. Name its table, as in TABLE.\g<word>",
     ),
-    (r"Unsupported SQL type (?P<word>\w+)", r"no type is named \g<word>"),
-    (r"table function '(?P<word>.*)' not found", r"no table function is named \g<word>"),
+    (
+        r"Unsupported SQL type (?P<word>\w+)",
+        r"no type is named \g<word>. Use one such as TEXT, BIGINT, DOUBLE, DATE or TIMESTAMP",
+    ),
+    (
+        r"table function '(?P<word>.*)' not found",
+        r"no table function is named \g<word>. "
+        "To read files, use read_csv, read_json or read_parquet",
+    ),
     (
         r"Unsupported ast node (?:in sqltorel: )?(?P<word>\w+)",
         r"\g<word> is not supported",
@@ -150,7 +157,10 @@ _REWORDINGS = (
         "a timestamp is out of range, or falls in an hour that a change of the clocks skips or "
         "repeats. Add hours instead of days, or compute with to_local_time(…)",
     ),
-    (r"Placeholder '.*' was not provided", "parameters such as $1 are not supported"),
+    (
+        r"Placeholder '.*' was not provided",
+        "parameters such as $1 are not supported. Write the value into the query",
+    ),
 )
 """Pairs of a pattern and the message that replaces a match. The group `word` is underlined."""
 

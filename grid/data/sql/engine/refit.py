@@ -151,7 +151,9 @@ def rewrite_file(file: grid.File, path: str, span: tuple[int, int], order: Order
                 pa.RecordBatchReader.from_batches(output_schema, batches()), folder / file.name
             )
         except pa.ArrowInvalid as error:
-            raise SqlError(f"{path} is damaged: {error}") from None
+            raise SqlError(
+                f"{path} is damaged: {error}. Write the file again, or leave it out of the table"
+            ) from None
         return grid.store(folder / file.name, move=True)
 
 
