@@ -132,7 +132,7 @@ def _regular_expression(node: exp.Expr, context: Context) -> None:
     if not node.name.lower().startswith(("regexp_", "rlike")) or not node.expressions[1:]:
         return
     _, pattern, *rest = node.expressions
-    _pattern(pattern, context)
+    _check_character_classes(pattern, context)
     if is_call(node, "regexp_extract"):
         user_of(node).meta["has_no_fraction"] = "." not in pattern.name
     if is_call(node, "regexp_replace"):
@@ -145,10 +145,10 @@ def _regular_expression(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.RegexpLike, exp.RegexpILike, exp.SimilarTo)
 def _match(node: exp.Expr, context: Context) -> None:
-    _pattern(node.expression, context)
+    _check_character_classes(node.expression, context)
 
 
-def _pattern(node: exp.Expr, context: Context) -> None:
+def _check_character_classes(node: exp.Expr, context: Context) -> None:
     if _has([node], r"\\[wWbB]", escape=r"\\\\|\(\?-?u:\\.\)"):
         context.doubt(WORDS)
     if _has([node], r"\\[dDsS]", escape=r"\\\\"):

@@ -147,20 +147,24 @@ def _skipped_nulls(node: exp.Expr, context: Context) -> None:
     DataFusion's `lead` stops too early at a run of nulls (25471). To save a sort, it would turn
     `lag` back into `lead`, so each direction of a key gets its own barrier.
     """
-    shift = bare_call(node)
-    name, order = shift.name.lower(), node.args.get("order")
-    if name not in ("lead", "lag") or not node.find(exp.IgnoreNulls) or len(shift.expressions) < 2:
+    shift_call = bare_call(node)
+    name, order = shift_call.name.lower(), node.args.get("order")
+    if (
+        name not in ("lead", "lag")
+        or not node.find(exp.IgnoreNulls)
+        or len(shift_call.expressions) < 2
+    ):
         return
-    offset = shift.expressions[1]
+    offset = shift_call.expressions[1]
     if not offset.is_int or abs(offset.to_py()) < 2:
         return
     if not order:
         raise context.error(
             f"{name} with an offset and IGNORE NULLS needs an ORDER BY in its window",
-            shift,
+            shift_call,
         )
     is_forward = (name == "lead") == (offset.to_py() > 0)
-    shift.set("this", "lag")
+    shift_call.set("this", "lag")
     offset.replace(exp.Literal.number(abs(offset.to_py())))
     for key in order.expressions:
         if is_forward:
@@ -200,13 +204,13 @@ def _hide_order(query: exp.Expr) -> None:
     is_limited = limit and (isinstance(limit, exp.Fetch) or limit.find(exp.Literal))
     if query.args.get("offset") and not is_limited:
         query.set("limit", exp.Limit(expression=exp.Literal.number(1 << 62)))
-    first = next(selects(query), None)
+    first_select = next(selects(query), None)
     is_by_name = any(each.args.get("by_name") for each in query.find_all(exp.Union))
-    if not first or is_by_name or not all(item.alias for item in first.expressions):
+    if not first_select or is_by_name or not all(item.alias for item in first_select.expressions):
         return
     outer, names = exp.Select(), []
-    for at, item in enumerate(first.expressions):
-        names.append(identifier(f"_item{at}"))
+    for index, item in enumerate(first_select.expressions):
+        names.append(identifier(f"_item{index}"))
         column: exp.Expr = exp.column(names[-1])
         value = build("greatest($1)", column) if is_a(item, *SCALARS) else column
         outer.append("expressions", value.as_(identifier(item.alias)))

@@ -61,7 +61,7 @@ class Checker:
         if self._is_final:
             self._doubts |= tree.meta["doubts"]
         for finding, value, pattern in tree.meta["suspicions"]:
-            is_due = self._is_final or value.find(exp.Column)
-            texts = self._samples.values(value, is_loose=True) if is_due else []
+            should_sample = self._is_final or value.find(exp.Column)
+            texts = self._samples.values(value, is_loose=True) if should_sample else []
             if any(re.search(pattern, each) for each in texts):
                 self._doubts[finding] = None

@@ -39,8 +39,8 @@ def _condition(node: exp.Expr, context: Context) -> None:
 
 def with_seconds(node: exp.Expr) -> exp.Expr | None:
     """Return a literal such as '2024-03-31 02:30' with seconds, or None if `node` is no such."""
-    found = _WITHOUT_SECONDS.fullmatch(node.name) if node.is_string else None
-    return exp.Literal.string(f"{found[1]}:00{found[2] or ''}") if found else None
+    match = _WITHOUT_SECONDS.fullmatch(node.name) if node.is_string else None
+    return exp.Literal.string(f"{match[1]}:00{match[2] or ''}") if match else None
 
 
 @rule(exp.Literal)

@@ -70,22 +70,23 @@ def _look_up(node: exp.Expr, query: exp.Expr) -> Replacement:
     for a subquery with other clauses, such as GROUP BY.
     """
     limit = query.args.get("limit")
-    is_first = limit is not None and limit.expression == exp.Literal.number(1)
-    clauses = ["order", "limit"] if is_first else ["order"]
+    has_limit_one = limit is not None and limit.expression == exp.Literal.number(1)
+    clauses = ["order", "limit"] if has_limit_one else ["order"]
     if not is_plain(query, *clauses) or len(query.expressions) != 1:
         return None
     assert isinstance(query, exp.Select)
     (item,) = query.expressions
     value, order = item.unalias(), query.args.pop("order", None)
     query.set("limit", None)
-    first = value.copy()
-    if order and is_first:
+    argument = value.copy()
+    if order and has_limit_one:
         for key in order.expressions:
             key.set("this", with_items(key.this, query))
         # DataFusion panics if two of these keys are equal.
-        keys = {key.this: key for key in reversed(order.expressions)}
-        first = exp.Order(
-            this=first, expressions=[key for key in order.expressions if keys[key.this] is key]
+        first_key_by_value = {key.this: key for key in reversed(order.expressions)}
+        argument = exp.Order(
+            this=argument,
+            expressions=[key for key in order.expressions if first_key_by_value[key.this] is key],
         )
 
     def total(function: exp.Expr) -> exp.Expr:
@@ -94,8 +95,8 @@ def _look_up(node: exp.Expr, query: exp.Expr) -> Replacement:
         decorrelate(select, node)
         return exp.Subquery(this=select)
 
-    result = total(call("first_value", first))
-    if not is_first:
+    result = total(call("first_value", argument))
+    if not has_limit_one:
         # DataFusion has no function that raises an error, but a cast fails with this text.
         failure = "CAST(CASE WHEN $1 > 1 THEN $2 END AS BOOLEAN)"
         count = total(build("count(*)"))
@@ -110,41 +111,47 @@ def decorrelate(query: exp.Expr, place: exp.Expr) -> None:
     `place` is the node of the outer query that `query` belongs to or will replace. Nothing changes
     if DataFusion can already join on all the conditions, or if no reliable domain can be built.
     """
-    owner = place.find_ancestor(exp.Select, exp.From, exp.Join)
-    if not is_total(query) or not isinstance(owner, exp.Select) or not owner.args.get("from_"):
+    outer_select = place.find_ancestor(exp.Select, exp.From, exp.Join)
+    if (
+        not is_total(query)
+        or not isinstance(outer_select, exp.Select)
+        or not outer_select.args.get("from_")
+    ):
         return
     assert isinstance(query, exp.Select)
     where = query.args.get("where")
     columns = outer_columns(query)
-    in_where = {id(each) for each in where.walk()} if where else set()
-    columns = [each for each in columns if id(each) in in_where or in_aggregate(each)]
-    if all(id(each) in in_where and _is_join_key(each, columns) for each in columns):
+    ids_in_where = {id(node) for node in where.walk()} if where else set()
+    columns = [node for node in columns if id(node) in ids_in_where or in_aggregate(node)]
+    if all(id(node) in ids_in_where and _is_join_key(node, columns) for node in columns):
         return
     domain = exp.Select(
         distinct=exp.Distinct(),
-        from_=owner.args["from_"].copy(),
-        joins=[join.copy() for join in owner.args.get("joins") or ()],
+        from_=outer_select.args["from_"].copy(),
+        joins=[join.copy() for join in outer_select.args.get("joins") or ()],
     )
     # The domain reads the outer tables a second time, and must find the same values in them.
-    if not _is_repeatable(domain, owner) or any(is_a(each, "nested", "binary") for each in columns):
+    if not _is_repeatable(domain, outer_select) or any(
+        is_a(node, "nested", "binary") for node in columns
+    ):
         return
     # The copies are no longer columns of the outer query, which later rules may replace.
-    for each in domain.find_all(exp.Column):
-        each.meta.pop("field", None)
+    for node in domain.find_all(exp.Column):
+        node.meta.pop("field", None)
     name = identifier(f"_domain{query.depth}")
     keys = []
-    for at, column in enumerate(dict.fromkeys(each.copy() for each in columns)):
-        value, key = (exp.column(identifier(f"_{word}{at}"), name) for word in ("value", "key"))
-        own: exp.Expr = exp.column(column.this, column.args["table"])
+    for index, column in enumerate(dict.fromkeys(node.copy() for node in columns)):
+        value, key = (exp.column(identifier(f"_{word}{index}"), name) for word in ("value", "key"))
+        domain_column: exp.Expr = exp.column(column.this, column.args["table"])
         if is_a(column, "floating"):
             # NaNs differ in their bits, but have the same text.
-            own = build("nanvl($1, CAST('NaN' AS REAL))", own)
-        domain.append("expressions", own.as_(value.this))
-        domain.append("expressions", build(_KEY, own).as_(key.this))
+            domain_column = build("nanvl($1, CAST('NaN' AS REAL))", domain_column)
+        domain.append("expressions", domain_column.as_(value.this))
+        domain.append("expressions", build(_KEY, domain_column).as_(key.this))
         keys.append(build("$1 = $2", key, build(_KEY, column.copy())))
-        for each in columns:
-            if each == column:
-                each.replace(value.copy())
+        for node in columns:
+            if node == column:
+                node.replace(value.copy())
     table = exp.Subquery(this=domain, alias=exp.TableAlias(this=name))
     query.append("joins", exp.Join(this=table, kind="CROSS"))
     query.where(*keys, copy=False)
@@ -159,14 +166,14 @@ def _is_join_key(column: exp.Expr, outer: list[exp.Column]) -> bool:
     equality = side.parent
     if not isinstance(equality, exp.EQ):
         return False
-    other = (equality.expression if side is equality.this else equality.this).unnest()
-    above = equality.parent
-    while isinstance(above, exp.And | exp.Paren):
-        above = above.parent
+    other_side = (equality.expression if side is equality.this else equality.this).unnest()
+    ancestor = equality.parent
+    while isinstance(ancestor, exp.And | exp.Paren):
+        ancestor = ancestor.parent
     return (
-        isinstance(above, exp.Where)
-        and isinstance(other, exp.Column)
-        and other not in outer
+        isinstance(ancestor, exp.Where)
+        and isinstance(other_side, exp.Column)
+        and other_side not in outer
         and all(each in outer for each in side.find_all(exp.Column))
     )
 

@@ -56,7 +56,7 @@ def type_of(node: exp.Expr) -> Any:
     if isinstance(node, exp.Literal) and node.is_int and int(node.name) < 1 << 63:
         return pa.int64()
     if "field" not in node.meta:
-        node.meta["field"] = Field("", type=_probed(node))
+        node.meta["field"] = Field("", type=_probe_type(node))
     return _type_of_field(node.meta["field"])
 
 
@@ -69,7 +69,7 @@ def _type_of_field(field: Field) -> Any:
             field.type = kinds[0]
         elif None not in kinds:
             union = " UNION ALL ".join(f"SELECT c{at} FROM probe" for at in range(len(kinds)))
-            field.type = _planned(union, kinds)
+            field.type = _first_column_type(union, kinds)
     return field.type
 
 
@@ -97,7 +97,7 @@ class _Prober(Writer):
         return f"NOT ({self.sql(expression, 'this')})"
 
 
-def _probed(root: exp.Expr) -> Any:
+def _probe_type(root: exp.Expr) -> Any:
     prober = _Prober(**WRITER_OPTIONS)
     try:
         text, kinds = f"SELECT {prober.sql(root)} FROM probe", prober.kinds
@@ -107,11 +107,13 @@ def _probed(root: exp.Expr) -> Any:
         return None
     # An expression such as `k + count(*)` is valid only in a query that groups by its columns.
     keys = ", ".join(f"c{at}" for at in range(len(kinds)))
-    return _planned(text, tuple(kinds)) or _planned(f"{text} GROUP BY {keys}", tuple(kinds))
+    return _first_column_type(text, tuple(kinds)) or _first_column_type(
+        f"{text} GROUP BY {keys}", tuple(kinds)
+    )
 
 
 @functools.lru_cache(ANSWERS_KEPT_MAX)
-def _planned(query: str, kinds: tuple[Any, ...]) -> Any:
+def _first_column_type(query: str, kinds: tuple[Any, ...]) -> Any:
     """Return the type of the first column of `query`, whose table "probe" has these types."""
     columns = [pa.nulls(0, kind) for kind in kinds or [pa.null()]]
     try:

@@ -197,11 +197,12 @@ def _groups(node: exp.Expr, context: Context) -> None:
         for query in part.find_all(exp.Query):
             keys -= set(query.find_all(exp.Column))
     repeats = [
-        each
+        expression
         for part in parts
-        for each in own_nodes(part)
-        if each in keys and whole_call(each) is each
-        if not in_aggregate(each) or (each.parent and each.parent.name.lower() == "grouping")
+        for expression in own_nodes(part)
+        if expression in keys and whole_call(expression) is expression
+        if not in_aggregate(expression)
+        or (expression.parent and expression.parent.name.lower() == "grouping")
     ]
     normalize(reversed(repeats), context)
     if _is_distinct(node):

@@ -45,66 +45,79 @@ class FromClauses:
         """Add the columns of `first` and of the tables that are joined to it to `scope`."""
         # A comma binds less tightly than JOIN. The left side of a join therefore consists of the
         # columns since the last comma.
-        begin = start = len(scope.fields), len(scope.qualified)
+        clause_start = left_start = len(scope.fields), len(scope.qualified)
         self._relation(first, scope, ctes)
         for join in joins:
-            middle = len(scope.fields), len(scope.qualified)
+            right_start = len(scope.fields), len(scope.qualified)
             if not any(map(join.args.get, ("on", "using", "kind", "side", "method"))):
-                start = middle
+                left_start = right_start
             self._relation(join.this, scope, ctes)
-            left, right = scope.fields[start[0] : middle[0]], scope.fields[middle[0] :]
-            left_all, right_all = (
-                scope.qualified[start[1] : middle[1]],
-                scope.qualified[middle[1] :],
+            left, right = (
+                scope.fields[left_start[0] : right_start[0]],
+                scope.fields[right_start[0] :],
+            )
+            left_qualified, right_qualified = (
+                scope.qualified[left_start[1] : right_start[1]],
+                scope.qualified[right_start[1] :],
             )
             for key in ("on", "match_condition"):
                 if condition := join.args.get(key):
                     # A join in brackets doesn't see the tables before the brackets.
-                    own = scope.fields[begin[0] :], scope.qualified[begin[1] :]
-                    visible = Scope(scope.outer, *own, is_known=scope.is_known)
-                    self._resolver.expression(condition, visible, ctes)
-                    scope.is_correlated |= visible.is_correlated
+                    clause_columns = (
+                        scope.fields[clause_start[0] :],
+                        scope.qualified[clause_start[1] :],
+                    )
+                    condition_scope = Scope(scope.outer, *clause_columns, is_known=scope.is_known)
+                    self._resolver.expression(condition, condition_scope, ctes)
+                    scope.is_correlated |= condition_scope.is_correlated
             keys = self._keys(join, left, right) if scope.is_known else {}
             if join.kind in ("SEMI", "ANTI"):
                 is_right = join.side == "RIGHT"
                 join.set("side", join.side or "LEFT")
-                scope.fields[start[0] :] = right if is_right else left
-                scope.qualified[start[1] :] = right_all if is_right else left_all
+                scope.fields[left_start[0] :] = right if is_right else left
+                scope.qualified[left_start[1] :] = right_qualified if is_right else left_qualified
                 continue
-            for side, padded in (("LEFT", right + right_all), ("RIGHT", left + left_all)):
-                for each in padded if join.side in (side, "FULL") else ():
-                    each.is_padded = True
-            merged = {
-                one: Field(one.name, [one, other], is_key=True) if join.side == "FULL" else other
-                for one, other in keys.items()
+            for side, padded in (
+                ("LEFT", right + right_qualified),
+                ("RIGHT", left + left_qualified),
+            ):
+                for column in padded if join.side in (side, "FULL") else ():
+                    column.is_padded = True
+            merged_keys = {
+                left_key: Field(left_key.name, [left_key, right_key], is_key=True)
+                if join.side == "FULL"
+                else right_key
+                for left_key, right_key in keys.items()
                 if join.side in ("RIGHT", "FULL")
             }
-            scope.fields[start[0] :] = [
-                *(merged.get(each, each) for each in left),
-                *(each for each in right if each not in keys.values()),
+            scope.fields[left_start[0] :] = [
+                *(merged_keys.get(column, column) for column in left),
+                *(column for column in right if column not in keys.values()),
             ]
 
     def _keys(self, join: exp.Join, left: list[Field], right: list[Field]) -> dict[Field, Field]:
         """Replace USING or NATURAL with ON. Return the pairs of columns that must be equal."""
-        words = join.args.get("using") or []
+        key_names = join.args.get("using") or []
         if join.method == "NATURAL":
-            words = [identifier(each.name) for each in left if named(each.name, right)]
-            if not words:
+            key_names = [identifier(each.name) for each in left if named(each.name, right)]
+            if not key_names:
                 raise self._resolver.error(
                     "the tables of NATURAL JOIN have no column in common. Write JOIN … ON instead",
                     join,
                 )
             join.set("method", None)
         keys = {
-            self._resolver.one(named(word.name, left), word, left): self._resolver.one(
-                named(word.name, right), word, right
+            self._resolver.one(named(key_name.name, left), key_name, left): self._resolver.one(
+                named(key_name.name, right), key_name, right
             )
-            for word in words
+            for key_name in key_names
         }
         if keys:
-            equal = (exp.EQ(this=a.reference(), expression=b.reference()) for a, b in keys.items())
+            equalities = (
+                exp.EQ(this=a.reference(), expression=b.reference()) for a, b in keys.items()
+            )
             join.set("using", None)
-            join.set("on", exp.and_(*equal, copy=False))
+            join.set("on", exp.and_(*equalities, copy=False))
         return keys
 
     def _relation(self, node: exp.Expr, scope: Scope, ctes: Ctes) -> None:
@@ -119,34 +132,38 @@ class FromClauses:
             self._relation(inner, scope, ctes)
             return
         names = [node.alias] if node.alias else []
-        if isinstance(node, exp.Table) and (found := self._table(node, ctes)):
-            fields, names = found[0], names or found[1]
+        if isinstance(node, exp.Table) and (fields_and_names := self._table(node, ctes)):
+            fields, names = fields_and_names[0], names or fields_and_names[1]
         elif isinstance(node, exp.Subquery) and not isinstance(node.this, exp.Table):
             fields = self._resolver.query(node, scope.outer, ctes)
         elif isinstance(node, exp.Lateral) and isinstance(node.this, exp.Subquery):
             fields = self._resolver.query(node.this, scope, ctes)
         else:
             self._resolver.expression(node, Scope(scope), ctes)
-            alone = node.copy()
-            alone.parent = node.parent
-            fields = self._resolver.ask(alone, ctes)
+            relation_copy = node.copy()
+            relation_copy.parent = node.parent
+            fields = self._resolver.ask(relation_copy, ctes)
             if not names and node.name:
                 names = [node.name]
         if (fields := self._resolver.renamed(node, fields)) is None:
             scope.is_known = False
             return
         name = names[0] if names else ""
-        if not name or any(each.table == name for at in scope.chain() for each in at.qualified):
+        if not name or any(
+            column.table == name
+            for enclosing_scope in scope.chain()
+            for column in enclosing_scope.qualified
+        ):
             name = f"_table{len(self._generated) + 1}"
             self._generated.append(name)
         columns = node.args["alias"].columns if node.args.get("alias") else None
         node.set("alias", exp.TableAlias(this=identifier(name), columns=columns))
-        for each in fields:
+        for column in fields:
             # The columns of a subquery without a name can still be named with their own tables.
-            source = each.item.this.meta.get("field") if each.item else None
+            source = column.item.this.meta.get("field") if column.item else None
             qualifiers = tuple(names) or ("", *(source.qualifiers if source else ()))
             scope.fields.append(
-                Field(each.name, [each], table=name, relation=node, qualifiers=qualifiers)
+                Field(column.name, [column], table=name, relation=node, qualifiers=qualifiers)
             )
             scope.qualified.append(scope.fields[-1])
 
@@ -160,9 +177,9 @@ class FromClauses:
                 part.set("this", part.name.lower())
             return None
         name = source.key if source else node.name
-        if found := matching(name, reversed(ctes), lambda cte: cte.node.alias):
-            node.set("this", identifier(found[0].node.alias))
-            return found[0].fields, [node.name]
+        if matching_ctes := matching(name, reversed(ctes), lambda cte: cte.node.alias):
+            node.set("this", identifier(matching_ctes[0].node.alias))
+            return matching_ctes[0].fields, [node.name]
         if not (keys := matching(name, self._resolver.tables)) or node.db.lower() not in (
             "",
             "public",

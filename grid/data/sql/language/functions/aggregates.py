@@ -75,7 +75,7 @@ def _avg(call: Call) -> None:
             cast_in_place(value, "DOUBLE")
 
 
-def _like(
+def _with_same_clauses(
     call: Call,
     name: str,
     *arguments: exp.Expr,
@@ -102,7 +102,7 @@ def _like(
     return unwrapped(holder)
 
 
-def _present(*values: exp.Expr) -> exp.Expr:
+def _all_not_null(*values: exp.Expr) -> exp.Expr:
     """Return the condition that none of `values` is null."""
     return exp.and_(*(build("$1 IS NOT NULL", each.copy()) for each in values))
 
@@ -111,13 +111,13 @@ def _present(*values: exp.Expr) -> exp.Expr:
 def _renamed(call: Call) -> Replacement:
     if call.name in ("first", "last") and len(call.arguments) == 2:
         raise call.error(f"{call.name} takes 1 argument. Write {call.name}(x IGNORE NULLS)")
-    return _like(call, _RENAMED[call.name], *call.counted(1))
+    return _with_same_clauses(call, _RENAMED[call.name], *call.counted(1))
 
 
 @aggregate("count_if", "countif")
 def _count_if(call: Call) -> Replacement:
     (test,) = call.counted(1)
-    return _like(call, "sum", build("CAST(CAST($1 AS BOOLEAN) AS BIGINT)", test))
+    return _with_same_clauses(call, "sum", build("CAST(CAST($1 AS BOOLEAN) AS BIGINT)", test))
 
 
 @aggregate("count")
@@ -127,14 +127,16 @@ def _count(call: Call) -> Replacement:
     if len(values) < 2 or not call.is_distinct:
         return None
     row = exp.Anonymous(this="struct", expressions=[each.copy() for each in values])
-    return _like(call, "count", build("CASE WHEN $1 THEN $2 END", _present(*values), row))
+    return _with_same_clauses(
+        call, "count", build("CASE WHEN $1 THEN $2 END", _all_not_null(*values), row)
+    )
 
 
 @aggregate("approx_count_distinct")
 def _approx_count(call: Call) -> Replacement:
     (value,) = call.counted(1)
     value = value if is_a(value, "integer", "text") else cast(value, "VARCHAR")
-    return cast(_like(call, "approx_distinct", value), "BIGINT")
+    return cast(_with_same_clauses(call, "approx_distinct", value), "BIGINT")
 
 
 @aggregate("max_by", "arg_max", "argmax", "min_by", "arg_min", "argmin")
@@ -142,36 +144,43 @@ def _extreme(call: Call) -> Replacement:
     """Return the value in the row with the greatest or least key, among rows that have both."""
     floats.normalize(call.arguments[1:], call.context)
     value, key = call.counted(2)
-    is_max, present = "max" in call.name, _present(value, key)
+    is_max, present = "max" in call.name, _all_not_null(value, key)
     if call.is_distinct:
         raise call.error(f"{call.name} can't have DISTINCT. Leave it out")
     if isinstance(call.whole, exp.Window):
         # A window function can't sort its input. Structs are compared by their first member.
         pair = build("CASE WHEN $1 THEN struct($2, $3) END", present, key, value)
-        return build("get_field($1, 'c1')", _like(call, "max" if is_max else "min", pair, order=[]))
+        return build(
+            "get_field($1, 'c1')",
+            _with_same_clauses(call, "max" if is_max else "min", pair, order=[]),
+        )
     order = [exp.Ordered(this=key.copy(), desc=is_max, nulls_first=False), *call.order]
-    return _like(call, "first_value", value, where=present, order=order)
+    return _with_same_clauses(call, "first_value", value, where=present, order=order)
 
 
 @aggregate("any_value")
 def _any_value(call: Call) -> Replacement:
     """Heed ORDER BY, which DataFusion ignores in this function."""
     (value,) = call.counted(1)
-    return _like(call, "first_value", value, where=_present(value)) if call.order else None
+    return (
+        _with_same_clauses(call, "first_value", value, where=_all_not_null(value))
+        if call.order
+        else None
+    )
 
 
 @aggregate("collect_list", "collect_set")
 def _collect(call: Call) -> Replacement:
     """Translate Spark's lists, which have no nulls and are empty for an empty group."""
     (value,) = call.counted(1)
-    values = _like(call, "array_agg", value, is_distinct=call.name == "collect_set")
+    values = _with_same_clauses(call, "array_agg", value, is_distinct=call.name == "collect_set")
     return build("coalesce(array_compact($1), [])", values)
 
 
 @aggregate("string_agg", "group_concat", "listagg")
 def _joined(call: Call) -> Replacement:
     value, *separator = call.counted(1, 2)
-    return _like(call, "string_agg", value, *(separator or [exp.Literal.string(",")]))
+    return _with_same_clauses(call, "string_agg", value, *(separator or [exp.Literal.string(",")]))
 
 
 def _sorted_values(call: Call, others: int) -> tuple[exp.Expr, list[exp.Expr]]:
@@ -188,7 +197,7 @@ def _sorted_values(call: Call, others: int) -> tuple[exp.Expr, list[exp.Expr]]:
         if call.order:
             raise call.error(f"{call.name} sorts its values itself. Leave out ORDER BY")
     direction = "DESC" if call.order and call.order[0].args.get("desc") else "ASC"
-    values = _like(call, "array_agg", value, order=[])
+    values = _with_same_clauses(call, "array_agg", value, order=[])
     return build("array_sort(array_compact($1), $2)", values, direction), rest
 
 
@@ -198,26 +207,32 @@ def _mode(call: Call) -> Replacement:
     return build("array_element($1, mode_position(CAST($1 AS VARCHAR[])))", values)
 
 
-def _at_fractions(call: Call, wanted: exp.Expr, at: Callable[[exp.Expr], exp.Expr]) -> exp.Expr:
-    """Return `at(wanted)`, or a list of such values if `wanted` is a list of fractions."""
-    if isinstance(wanted, exp.Array):
-        return exp.Array(expressions=[_at_fractions(call, each, at) for each in wanted.expressions])
-    if not wanted.is_number or not 0 <= wanted.to_py() <= 1:
+def _at_fractions(
+    call: Call, fractions: exp.Expr, percentile_at: Callable[[exp.Expr], exp.Expr]
+) -> exp.Expr:
+    """Return `at(wanted)`, or a list of such values if `fractions` is a list of fractions."""
+    if isinstance(fractions, exp.Array):
+        return exp.Array(
+            expressions=[_at_fractions(call, each, percentile_at) for each in fractions.expressions]
+        )
+    if not fractions.is_number or not 0 <= fractions.to_py() <= 1:
         raise call.error(f"{call.name} needs a fraction between 0 and 1, such as 0.5")
-    return at(wanted)
+    return percentile_at(fractions)
 
 
 @aggregate("percentile_disc", "quantile_disc", "quantile")
 def _discrete_percentile(call: Call) -> Replacement:
-    values, (wanted,) = _sorted_values(call, 1)
+    values, (fractions,) = _sorted_values(call, 1)
 
     def at(fraction: exp.Expr) -> exp.Expr:
         # This is ceil(count * fraction) in integers. In floats, 100 * 0.07 is more than 7.
-        top, bottom = Fraction(fraction.name).limit_denominator(DENOMINATOR_MAX).as_integer_ratio()
+        numerator, denominator = (
+            Fraction(fraction.name).limit_denominator(DENOMINATOR_MAX).as_integer_ratio()
+        )
         position = "greatest(1, (CAST(array_length($1) AS BIGINT) * $2 + $3 - 1) / $3)"
-        return build(f"array_element($1, {position})", values.copy(), top, bottom)
+        return build(f"array_element($1, {position})", values.copy(), numerator, denominator)
 
-    return _at_fractions(call, wanted, at)
+    return _at_fractions(call, fractions, at)
 
 
 @rule(exp.Array)
@@ -231,6 +246,8 @@ def _list_of_fractions(node: exp.Expr, context: Context) -> None:
 def _percentile(call: Call) -> Replacement:
     is_exact = call.name == "percentile"
     # Spark's third argument is an accuracy, which has no counterpart in DataFusion.
-    value, wanted, *_ = call.counted(2) if is_exact else call.counted(2, 3)
+    value, fractions, *_ = call.counted(2) if is_exact else call.counted(2, 3)
     name = "percentile_cont" if is_exact else "approx_percentile_cont"
-    return _at_fractions(call, wanted, lambda each: _like(call, name, value, each, order=[]))
+    return _at_fractions(
+        call, fractions, lambda each: _with_same_clauses(call, name, value, each, order=[])
+    )

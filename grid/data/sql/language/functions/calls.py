@@ -33,11 +33,11 @@ class Call:
     @property
     def arguments(self) -> list[exp.Expr]:
         """The call's arguments, without DISTINCT before them and ORDER BY after them."""
-        found = []
+        arguments = []
         for node in self.node.expressions:
             node = node.this if isinstance(node, exp.Order) else node
-            found += node.expressions if isinstance(node, exp.Distinct) else [node]
-        return found
+            arguments += node.expressions if isinstance(node, exp.Distinct) else [node]
+        return arguments
 
     @property
     def name(self) -> str:
@@ -57,10 +57,12 @@ class Call:
     def order(self) -> list[exp.Expr]:
         """The keys of the ORDER BY after the arguments or in WITHIN GROUP, if there is one."""
         parent = self.node.parent
-        found = (
+        candidates = (
             [parent.expression] if isinstance(parent, exp.WithinGroup) else self.node.expressions
         )
-        return [key for each in found if isinstance(each, exp.Order) for key in each.expressions]
+        return [
+            key for each in candidates if isinstance(each, exp.Order) for key in each.expressions
+        ]
 
     def error(self, message: str) -> SqlError:
         """Return an error that points at the function's name in the query."""
@@ -123,7 +125,7 @@ def templates(table: Mapping[str, str | Sequence[str]]) -> None:
                 TEMPLATES.setdefault(name, {})[count] = form
 
 
-def _filled(call: Call) -> Replacement:
+def _from_template(call: Call) -> Replacement:
     forms = TEMPLATES.get(call.name, {})
     if not forms or (len(call.arguments) not in forms and call.name in builtin_functions()):
         return None
@@ -138,7 +140,7 @@ def _call(whole: exp.Expr, context: Context) -> Replacement:
         return None
     call = Call(node, whole, context)
     translation = TRANSLATIONS.get(call.name)
-    replacement = (translation(call) if translation else None) or _filled(call)
+    replacement = (translation(call) if translation else None) or _from_template(call)
     # No rule sees a replacement, so a cast or a quotient in it needs its barrier here.
     is_lossy = isinstance(replacement, exp.Cast | exp.Div) and not is_constant(replacement)
     return (

@@ -52,7 +52,7 @@ def _extract(call: Call) -> Replacement:
     if _is_nested(document):
         if steps is None:
             raise call.error("the path into a struct or a list must be a constant, such as '$.a'")
-        return _followed(call, document, steps)
+        return _follow_path(call, document, steps)
     return _from_text(call, document, path)
 
 
@@ -63,7 +63,7 @@ def _from_text(call: Call, text: exp.Expr, path: exp.Expr) -> exp.Expr:
     return build(f"{call.name}(CAST($1 AS VARCHAR), $2)", text, path)
 
 
-def _followed(call: Call, value: exp.Expr, steps: tuple[str | int, ...]) -> exp.Expr:
+def _follow_path(call: Call, value: exp.Expr, steps: tuple[str | int, ...]) -> exp.Expr:
     """Return the part of the struct, map or list `value` that `steps` lead to."""
     for step in steps:
         index = udfs.index_of(step)

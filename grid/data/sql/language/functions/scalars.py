@@ -101,9 +101,9 @@ def _regexp_replace(call: Call) -> None:
     also join the `$` of `$\\1` with the group after it, and keep an escaped backslash doubled.
     """
     _, pattern, replacement, *_ = call.plain(3, 4)
-    plain = re.sub(r"\\.|\[.+?\]", "", pattern.name)
-    names = re.findall(r"\((?!\?)|\(\?P?<(\w+)>", plain)
-    groups = {*names, *map(str, range(len(names) + 1))}
+    without_escapes_or_classes = re.sub(r"\\.|\[.+?\]", "", pattern.name)
+    group_names = re.findall(r"\((?!\?)|\(\?P?<(\w+)>", without_escapes_or_classes)
+    groups = {*group_names, *map(str, range(len(group_names) + 1))}
 
     def spelled(found: re.Match[str]) -> str:
         name, number = found["name"], found["number"]

@@ -180,21 +180,23 @@ def _truncated(value: exp.Expr, unit: str) -> exp.Expr:
     if unit in _POSITIONS:
         # This is twice as fast as subtracting from a date.
         days = f"CAST({_DAY} AS INT) - date_part('{_POSITIONS[unit]}', $1) + 1"
-        day = f"CAST({days} AS DATE)"
+        start_sql = f"CAST({days} AS DATE)"
     elif unit in MONTHS:
-        day = _first_day(_floor(_months("$1"), MONTHS[unit]))
+        start_sql = _first_day(_floor(_months("$1"), MONTHS[unit]))
     elif not zone:
         return builtin
     elif unit == "day":
-        day = _DAY
+        start_sql = _DAY
     else:
-        day = "date_trunc($2, to_local_time($1))"
-    start = timestamp(build(day, value.copy(), unit), precision, zone)
+        start_sql = "date_trunc($2, to_local_time($1))"
+    start = timestamp(build(start_sql, value.copy(), unit), precision, zone)
     if zone in UTC_NAMES or is_constant(value) or MONTHS.get(unit, 0) > MONTHS["year"]:
         return start
     # Only the builtin copes with a local time that a change of the clocks skips or repeats.
-    near = f"date_part('year', $1) BETWEEN {NANOSECOND_YEARS[1]} AND {NANOSECOND_YEARS[-1]}"
-    return build(f"CASE WHEN {near} THEN $2 ELSE $3 END", value, builtin, start)
+    fits_nanoseconds = (
+        f"date_part('year', $1) BETWEEN {NANOSECOND_YEARS[1]} AND {NANOSECOND_YEARS[-1]}"
+    )
+    return build(f"CASE WHEN {fits_nanoseconds} THEN $2 ELSE $3 END", value, builtin, start)
 
 
 @function("time_bucket", "date_bin")
@@ -213,13 +215,13 @@ def _time_bucket(call: Call) -> Replacement:
         raise call.error("the width of time_bucket must be a constant such as INTERVAL '5 minutes'")
     value = moment(call, value)
     if is_builtin:
-        default = "1970-01-01"
+        default_origin = "1970-01-01"
     elif unit in MONTHS:
-        default = "2000-01-01"
+        default_origin = "2000-01-01"
     else:
         # DuckDB counts from a Monday, so that weeks begin on Mondays.
-        default = "2000-01-03"
-    origin = rest[0] if rest else exp.Literal.string(default)
+        default_origin = "2000-01-03"
+    origin = rest[0] if rest else exp.Literal.string(default_origin)
     if is_a(origin, "interval"):
         raise call.error(
             f"the third argument of {call.name} must be the start of some bucket, "

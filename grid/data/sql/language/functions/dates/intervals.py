@@ -62,10 +62,10 @@ def written(node: exp.Expr) -> tuple[int, str] | None:
     literal = node.this if isinstance(node, exp.Interval | exp.Cast) else node
     if not isinstance(literal, exp.Literal):
         return None
-    found = re.fullmatch(r"(-?\d+) *([a-zA-Z]+)", f"{literal.name} {node.text('unit')}".strip())
-    if not found or (unit := unit_named(found[2])) not in MICROSECONDS | MONTHS:
+    match = re.fullmatch(r"(-?\d+) *([a-zA-Z]+)", f"{literal.name} {node.text('unit')}".strip())
+    if not match or (unit := unit_named(match[2])) not in MICROSECONDS | MONTHS:
         return None
-    return int(found[1]), unit
+    return int(match[1]), unit
 
 
 def interval(count: exp.Expr, unit: str, size: int = 1) -> exp.Expr:
@@ -76,8 +76,10 @@ def interval(count: exp.Expr, unit: str, size: int = 1) -> exp.Expr:
     if not is_a(count, "integer"):
         amount = "CAST(CAST($1 AS DOUBLE) * $2 AS DECIMAL(30, 12))"
     span = build(f"CAST(CAST({amount} AS VARCHAR) || ' {unit}' AS INTERVAL)", count, size)
-    is_counted = is_a(count, "integer") or (count.is_string and count.name.lstrip("-").isdigit())
-    span.meta["is_whole_days"] = unit in _DAYS and is_counted
+    is_whole_count = is_a(count, "integer") or (
+        count.is_string and count.name.lstrip("-").isdigit()
+    )
+    span.meta["is_whole_days"] = unit in _DAYS and is_whole_count
     return span
 
 
@@ -92,8 +94,8 @@ def is_whole_days(span: exp.Expr | Field) -> bool:
     elif isinstance(span, exp.Interval | exp.Cast):
         texts = (each.name for each in span.find_all(exp.Literal, exp.Var))
         words = re.findall(r"[a-zA-Z]+|[.:]", " ".join(texts))
-        is_counted = all(is_a(each, "integer") for each in span.find_all(exp.Column))
-        return bool(words) and is_counted and _DAYS.issuperset(map(unit_named, words))
+        is_whole_count = all(is_a(each, "integer") for each in span.find_all(exp.Column))
+        return bool(words) and is_whole_count and _DAYS.issuperset(map(unit_named, words))
     else:
         # The conditions of a CASE don't matter.
         values = (each.args.get("true", each) for each in span.iter_expressions())
@@ -127,23 +129,25 @@ def _scaled(node: exp.Expr, context: Context) -> Replacement:
         span, factor = factor, span
     if not is_a(span, "interval", "duration") or not is_a(factor, "number", "null"):
         return None
-    times = f"{'*' if is_product else '/'} CAST($2 AS DOUBLE)"
+    by_factor = f"{'*' if is_product else '/'} CAST($2 AS DOUBLE)"
     if is_a(span, "duration"):
-        count = f"CAST(round(arrow_cast($1, 'Int64') {times}) AS BIGINT)"
+        count = f"CAST(round(arrow_cast($1, 'Int64') {by_factor}) AS BIGINT)"
         return build(f"arrow_cast({count}, $3)", span, factor, f"Duration({type_of(span).unit})")
     constant = written(span)
     # This form is faster than the general one, and evaluates a random factor only once.
     if constant and is_product and (is_a(factor, "integer") or is_volatile(factor)):
         return interval(factor, constant[1], constant[0])
     # The fraction of a month is carried into days, and that of a day into microseconds.
-    months = f"(date_part('year', $1) * 12 + date_part('month', $1)) {times}"
-    days = f"date_part('day', $1) {times} + round({months} % 1 * 30, 9)"
+    months = f"(date_part('year', $1) * 12 + date_part('month', $1)) {by_factor}"
+    days = f"date_part('day', $1) {by_factor} + round({months} % 1 * 30, 9)"
     clock = "date_part('hour', $1) * 3600e6 + date_part('minute', $1) * 60e6"
-    rest = f"round(({clock} + date_part('microsecond', $1)) {times} + ({days}) % 1 * 86400e6)"
+    microseconds = (
+        f"round(({clock} + date_part('microsecond', $1)) {by_factor} + ({days}) % 1 * 86400e6)"
+    )
     is_whole = is_product and is_a(factor, "integer") and is_whole_days(span)
     scaled = build(
         f"CAST(CAST({months} AS BIGINT) || ' months ' || CAST({days} AS BIGINT) || ' days ' "
-        f"|| CAST({rest} AS BIGINT) || ' microseconds' AS INTERVAL)",
+        f"|| CAST({microseconds} AS BIGINT) || ' microseconds' AS INTERVAL)",
         span,
         factor,
     )

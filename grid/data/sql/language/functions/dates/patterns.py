@@ -76,7 +76,7 @@ def postgres(pattern: str) -> Iterator[Piece]:
     if mistake := re.search(r"(?i)(?<=:)mm|mm(?=:ss)|mmm+", pattern):
         raise PatternError(mistake[0])
     keys = "|".join(sorted(_POSTGRES, key=len, reverse=True))
-    for quoted, fill, word, other in re.findall(
+    for quoted, no_padding, word, other in re.findall(
         rf'(?is)"([^"]*)"|(FM)?({keys})|([a-z]+|.)', pattern
     ):
         if not word:
@@ -86,9 +86,9 @@ def postgres(pattern: str) -> Iterator[Piece]:
         wrapper = _COMPUTED.get(word.upper(), "$1")
         if directive in ("%b", "%B", "%a", "%A", "%p") and not word.istitle():
             wrapper = "lower($1)" if word.islower() else "upper($1)"
-        if directive in ("%B", "%A") and not fill:
+        if directive in ("%B", "%A") and not no_padding:
             wrapper = f"rpad({wrapper}, 9)"
-        if fill and directive[1] in "YymVjdHIMS" and wrapper == "$1":
+        if no_padding and directive[1] in "YymVjdHIMS" and wrapper == "$1":
             directive = f"%-{directive[1]}"
         yield _SHORT_OFFSET if directive == "%z" else Piece(directive, wrapper)
 
@@ -115,12 +115,16 @@ def write(value: exp.Expr, pieces: Sequence[Piece]) -> exp.Expr:
     """Return an expression that writes the date, time or timestamp `value` as text."""
     runs: list[Piece] = []
     for wrapper, group in itertools.groupby(pieces or [Piece("")], lambda each: each.wrapper):
-        same = list(group)
-        runs += [Piece("".join(each.chrono for each in same))] if wrapper == "$1" else same
-    first, *rest = (build(run.wrapper, to_char(value.copy(), run.chrono)) for run in runs)
+        group_pieces = list(group)
+        runs += (
+            [Piece("".join(each.chrono for each in group_pieces))]
+            if wrapper == "$1"
+            else group_pieces
+        )
+    text, *rest = (build(run.wrapper, to_char(value.copy(), run.chrono)) for run in runs)
     for each in rest:
-        first = exp.DPipe(this=first, expression=each)
-    return first
+        text = exp.DPipe(this=text, expression=each)
+    return text
 
 
 def to_char(value: exp.Expr, chrono: str) -> exp.Expr:
@@ -178,8 +182,8 @@ def read(text: exp.Expr, pieces: Sequence[Piece], is_day: bool = False) -> tuple
     can't be read or repeats a field.
     """
     letters = [each.chrono[-1] if re.match("%[^%]", each.chrono) else "" for each in pieces]
-    match, regex, fields = "regexp_match($1, $2)", "", dict[str, str]()
-    for at, (piece, letter) in enumerate(zip(pieces, letters, strict=True)):
+    match_sql, regex, fields = "regexp_match($1, $2)", "", dict[str, str]()
+    for index, (piece, letter) in enumerate(zip(pieces, letters, strict=True)):
         if not letter:
             words = re.split(r"\s+", piece.chrono.replace("%%", "%"))
             regex += r"\s*".join(map(re.escape, words))
@@ -188,10 +192,10 @@ def read(text: exp.Expr, pieces: Sequence[Piece], is_day: bool = False) -> tuple
             raise PatternError(piece.chrono)
         name, group, sql = _READERS[letter]
         # Without a separator, a missing zero would shift digits into the wrong field.
-        if {*letters[max(at - 1, 0) : at], *letters[at + 1 : at + 2]} & set("YymdHIMS"):
+        if {*letters[max(index - 1, 0) : index], *letters[index + 1 : index + 2]} & set("YymdHIMS"):
             group = group.replace("{1,2}", "{2}")
         regex += group
-        fields[name] = sql.format(f"array_element({match}, {len(fields) + 1})")
+        fields[name] = sql.format(f"array_element({match_sql}, {len(fields) + 1})")
     if "noon" in fields and "I" in letters:
         hour = f"CAST({fields['hour']} AS INT) % 12 + {fields['noon']}"
         fields["hour"] = f"lpad(CAST({hour} AS VARCHAR), 2, '0')"
@@ -202,4 +206,4 @@ def read(text: exp.Expr, pieces: Sequence[Piece], is_day: bool = False) -> tuple
         regex += "(?:[ T].*)?"
     regex = rf"(?i)^\s*{regex}\s*$"
     iso = _ISO.format_map(_DEFAULTS | fields)
-    return build(iso, text.copy(), regex), build(f"{match} IS NOT NULL", text.copy(), regex)
+    return build(iso, text.copy(), regex), build(f"{match_sql} IS NOT NULL", text.copy(), regex)

@@ -26,7 +26,7 @@ _ZONE = re.compile(r"[+-][\d:]+|(?!YY|MM|DD|HH|EEE)[A-Z][\w/+-]+")
 
 
 @contextlib.contextmanager
-def _explaining(call: Call, pattern: exp.Expr) -> Iterator[None]:
+def _reporting_pattern_errors(call: Call, pattern: exp.Expr) -> Iterator[None]:
     """Raise SqlError unless `pattern` is a constant that the block can translate."""
     if not pattern.is_string:
         raise call.error(f"the pattern of {call.name} must be a constant in quotes")
@@ -44,21 +44,23 @@ def _pieces(call: Call, pattern: str) -> list[Piece]:
     """Return the pieces of `pattern`, in the first dialect that can read it."""
     if "%" in pattern or "str" in call.name:
         return list(patterns.duckdb(pattern))
-    first, second = patterns.postgres, patterns.spark
+    likely_dialect, fallback_dialect = patterns.postgres, patterns.spark
     # PostgreSQL's patterns are written in one case, and Spark's use both.
     if call.name in _SPARK_NAMES or pattern not in (pattern.lower(), pattern.upper()):
-        first, second = second, first
+        likely_dialect, fallback_dialect = fallback_dialect, likely_dialect
     try:
-        return list(first(pattern))
+        return list(likely_dialect(pattern))
     except PatternError as error:
         try:
-            return list(second(pattern))
+            return list(fallback_dialect(pattern))
         except PatternError as other:
-            raise (other if "YY" in pattern and second is patterns.postgres else error) from None
+            raise (
+                other if "YY" in pattern and fallback_dialect is patterns.postgres else error
+            ) from None
 
 
-def _written(call: Call, value: exp.Expr, pattern: exp.Expr) -> exp.Expr:
-    with _explaining(call, pattern):
+def _format_time(call: Call, value: exp.Expr, pattern: exp.Expr) -> exp.Expr:
+    with _reporting_pattern_errors(call, pattern):
         return patterns.write(moment(call, value), _pieces(call, pattern.name))
 
 
@@ -67,7 +69,7 @@ def _strftime(call: Call) -> exp.Expr:
     value, pattern = call.plain(2)
     if value.is_string and ("%" in value.name or not pattern.is_string):
         value, pattern = pattern, value
-    return _written(call, value, pattern)
+    return _format_time(call, value, pattern)
 
 
 @function("to_char", "date_format")
@@ -87,45 +89,45 @@ def _to_char(call: Call) -> Replacement:
         return build(template, moment(call, value), cast(pattern, "VARCHAR"))
     if "%" in pattern.name:
         return patterns.to_char(moment(call, value), pattern.name)
-    return _written(call, value, pattern)
+    return _format_time(call, value, pattern)
 
 
 def _number(call: Call, value: exp.Expr, pattern: exp.Expr) -> exp.Expr:
     """Write a number as PostgreSQL does. Digits that don't fit the pattern all become `#`."""
     text = pattern.name.upper().replace("G", ",").replace("D", ".") if pattern.is_string else ""
-    found = re.fullmatch(r"(FM)?([90]+|[90]{1,3}(?:,[90]{3})+)(?:\.([90]+))?", text)
-    if not found:
+    match = re.fullmatch(r"(FM)?([90]+|[90]{1,3}(?:,[90]{3})+)(?:\.([90]+))?", text)
+    if not match:
         raise call.error(
             "to_char of a number takes a pattern like '999.99', '000' or 'FM9,999.00'. "
             "If the number is a date, convert it with to_date or to_timestamp first"
         )
-    fill, whole, places = found[1], found[2], found[3] or ""
-    digits = whole.replace(",", "")
-    least = max(len(digits.lstrip("9")), 0 if places else 1)
+    no_padding, integer_part, places = match[1], match[2], match[3] or ""
+    digits = integer_part.replace(",", "")
+    min_digits = max(len(digits.lstrip("9")), 0 if places else 1)
     rounded = f"CAST(round($1, {len(places)}) AS DECIMAL(38, {len(places)}))"
-    exact = f"CAST(abs({rounded}) AS VARCHAR)"
-    sql = f"ltrim(split_part({exact}, '.', 1), '0')"
+    unsigned_text = f"CAST(abs({rounded}) AS VARCHAR)"
+    sql = f"ltrim(split_part({unsigned_text}, '.', 1), '0')"
     fits = f"length({sql}) <= {len(digits)}"
-    sql = f"lpad({sql}, greatest(length({sql}), {least}), '0')"
-    if "," in whole:
+    sql = f"lpad({sql}, greatest(length({sql}), {min_digits}), '0')"
+    if "," in integer_part:
         sql = f"ltrim(reverse(regexp_replace(reverse({sql}), '([0-9]{{3}})', '\\1,', 'g')), ',')"
     if places:
-        optional = len(places) - len(places.rstrip("9")) if fill else 0
-        sql += f" || '.' || regexp_replace(split_part({exact}, '.', 2), '0{{0,{optional}}}$', '')"
+        optional_places = len(places) - len(places.rstrip("9")) if no_padding else 0
+        sql += f" || '.' || regexp_replace(split_part({unsigned_text}, '.', 2), '0{{0,{optional_places}}}$', '')"
     overflow = re.sub("[90]", "#", text.removeprefix("FM"))
     sql = f"CASE WHEN {fits} THEN {sql} WHEN $1 IS NOT NULL THEN '{overflow}' END"
     sql = f"CASE WHEN {rounded} < 0 THEN '-' ELSE '' END || {sql}"
-    return build(sql if fill else f"lpad({sql}, {len(text) + 1})", value)
+    return build(sql if no_padding else f"lpad({sql}, {len(text) + 1})", value)
 
 
-def _digits(value: exp.Expr) -> exp.Expr:
+def _as_text(value: exp.Expr) -> exp.Expr:
     return cast(cast(value, "BIGINT") if is_a(value, "number") else value, "VARCHAR")
 
 
-def _parsed(call: Call, value: exp.Expr, pattern: exp.Expr, is_strict: bool) -> exp.Expr:
+def _parse_time(call: Call, value: exp.Expr, pattern: exp.Expr, is_strict: bool) -> exp.Expr:
     """Return the timestamp in the text `value`. A mismatch is an error if `is_strict`, or null."""
-    text = _digits(value)
-    with _explaining(call, pattern):
+    text = _as_text(value)
+    with _reporting_pattern_errors(call, pattern):
         iso, matches = patterns.read(text, _pieces(call, pattern.name), "to_date" in call.name)
     if not is_strict:
         return build("TRY_CAST($1 AS TIMESTAMP(6))", iso)
@@ -138,12 +140,14 @@ def _parsed(call: Call, value: exp.Expr, pattern: exp.Expr, is_strict: bool) -> 
 
 @function("strptime", "try_strptime")
 def _strptime(call: Call) -> exp.Expr:
-    value, given = call.plain(2)
-    *others, last = (given.expressions if isinstance(given, exp.Array) else None) or [given]
-    result = _parsed(call, value.copy(), last, call.name == "strptime")
-    for each in reversed(others):
+    value, pattern_argument = call.plain(2)
+    *earlier_patterns, last_pattern = (
+        pattern_argument.expressions if isinstance(pattern_argument, exp.Array) else None
+    ) or [pattern_argument]
+    result = _parse_time(call, value.copy(), last_pattern, call.name == "strptime")
+    for pattern in reversed(earlier_patterns):
         result = build(
-            "coalesce($1, $2)", _parsed(call, value.copy(), each, is_strict=False), result
+            "coalesce($1, $2)", _parse_time(call, value.copy(), pattern, is_strict=False), result
         )
     return result
 
@@ -163,32 +167,32 @@ def _suits_chrono(pattern: exp.Expr) -> bool:
 
 @function("to_date", "to_timestamp", "try_to_date", "try_to_timestamp")
 def _to_time(call: Call) -> Replacement:
-    is_day, is_strict = call.name.endswith("date"), not call.name.startswith("try")
+    returns_date, is_strict = call.name.endswith("date"), not call.name.startswith("try")
     if not call.arguments:
         return None
     value, *rest = call.arguments
     if not rest or is_a(value, "date", "timestamp"):
         if not is_strict:
-            return build(f"TRY_CAST($1 AS {'DATE' if is_day else 'TIMESTAMP(6)'})", value)
-        if is_day:
+            return build(f"TRY_CAST($1 AS {'DATE' if returns_date else 'TIMESTAMP(6)'})", value)
+        if returns_date:
             return date(value) if is_a(value, "integer") else None
         return timestamp(value) if is_a(value, "date") else None
     is_number = is_a(value, "number")
-    is_plain = is_number and re.fullmatch("(%[YymdHMS])+", rest[0].name)
-    if is_strict and not is_plain and (rest[1:] or _suits_chrono(rest[0])):
+    is_digits_pattern = is_number and re.fullmatch("(%[YymdHMS])+", rest[0].name)
+    if is_strict and not is_digits_pattern and (rest[1:] or _suits_chrono(rest[0])):
         # DataFusion would ignore the pattern, and count days or seconds since 1970.
         if is_number:
-            value.replace(_digits(value.copy()))
+            value.replace(_as_text(value.copy()))
         return None
-    result = _parsed(call, value, call.plain(2)[1], is_strict)
-    return cast(result, "DATE") if is_day else result
+    result = _parse_time(call, value, call.plain(2)[1], is_strict)
+    return cast(result, "DATE") if returns_date else result
 
 
 @function("unix_timestamp", "to_unix_timestamp")
 def _unix_timestamp(call: Call) -> exp.Expr:
     value, *rest = call.plain(0, 1, 2) or [build("now()")]
     if rest and not is_a(value, "date", "timestamp"):
-        value = _parsed(call, value, rest[0], is_strict=True)
+        value = _parse_time(call, value, rest[0], is_strict=True)
     return build("to_unixtime($1)", moment(call, value))
 
 
@@ -199,4 +203,4 @@ def _from_unixtime(call: Call) -> Replacement:
     time = build("from_unixtime(CAST($1 AS BIGINT))", seconds.copy())
     if not rest:
         return time
-    return None if _ZONE.fullmatch(rest[0].name) else _written(call, time, rest[0])
+    return None if _ZONE.fullmatch(rest[0].name) else _format_time(call, time, rest[0])

@@ -104,7 +104,7 @@ def is_far_date(node: exp.Expr) -> bool:
     )
 
 
-def _is_fine(node: exp.Expr) -> bool:
+def _may_have_nanoseconds(node: exp.Expr) -> bool:
     """Return whether the value of `node` may have digits beyond the microseconds."""
     if is_constant(node):
         return any(re.search(r":\d\d\.\d{7}", each.name) for each in node.find_all(exp.Literal))
@@ -116,7 +116,7 @@ def _is_fine(node: exp.Expr) -> bool:
 def _is_stored(field: Field | None) -> bool:
     """Return whether `field` may come from a table, unlike `t` in `(SELECT now() AS t)`."""
     if field and field.item:
-        return not is_constant(field.item) or _is_fine(field.item)
+        return not is_constant(field.item) or _may_have_nanoseconds(field.item)
     return not field or not field.inputs or any(map(_is_stored, field.inputs))
 
 
@@ -142,10 +142,14 @@ def align(sides: Sequence[exp.Expr]) -> None:
     """
     if not any(is_a(side, "timestamp") for side in sides):
         return
-    is_far = any(map(is_far_date, sides))
+    has_far_date = any(map(is_far_date, sides))
     column_units = {unit_of(side) for side in sides if not is_constant(side)}
-    is_coarse = bool(column_units - {"ns"}) or "ns" not in map(unit_of, sides)
-    unit = "us" if is_far or (is_coarse and not any(map(_is_fine, sides))) else "ns"
+    prefers_microseconds = bool(column_units - {"ns"}) or "ns" not in map(unit_of, sides)
+    unit = (
+        "us"
+        if has_far_date or (prefers_microseconds and not any(map(_may_have_nanoseconds, sides)))
+        else "ns"
+    )
     zone = next(filter(None, map(zone_of, sides)), "")
     for side in sides:
         if is_a(side, "date"):
@@ -264,32 +268,34 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
     - A cast to TIMESTAMP keeps the local time of a zone (see `_is_local`). It gives microseconds,
       unless the value has nanoseconds already or is a constant within their range.
     """
-    value, kind = node.this, node.args["to"]
-    is_tried = isinstance(node, exp.TryCast)
-    if is_tried and kind.is_type("date") and is_a(value, "text"):
+    value, target_type = node.this, node.args["to"]
+    is_try_cast = isinstance(node, exp.TryCast)
+    if is_try_cast and target_type.is_type("date") and is_a(value, "text"):
         # Other engines read these dates, which DataFusion would silently turn into nulls.
         day = build("regexp_replace(btrim($1), $2, '')", value, _TIME_OF_DAY)
         node.set("this", build("replace($1, '/', '-')", day))
-    if kind.is_type("date") and is_a(value, "integer"):
-        return date(value, "TRY_CAST" if is_tried else "CAST")
-    if kind.is_type(*exp.DataType.NUMERIC_TYPES) and value.unnest().meta.get("was_nanoseconds"):
+    if target_type.is_type("date") and is_a(value, "integer"):
+        return date(value, "TRY_CAST" if is_try_cast else "CAST")
+    if target_type.is_type(*exp.DataType.NUMERIC_TYPES) and value.unnest().meta.get(
+        "was_nanoseconds"
+    ):
         if is_a(value, "duration"):
             node.set("this", build("arrow_cast($1, 'Duration(ns)')", value))
         elif is_a(value, "timestamp"):
             node.set("this", timestamp(value, "ns", zone_of(value)))
-    if not _TYPE.fullmatch(kind.meta.get("text", "")):
+    if not _TYPE.fullmatch(target_type.meta.get("text", "")):
         return None
-    if is_tried and is_a(value, "text"):
+    if is_try_cast and is_a(value, "text"):
         value = _in_iso_form(value)
-    is_instant = kind.is_type("timestamptz")
+    is_instant = target_type.is_type("timestamptz")
     if _is_local(value) and not is_instant:
         value = build("to_local_time($1)", value)
     if not is_a(value, "date", "timestamp", "text"):
         return None
-    is_near = is_constant(value) and not is_far_date(value)
+    fits_nanoseconds = is_constant(value) and not is_far_date(value)
     node.set("this", value)
-    digits = 9 if is_near or unit_of(value) == "ns" else 6
-    kind.meta["text"] = f"TIMESTAMPTZ({digits})" if is_instant else f"TIMESTAMP({digits})"
+    digits = 9 if fits_nanoseconds or unit_of(value) == "ns" else 6
+    target_type.meta["text"] = f"TIMESTAMPTZ({digits})" if is_instant else f"TIMESTAMP({digits})"
     node.meta["was_nanoseconds"] = True
     return None
 
