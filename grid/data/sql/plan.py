@@ -350,6 +350,7 @@ def _check_window(body: bytes) -> None:
 
 def encode(node: Node, path_of: Callable[[Split], str]) -> bytes:
     """Serialize a tree as an `ExecutionPlan`. `path_of` gives the path of each scanned file."""
+    # A union has any number of inputs in one repeated field. `zip` drops the surplus numbers.
     numbers = _INPUTS[node.kind] * len(node.inputs)
     body = [
         field(number, encode(below, path_of))

@@ -85,6 +85,7 @@ def plan_query(query: str, tables: Tables, partitions: int, frugal: bool, explai
         paths = local.footers(files_of(tables), folder)
         size, huge, check = catalog.register(context, tables, paths, folder, query)
         session.configure(context, _sizes(size, partitions, frugal) | session.SPLIT)
+        # Keep the arguments for `check`, which prints warnings, until we know who runs the query.
         checks: list[tuple[Any, ...]] = []
         frame = session.frame_of(
             context, query, tables, huge, lambda *arguments: checks.append(arguments), frugal

@@ -12,6 +12,7 @@ from typing import Any
 
 _VARINT, _BYTES = 0, 2
 _FIXED_SIZES = {1: 8, 5: 4}
+"""The size in bytes of each fixed-width wire type. A field's key is `number << 3 | wire type`."""
 
 
 def field(number: int, value: bytes | str | int) -> bytes:

@@ -133,6 +133,7 @@ def _share(query: str, tables: Tables, scope: ViewScope | None) -> tuple[str, Vi
     while shared := shared_queries.first(query, quoted(key := f"with {len(tables)}")):
         alone, given = shared.alone, dict(tables)
         if scope is not None:
+            # Run it as a view, so that its names mean the tables of the view that it is cut from.
             alone, given[key] = f"FROM {quoted(key)}", Table((), view=(alone, scope | added))
         try:
             files = _run_within_memory(alone, given).files()
@@ -152,6 +153,7 @@ def _run_within_memory(text: str, found: Tables) -> Result:
     try:
         with _unless_out_of_memory():
             return refit.retried(functools.partial(_run, text, found, frugal=False), found)
+        # This is reached only if the block above has suppressed an error.
         return refit.retried(functools.partial(_run, text, found, frugal=True), found)
     except MemoryError as error:
         raise SqlError(
@@ -322,6 +324,7 @@ def _run_stages(
     """
     outputs: dict[int, Output] = {}
     running: dict[int, Iterator[Output]] = {}
+    # The title and the number of tasks for each stage's progress bar.
     titles: dict[int, tuple[str, int]] = {}
     waiting = {number: stage.needs for number, stage in enumerate(stages)}
 

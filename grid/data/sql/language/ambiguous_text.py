@@ -3,6 +3,10 @@
 These rules work as those of `ambiguities.py` do. Some everyday functions, such as `upper`, differ
 only for rare values. A warning for each call would teach users to ignore warnings, so the warning
 is printed only if a sample of the argument has such a value.
+
+A *finding* is one line of the warning. It states our meaning, an unambiguous way to write it ("for
+that"), and a way to write the other meaning. `context.doubt` records a finding that is always
+printed, and a `Suspicion` is one that depends on the sample (see `checker.py`).
 """
 
 from __future__ import annotations
@@ -123,6 +127,7 @@ def _cast(node: exp.Expr, context: Context) -> None:
 
 
 def _suspect(value: exp.Expr, finding: str, pattern: str, context: Context) -> None:
+    """Have `finding` printed if a sample of the text `value` matches `pattern`."""
     if is_a(value, "text"):
         context.suspicions.append(Suspicion(finding, value, pattern))
 

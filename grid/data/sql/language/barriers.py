@@ -71,7 +71,9 @@ def _range_of_days(node: exp.Expr, context: Context) -> Replacement:
 
     They change no result. But they let a scan skip row groups, which the hidden cast doesn't.
     """
+    # `_lossy_cast` has already turned the cast into `greatest(ts::DATE)`.
     casts = node.this.unnest().expressions[:1] if node.this.unnest().meta.get("is_hidden") else ()
+    # BETWEEN has two days, and the other comparisons have one.
     days = list(node.iter_expressions())[1:3]
     if not casts or not is_a(node.this, "date") or node.args.get("symmetric") or is_volatile(node):
         return None

@@ -41,8 +41,10 @@ def _value(node: exp.Expr, context: Context) -> Replacement:
     """Rewrite a scalar subquery. The operands of IN, ANY and ALL are left to `subqueries.py`."""
     query = node.this
     is_tested = isinstance(node.parent, exp.Any | exp.All) or node.arg_key == "query"
+    # `names.py` gives a "field" only to subqueries within expressions, not to those in FROM.
     if "field" not in node.meta or is_tested:
         return None
+    # A total is an aggregate without GROUP BY. It has one row, unless a later clause drops it.
     if is_total(query):
         _without_having(query)
         decorrelate(query, node)
@@ -181,6 +183,7 @@ def _is_join_key(column: exp.Expr, outer: list[exp.Column]) -> bool:
 def _is_repeatable(tables: exp.Expr, owner: exp.Expr) -> bool:
     """Return whether reading `tables`, the FROM clause of `owner`, always gives the same values."""
     ctes = [cte.this for cte in owner.root().find_all(exp.CTE)]
+    # LIMIT without ORDER BY may pick other rows each time.
     return not any(
         is_volatile(part)
         or any(

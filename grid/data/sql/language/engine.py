@@ -98,6 +98,7 @@ class _Prober(Writer):
 
 
 def _probe_type(root: exp.Expr) -> Any:
+    """Plan `root` over the empty table "probe". Return its type, or None if that fails."""
     prober = _Prober(**WRITER_OPTIONS)
     try:
         text, kinds = f"SELECT {prober.sql(root)} FROM probe", prober.kinds

@@ -44,7 +44,8 @@ class FromClauses:
     def add(self, first: exp.Expr, joins: list[exp.Join], scope: Scope, ctes: Ctes) -> None:
         """Add the columns of `first` and of the tables that are joined to it to `scope`."""
         # A comma binds less tightly than JOIN. The left side of a join therefore consists of the
-        # columns since the last comma.
+        # columns since the last comma. Each `…_start` is a pair of indexes: [0] into
+        # `scope.fields` and [1] into `scope.qualified`.
         clause_start = left_start = len(scope.fields), len(scope.qualified)
         self._relation(first, scope, ctes)
         for join in joins:
@@ -72,17 +73,21 @@ class FromClauses:
                     scope.is_correlated |= condition_scope.is_correlated
             keys = self._keys(join, left, right) if scope.is_known else {}
             if join.kind in ("SEMI", "ANTI"):
+                # These joins return the columns of one side only.
                 is_right = join.side == "RIGHT"
                 join.set("side", join.side or "LEFT")
                 scope.fields[left_start[0] :] = right if is_right else left
                 scope.qualified[left_start[1] :] = right_qualified if is_right else left_qualified
                 continue
+            # An outer join pads the side that has no matching row with nulls.
             for side, padded in (
                 ("LEFT", right + right_qualified),
                 ("RIGHT", left + left_qualified),
             ):
                 for column in padded if join.side in (side, "FULL") else ():
                     column.is_padded = True
+            # A key of USING appears once, in the place of the left key. Its value is the right
+            # key in a RIGHT JOIN, and whichever key is not null in a FULL JOIN.
             merged_keys = {
                 left_key: Field(left_key.name, [left_key, right_key], is_key=True)
                 if join.side == "FULL"

@@ -59,6 +59,7 @@ class Resolver:
         }
         self._columns = [each.name for fields in self.tables.values() for each in fields or ()]
         self._from = FromClauses(self)
+        # The offsets of the words that follow AS. The tree doesn't record whether an alias had it.
         self._after_as = {
             token.start
             for before, token in itertools.pairwise(parsing.tokens(text))
@@ -151,6 +152,7 @@ class Resolver:
             node.set("joins", joins)
             self._from.add(tables.this, joins, scope, ctes)
         fields: list[Field] = []
+        # This becomes False if a `*` can't be expanded, because a table's columns are unknown.
         is_complete = True
         for item in node.expressions:
             for each in self._items(item, scope, ctes, fields):
@@ -186,6 +188,7 @@ class Resolver:
         yield aliased(holder.this, name) if name else holder.this
 
     def _star(self, item: exp.Expr, scope: Scope, ctes: Ctes) -> Iterator[exp.Expr]:
+        """Yield the columns of `*` or `t.*`, after its EXCLUDE, REPLACE and RENAME."""
         star = item if isinstance(item, exp.Star) else item.this
         fields = scope.fields if star is item else scope.of_table(item.text("table"))
         if not fields:
@@ -194,6 +197,7 @@ class Resolver:
             raise self.error("* ILIKE is not supported. List the columns", star)
 
         def chosen(word: exp.Expr) -> list[Field]:
+            """Return the star's columns that `word` names. Raises SqlError if there are none."""
             parts = (
                 [part.name for part in word.parts] if isinstance(word, exp.Column) else [word.name]
             )
@@ -216,6 +220,7 @@ class Resolver:
         """Resolve the clauses that see the result's columns first, such as ORDER BY."""
         order = node.args.get("order")
         first = order.expressions[0] if order else None
+        # ORDER BY ALL becomes ORDER BY 1, 2, and so on.
         if order and first and fields and write(first.this).lower() == "all":
             order.set("expressions", [first.copy() for _ in fields])
             for position, key in enumerate(order.expressions, 1):
@@ -290,6 +295,7 @@ class Resolver:
         parts = [part.name for part in node.parts]
         result = next(iter(named(parts[0], results)), None) if len(parts) == 1 else None
         found: list[Field] = []
+        # Search outwards. A scope with unknown columns ends the search, since it may have the name.
         for each in (scopes := scope.chain()):
             found, members = each.find(parts)
             if found or not each.is_known:
@@ -297,6 +303,7 @@ class Resolver:
         depth = scopes.index(each)
         if result and (not found or _prefers_alias(node, clause, found[0], depth)):
             value = self._aliased(node, clause, result, results.index(result) + 1)
+            # Tell `ambiguities.py` of a case like `SELECT -x AS x … ORDER BY x + 1`.
             if found and not depth and isinstance(clause, exp.Order) and result.item:
                 is_renamed = result.item.this.meta.get("field") is not found[0]
                 value.meta["hides_column"] = is_renamed and not combines_rows(result.item)
@@ -358,6 +365,7 @@ def _prefers_alias(node: exp.Column, clause: exp.Expr, column: Field, depth: int
     if in_aggregate(node):
         return False
     if isinstance(clause, exp.Having):
+        # In HAVING, the alias wins unless the query groups by the column.
         assert clause.parent is not None
         group = clause.parent.args.get("group")
         keys = group.expressions if group else []

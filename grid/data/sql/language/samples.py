@@ -28,7 +28,9 @@ class Samples:
     def __init__(self, sample: Callable[[str, str], list[str]]) -> None:
         self._sample = functools.cache(sample)
         self._tables: dict[Field, str] = {}
+        """The key of the table or view that each field belongs to."""
         self._views: dict[str | None, list[Field]] = {}
+        """The result columns of each view, by its key. The main query has the key ""."""
 
     def add(
         self,
@@ -76,6 +78,7 @@ class Samples:
         return [*filter(None, dict.fromkeys(found))]
 
     def _computed(self, node: exp.Expr, is_loose: bool) -> list[str]:
+        """Evaluate `node` on the samples of its text columns. `values` explains `is_loose`."""
         columns = dict.fromkeys(node.find_all(exp.Column))
         texts: list[str] = []
         for column in columns:

@@ -80,6 +80,7 @@ class Scope:
 
     def of_table(self, table: str) -> list[Field]:
         """Return the columns of the table that is called `table` here, if there is one."""
+        # A table's first name wins over the other names of any table, such as `a` for 'a.csv'.
         for rank in (slice(1), slice(1, None)):
             pairs = [(name, each) for each in self.qualified for name in each.qualifiers[rank]]
             if found := matching(table, pairs, lambda pair: pair[0]):
@@ -91,6 +92,7 @@ class Scope:
 
         The name may begin with a table, and may end with the members of a struct.
         """
+        # Try `table.column`, and then `schema.table.column`.
         for at in (1, 2):
             if parts[at:] and (found := named(parts[at], self.of_table(parts[at - 1]))):
                 return found, parts[at + 1 :]

@@ -22,6 +22,7 @@ from sqlglot.tokenizer_core import TokenType
 from grid.data.sql.language import parsing
 
 _CHOOSING: Final = (exp.Limit, exp.Offset, exp.Fetch, exp.TableSample, exp.Window)
+"""The nodes that pick or number rows, and may do so differently in each run."""
 _UNSTEADY: Final = re.compile(
     r"rand(om)?|uuid(v4)?|sum|avg|mean|corr|(std|var|covar|regr_|approx_|collect_|arg_).*"
     r"|first|last|\w+_(value|by|agg|approx)|list(agg)?|group_concat"
@@ -48,11 +49,13 @@ def first(text: str, table: str) -> Shared | None:
     if statement is None or statement.prefix:
         return None
     tree, unsteady = statement.tree, set[str]()
+    # Sorted by their ends, the WITH queries come after those that they read.
     for cte in sorted(tree.find_all(exp.CTE), key=lambda each: _span(each, text)[2]):
         if not any(_is_unsteady(node, unsteady) for node in cte.this.walk()):
             continue
         unsteady.add(name := cte.alias.lower())
         owner = cte.find_ancestor(exp.Query) or tree
+        # The uses within a recursive query's own body don't count.
         if _uses(name, owner) - _uses(name, cte) > 1:
             _, body, end = _span(cte, text)
             return Shared(cte.alias, _alone(cte, text), f"{text[:body]}(FROM {table}){text[end:]}")

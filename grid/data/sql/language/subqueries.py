@@ -91,6 +91,7 @@ def _in_subquery(node: exp.Expr, context: Context) -> Replacement:
     if not _is_condition(node):
         return _any(node, exp.EQ, query)
     above = list(_above(node))
+    # Below only AND and OR, null and false drop the same rows.
     if all(isinstance(each, exp.And | exp.Or) for each in above):
         return None
     is_negation = isinstance(above[0], exp.Not) and all(
@@ -143,6 +144,10 @@ def _misleads_join(query: exp.Expr) -> bool:
 
 @rule(*_OPPOSITES)
 def _quantified(node: exp.Expr, context: Context) -> Replacement:
+    """Rewrite ANY or ALL over a subquery outside a condition.
+
+    `x < ALL (q)` is computed as `NOT (x >= ANY (q))`.
+    """
     right = node.expression
     if not isinstance(right, exp.Any | exp.All) or not isinstance(right.this, exp.Query):
         return None

@@ -76,6 +76,7 @@ def _type(node: exp.Expr) -> None:
 
 
 def _call(node: exp.Expr) -> None:
+    """Mark a call of one of our aggregates, refuse lambdas, and move IGNORE NULLS."""
     if node.name.lower() in AGGREGATES:
         node.meta["is_aggregate"] = True
     # The parser takes `x -> x + 1` for an extraction from JSON.
@@ -210,7 +211,12 @@ def _pivot_statement(node: exp.Expr) -> None:
 def _pivot(
     source: exp.Expr, keys: list[exp.Expr], totals: list[exp.Expr], group: exp.Expr | None
 ) -> exp.Select:
-    """Return a query with a column for each of `totals` and each combination of the `keys`."""
+    """Return a query with a column for each of `totals` and each combination of the `keys`.
+
+    `totals` are the aggregates. `ON city IN ('Oslo') USING sum(n)` yields the column
+    `sum(n) FILTER (WHERE city IS NOT DISTINCT FROM 'Oslo') AS "Oslo"`. Without `group`, the rows
+    are grouped by all the columns that neither `keys` nor `totals` read.
+    """
     if not keys or not all(isinstance(key, exp.In) and key.expressions for key in keys):
         raise _RefusedError(
             "PIVOT needs the list of values that become columns, as in ON city IN ('Oslo', 'Rome')",

@@ -7,7 +7,7 @@ Beside text it stays text, so `'Nov-23' >= '2024-01-01'` is true.
 Types alone can't tell whether that is a mistake, because ISO dates are often kept as text and then
 compare correctly. We therefore look at a sample of the column, and ask only whether its values are
 spelled like the string. No other spelling needs to be known. The sample is read only if a query has
-such a comparison.
+such a comparison. Below, the string in the query is called the *bound*.
 """
 
 from __future__ import annotations
@@ -76,10 +76,14 @@ def _misfit(values: list[str], bound: str, is_ordered: bool) -> str:
 
 
 def _form(text: str) -> str:
+    """Mask the digits of `text`, so that all dates of one spelling become equal."""
     return re.sub(r"\d", "\0", text)
 
 
 def _fits_number(value: str, bound: str, is_ordered: bool) -> bool:
+    """Return whether `value` is a number that, if `is_ordered`, is on the same side of `bound` as
+    text and as a number.
+    """
     if not _NUMBER.fullmatch(value):
         # A year is a valid bound for ISO dates.
         return len(bound) == len("2024") and bool(_TIME.fullmatch(value))

@@ -1,4 +1,8 @@
-"""Takes a query from the user's text to the text that DataFusion runs."""
+"""Takes a query from the user's text to the text that DataFusion runs.
+
+The steps are: parse it (`parsing.py`), rewrite the syntax that DataFusion lacks (`syntax.py`),
+resolve its names (`names.py`), apply the rules (`rules.py`), and write the tree (`dialect.py`).
+"""
 
 from __future__ import annotations
 

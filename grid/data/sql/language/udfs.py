@@ -23,6 +23,7 @@ SHOWN_CHARS = 60
 PATHS_KEPT_MAX = 256
 """The number of parsed JSON paths that a process remembers."""
 _STEP = re.compile(r"""\.([^.\["*]+)|\."([^"]*)"|\['([^']*)'\]|\[(?:#(?=-))?(-?\d+)\]""")
+"""One step of a path. The four groups match the forms `.key`, `."key"`, `['key']` and `[0]`."""
 _MISSING = object()
 
 

@@ -136,6 +136,7 @@ def wider(one: Any, other: Any) -> Any:
     if exact and any(map(pa.types.is_floating, pair)):
         is_long = has_decimal and sum(exact[0]) > FLOAT_DIGITS
         return None if is_long else pa.float64()
+    # No integer type holds both uint64 and negative numbers, so that pair needs a decimal too.
     if len(exact) == 2 and (
         has_decimal or (pa.uint64() in pair and any(map(pa.types.is_signed_integer, pair)))
     ):

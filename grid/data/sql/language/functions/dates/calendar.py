@@ -118,6 +118,7 @@ def _date(call: Call) -> exp.Expr:
 
 
 def _field(name: str, value: exp.Expr) -> exp.Expr:
+    """Return the expression for `extract(name FROM value)`."""
     name = unit_named(name)
     if is_a(value, "duration") and name == "epoch":
         return seconds(value)
@@ -168,6 +169,7 @@ def _date_trunc(call: Call) -> Replacement:
     if not name.is_string or not is_a(value, "date", "timestamp", "text"):
         return None
     unit, value = _unit(call, name), moment(call, value)
+    # DataFusion would return nanoseconds for a date or text. `timestamps.py` explains this mark.
     was_nanoseconds = not is_a(call.arguments[1], "timestamp")
     result = _truncated(timestamp(value) if is_a(value, "date") else value, unit)
     result.meta["was_nanoseconds"] = was_nanoseconds
@@ -175,6 +177,7 @@ def _date_trunc(call: Call) -> Replacement:
 
 
 def _truncated(value: exp.Expr, unit: str) -> exp.Expr:
+    """Return the timestamp `value` rounded down to the start of its `unit`, in local time."""
     zone, precision = zone_of(value), unit_of(value)
     builtin = build("date_trunc($1, $2)", unit, value.copy())
     if unit in _POSITIONS:
@@ -205,6 +208,8 @@ def _time_bucket(call: Call) -> Replacement:
     width, value, *rest = call.plain(2, 3)
     count, unit = written(width) or (0, "")
     is_builtin = call.name == "date_bin"
+    # DataFusion's own `date_bin` keeps the cases that we don't compute: a width that is no simple
+    # constant, months from a given origin, and values such as text or nanoseconds.
     if is_builtin and (
         count <= 0
         or (unit in MONTHS and rest)
@@ -284,6 +289,10 @@ def _whole_units(call: Call) -> exp.Expr:
 
 @function("date_add", "dateadd", "timestampadd", "date_sub", "datesub", "add_months")
 def _date_add(call: Call) -> Replacement:
+    """Move a time, as in `date_add(t, 3)` or `dateadd('hour', 3, t)`.
+
+    With three arguments, `date_sub(unit, start, end)` is DuckDB's count of complete units instead.
+    """
     sign = "-" if "sub" in call.name else "+"
     if len(call.plain(2) if call.name == "add_months" else call.plain(2, 3)) == 2:
         value, count = call.arguments

@@ -93,6 +93,7 @@ def is_whole_days(span: exp.Expr | Field) -> bool:
         parts = [*filter(None, [span.meta.get("field")])]
     elif isinstance(span, exp.Interval | exp.Cast):
         texts = (each.name for each in span.find_all(exp.Literal, exp.Var))
+        # "." and ":" count as words that are no unit, which rules out '1.5 days' and '01:30'.
         words = re.findall(r"[a-zA-Z]+|[.:]", " ".join(texts))
         is_whole_count = all(is_a(each, "integer") for each in span.find_all(exp.Column))
         return bool(words) and is_whole_count and _DAYS.issuperset(map(unit_named, words))
@@ -123,6 +124,7 @@ def _interval(node: exp.Expr, context: Context) -> Replacement:
 
 @rule(exp.Mul, exp.Div)
 def _scaled(node: exp.Expr, context: Context) -> Replacement:
+    """Multiply or divide an interval or a duration by a number."""
     span, factor = node.this, node.expression
     is_product = isinstance(node, exp.Mul)
     if is_product and is_a(factor, "interval", "duration"):

@@ -59,6 +59,7 @@ _COMPUTED = {
     "D": "CAST(CAST($1 AS INT) + 1 AS VARCHAR)",
     "WW": "lpad(CAST((CAST($1 AS INT) + 6) / 7 AS VARCHAR), 2, '0')",
 }
+"""The wrappers that compute PostgreSQL's weekday from 1, and its week from the day of the year."""
 
 
 def duckdb(pattern: str) -> Iterator[Piece]:
@@ -106,6 +107,7 @@ def spark(pattern: str) -> Iterator[Piece]:
 
 
 def _literal(quoted: str, bare: str) -> Piece:
+    """Return literal text. Letters outside quotes are an unknown directive: PatternError."""
     if bare.isascii() and bare.isalpha():
         raise PatternError(bare)
     return Piece((quoted or bare).replace("%", "%%"))
@@ -199,6 +201,7 @@ def read(text: exp.Expr, pieces: Sequence[Piece], is_day: bool = False) -> tuple
     if "noon" in fields and "I" in letters:
         hour = f"CAST({fields['hour']} AS INT) % 12 + {fields['noon']}"
         fields["hour"] = f"lpad(CAST({hour} AS VARCHAR), 2, '0')"
+    # The pattern must read at least one part of a date or a time.
     if not fields.keys() & _DEFAULTS.keys() - {"offset"}:
         raise PatternError("".join(each.chrono for each in pieces))
     if is_day:

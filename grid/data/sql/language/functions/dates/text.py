@@ -1,8 +1,8 @@
 """Translates the functions that write and read dates by a pattern, and `to_char` of numbers.
 
-DataFusion's own functions keep chrono's meaning for patterns with `%`. A pattern without `%` is
-PostgreSQL's or Spark's. One that is neither is refused, because DataFusion would return the
-pattern itself for every row.
+In DataFusion's own functions, a pattern with `%` keeps the meaning that the Rust library chrono
+gives it. A pattern without `%` is PostgreSQL's or Spark's. One that is neither is refused, because
+DataFusion would return the pattern itself for every row.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from grid.data.sql.language.rules import Replacement
 
 _SPARK_NAMES = ("date_format", "from_unixtime", "unix_timestamp", "to_unix_timestamp")
 _ZONE = re.compile(r"[+-][\d:]+|(?!YY|MM|DD|HH|EEE)[A-Z][\w/+-]+")
+"""Matches a time zone, such as "+02:00" or "Europe/Oslo", but no pattern such as "MM/dd"."""
 
 
 @contextlib.contextmanager
@@ -42,6 +43,7 @@ def _reporting_pattern_errors(call: Call, pattern: exp.Expr) -> Iterator[None]:
 
 def _pieces(call: Call, pattern: str) -> list[Piece]:
     """Return the pieces of `pattern`, in the first dialect that can read it."""
+    # The names with "str" are DuckDB's: strftime, strptime and try_strptime.
     if "%" in pattern or "str" in call.name:
         return list(patterns.duckdb(pattern))
     likely_dialect, fallback_dialect = patterns.postgres, patterns.spark
@@ -67,6 +69,7 @@ def _format_time(call: Call, value: exp.Expr, pattern: exp.Expr) -> exp.Expr:
 @function("strftime")
 def _strftime(call: Call) -> exp.Expr:
     value, pattern = call.plain(2)
+    # DuckDB accepts the two arguments in either order.
     if value.is_string and ("%" in value.name or not pattern.is_string):
         value, pattern = pattern, value
     return _format_time(call, value, pattern)
@@ -140,6 +143,7 @@ def _parse_time(call: Call, value: exp.Expr, pattern: exp.Expr, is_strict: bool)
 
 @function("strptime", "try_strptime")
 def _strptime(call: Call) -> exp.Expr:
+    """Read a time by a pattern, or by the first pattern of a list that matches."""
     value, pattern_argument = call.plain(2)
     *earlier_patterns, last_pattern = (
         pattern_argument.expressions if isinstance(pattern_argument, exp.Array) else None
@@ -167,6 +171,10 @@ def _suits_chrono(pattern: exp.Expr) -> bool:
 
 @function("to_date", "to_timestamp", "try_to_date", "try_to_timestamp")
 def _to_time(call: Call) -> Replacement:
+    """Convert a value to a date or a timestamp, by a pattern if one is given.
+
+    Return None if DataFusion's function of that name will do. It has no `try_` forms.
+    """
     returns_date, is_strict = call.name.endswith("date"), not call.name.startswith("try")
     if not call.arguments:
         return None

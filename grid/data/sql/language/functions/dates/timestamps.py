@@ -152,11 +152,13 @@ def align(sides: Sequence[exp.Expr]) -> None:
     )
     zone = next(filter(None, map(zone_of, sides)), "")
     for side in sides:
+        # `unit_of(side)` is empty unless the side is a timestamp.
         if is_a(side, "date"):
             side.replace(_midnight(side, unit, zone))
         elif is_a(side, "text"):
             side.replace(timestamp(side, unit, zone))
         elif zone and unit_of(side) and not zone_of(side) and _is_utc(side):
+            # `now()` has no zone, but is in UTC and must not be taken as a local time.
             side.replace(timestamp(timestamp(side, unit, "UTC"), unit, zone))
         elif zone not in UTC_NAMES and unit_of(side) and not zone_of(side):
             side.replace(timestamp(side, unit, zone))
@@ -240,6 +242,7 @@ def _case(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.Union, exp.Intersect, exp.Except)
 def _union(node: exp.Expr, context: Context) -> None:
+    """Align the times in each column, across all SELECTs of the outermost set operation."""
     definitions = node.find_ancestor(exp.With)
     is_recursive = definitions and definitions.args.get("recursive")
     if isinstance(node.parent, exp.SetOperation) or node.args.get("by_name") or is_recursive:
