@@ -233,16 +233,16 @@ class Node:
         """Return a plan that computes only partitions `[lo, hi)`. This plan must be separable."""
         if hi - lo == self.partitions:
             return self
-        inputs, first = [], 0
+        inputs, input_offset = [], 0
         for index, node in enumerate(self.inputs):
-            start, end = max(lo - first, 0), min(hi - first, node.partitions)
+            start, end = max(lo - input_offset, 0), min(hi - input_offset, node.partitions)
             if index == 0 and self.collects:
                 inputs.append(node)
             elif start < end:
                 inputs.append(node.restricted(start, end))
             # A union's partitions are those of its inputs, one input after another.
             if self.kind == Kind.UNION:
-                first += node.partitions
+                input_offset += node.partitions
         if self.kind == Kind.UNION and len(inputs) == 1:
             return inputs[0]
         return replace(
@@ -340,11 +340,11 @@ def _check_window(body: bytes) -> None:
         name = get(function, FUNCTION_NAME).decode()
         if lost := re.search(r" (FILTER|IGNORE NULLS) ", name):
             raise Unsplittable(f"a window function with {lost[1]} can't be sent to other tasks")
-        used = [
+        directions = [
             "ASC" if get(key, KEY_ASCENDS) else "DESC" for key in every(function, FUNCTION_ORDER)
         ]
         is_positional = get(function, FUNCTION_KIND, b"") in (b"lag", b"lead", b"nth_value")
-        if is_positional and used != re.findall(r"(ASC|DESC) NULLS", name):
+        if is_positional and directions != re.findall(r"(ASC|DESC) NULLS", name):
             raise Unsplittable("a window function that runs backwards can't be sent to other tasks")
 
 
@@ -353,8 +353,8 @@ def encode(node: Node, path_of: Callable[[Split], str]) -> bytes:
     # A union has any number of inputs in one repeated field. `zip` drops the surplus numbers.
     numbers = _INPUTS[node.kind] * len(node.inputs)
     body = [
-        field(number, encode(below, path_of))
-        for number, below in zip(numbers, node.inputs, strict=False)
+        field(number, encode(child, path_of))
+        for number, child in zip(numbers, node.inputs, strict=False)
     ]
     # Protobuf merges repeated occurrences of a message field, so this extends the scan's config.
     for group in node.groups:

@@ -150,13 +150,13 @@ def result_schema(schema: Any, tables: Tables) -> bytes:
         name = column.name
         for table in tables if re.search(r"[( \[]", name) else ():
             name = re.sub(rf"(?<![\w./]){re.escape(table)}\.(?=\w)", "", name)
-        others = (
+        numbered_names = (
             f"{name}_{count}"
             for count in range(1, 2 * len(schema))
             if f"{name}_{count}" not in schema.names
         )
         if name in columns:
-            name = next(other for other in others if other not in columns)
+            name = next(other for other in numbered_names if other not in columns)
         columns[name] = plain(column.type)
     return bytes(pa.schema(columns).serialize())
 
@@ -181,15 +181,15 @@ def _scalars(physical: Any) -> Iterator[Any]:
     subqueries into joins, which would silently multiply rows instead. Each such subquery therefore
     gets an extra stage that counts its rows.
     """
-    for index, below in enumerate(physical.children()):
+    for index, child in enumerate(physical.children()):
         if index and physical.display().startswith("ScalarSubqueryExec"):
             is_one_row = re.match(
                 r"(\s*(Projection|GlobalLimit)Exec.*\n)*"
                 r"\s*(AggregateExec: \S+ gby=\[\]|Placeholder)",
-                below.display_indent(),
+                child.display_indent(),
             )
-            yield from () if is_one_row else (below,)
-        yield from _scalars(below)
+            yield from () if is_one_row else (child,)
+        yield from _scalars(child)
 
 
 def _stages(context: Any, physical: Any, scalars: list[Any]) -> list[Stage]:
@@ -197,10 +197,10 @@ def _stages(context: Any, physical: Any, scalars: list[Any]) -> list[Stage]:
     `scalars` come first in the result.
     """
     cutter = Cutter(functools.partial(_reader, context))
-    for each in (*scalars, physical):
+    for root in (*scalars, physical):
         cutter.add(
-            plan.decode(each.to_bytes(), each, lambda path: int(Path(path).stem)),
-            is_scalar=each is not physical,
+            plan.decode(root.to_bytes(), root, lambda path: int(Path(path).stem)),
+            is_scalar=root is not physical,
         )
     return runtime_filters.added(cutter.stages)
 
@@ -264,11 +264,13 @@ def _describe(context: Any, number: int, stage: Stage) -> str:
         if node.is_runtime_filter:
             line = f"Runtime filter (applied only if the join has few keys): {line}"
         yield indent + line
-        for below, its in zip(node.inputs, loaded.children(), strict=True):
+        for child, loaded_child in zip(node.inputs, loaded.children(), strict=True):
             # When DataFusion loads a union, it may wrap an input in a projection that makes its
             # columns nullable. Skip that projection.
-            is_wrapped = node.kind == Kind.UNION and _has_more_projections(below, its)
-            yield from lines(below, its.children()[0] if is_wrapped else its, indent + "  ")
+            is_wrapped = node.kind == Kind.UNION and _has_more_projections(child, loaded_child)
+            yield from lines(
+                child, loaded_child.children()[0] if is_wrapped else loaded_child, indent + "  "
+            )
 
     tasks = "1 task" if stage.tasks_max == 1 else f"up to {stage.tasks_max} tasks"
     head = f"Stage {number + 1}: {stage.name}, {tasks}"

@@ -29,19 +29,21 @@ def field(number: int, value: bytes | str | int) -> bytes:
 
 def fields(message: bytes) -> Iterator[tuple[int, Any, slice]]:
     """Yield each field's number, its value (an int or bytes) and its slice of `message`."""
-    at = 0
-    while at < len(message):
-        start = at
-        key, at = _read_varint(message, at)
+    offset = 0
+    while offset < len(message):
+        start = offset
+        key, offset = _read_varint(message, offset)
         value: int | bytes
         if key & 7 == _VARINT:
-            value, at = _read_varint(message, at)
+            value, offset = _read_varint(message, offset)
         else:
-            size, at = (
-                _read_varint(message, at) if key & 7 == _BYTES else (_FIXED_SIZES[key & 7], at)
+            size, offset = (
+                _read_varint(message, offset)
+                if key & 7 == _BYTES
+                else (_FIXED_SIZES[key & 7], offset)
             )
-            value, at = message[at : at + size], at + size
-        yield key >> 3, value, slice(start, at)
+            value, offset = message[offset : offset + size], offset + size
+        yield key >> 3, value, slice(start, offset)
 
 
 def every(message: bytes, *numbers: int) -> list[Any]:
@@ -57,9 +59,9 @@ def get(message: bytes, number: int, default: Any = 0) -> Any:
 
 def packed(message: bytes, number: int) -> list[int]:
     """Return the values of a packed repeated field of integers."""
-    data, at, values = b"".join(every(message, number)), 0, []
-    while at < len(data):
-        value, at = _read_varint(data, at)
+    data, offset, values = b"".join(every(message, number)), 0, []
+    while offset < len(data):
+        value, offset = _read_varint(data, offset)
         values.append(value)
     return values
 
@@ -78,10 +80,10 @@ def _varint(value: int) -> bytes:
     return bytes(data)
 
 
-def _read_varint(data: bytes, at: int) -> tuple[int, int]:
+def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
     value = shift = 0
     while True:
-        byte = data[at]
-        value, shift, at = value | (byte & 0x7F) << shift, shift + 7, at + 1
+        byte = data[offset]
+        value, shift, offset = value | (byte & 0x7F) << shift, shift + 7, offset + 1
         if byte < 0x80:
-            return value, at
+            return value, offset

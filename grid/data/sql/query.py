@@ -83,9 +83,9 @@ def sql(text: str, /, **tables: Any) -> Result:
     Raises TypeError if a table is none of the above, and GridError if the required version of
     DataFusion is not installed.
     """
-    found = _tables(text, tables)
-    with advising(text, found):
-        result = _run_within_memory(*_with_shared_queries(text, found))
+    query_tables = _tables(text, tables)
+    with advising(text, query_tables):
+        result = _run_within_memory(*_with_shared_queries(text, query_tables))
     if not is_parsed(text) and first_word(text) != "show":
         tell(
             "warning: the query has unusual syntax, so DataFusion ran it as it is, without "
@@ -107,8 +107,8 @@ def _with_shared_queries(text: str, found: Tables) -> tuple[str, Tables]:
         for name, table in found.items():
             if table.view:
                 query, scope = table.view
-                query, added = _share(query, tables, scope)
-                tables[name] = replace(table, view=(query, scope | added))
+                query, new_names = _share(query, tables, scope)
+                tables[name] = replace(table, view=(query, scope | new_names))
         return _share(text, tables, None)[0], tables
     except _NotShared as error:
         # If the query has a mistake, this points at it in the text that the user wrote.
@@ -129,14 +129,17 @@ def _share(query: str, tables: Tables, scope: ViewScope | None) -> tuple[str, Vi
     """
     from grid.data.sql.language import shared_queries
 
-    added: ViewScope = {}
+    new_names: ViewScope = {}
     while shared := shared_queries.first(query, quoted(key := f"with {len(tables)}")):
-        alone, given = shared.alone, dict(tables)
+        cte_query, cte_tables = shared.alone, dict(tables)
         if scope is not None:
             # Run it as a view, so that its names mean the tables of the view that it is cut from.
-            alone, given[key] = f"FROM {quoted(key)}", Table((), view=(alone, scope | added))
+            cte_query, cte_tables[key] = (
+                f"FROM {quoted(key)}",
+                Table((), view=(cte_query, scope | new_names)),
+            )
         try:
-            files = _run_within_memory(alone, given).files()
+            files = _run_within_memory(cte_query, cte_tables).files()
         except SqlError as error:
             raise _NotShared(
                 f"the WITH query {shared.name} is computed again for each use, and the uses may "
@@ -144,17 +147,17 @@ def _share(query: str, tables: Tables, scope: ViewScope | None) -> tuple[str, Vi
             ) from None
         parts = [file.part() for file in files]
         tables[key] = Table(parts, hidden=scope is not None, is_rewritable=True)
-        query, added[key] = shared.rest, key
-    return query, added
+        query, new_names[key] = shared.rest, key
+    return query, new_names
 
 
-def _run_within_memory(text: str, found: Tables) -> Result:
+def _run_within_memory(text: str, tables: Tables) -> Result:
     """Run the query, and once more in frugal mode if it may have run out of memory."""
     try:
         with _unless_out_of_memory():
-            return refit.retried(functools.partial(_run, text, found, frugal=False), found)
+            return refit.retried(functools.partial(_run, text, tables, frugal=False), tables)
         # This is reached only if the block above has suppressed an error.
-        return refit.retried(functools.partial(_run, text, found, frugal=True), found)
+        return refit.retried(functools.partial(_run, text, tables, frugal=True), tables)
     except MemoryError as error:
         raise SqlError(
             "a task of the query ran out of memory, even with smaller partitions. "
@@ -190,17 +193,17 @@ def explain(text: str, /, **tables: Any) -> str:
 
     The arguments and exceptions are those of `sql`.
     """
-    found = _tables(text, tables, read=False)
-    asked = [
+    query_tables = _tables(text, tables, read=False)
+    database_lines = [
         f"{name} is read from its database with: {table.asked}\n"
-        for name, table in found.items()
+        for name, table in query_tables.items()
         if table.asked
     ]
     note = ""
-    if _suits_threads(found):
+    if _suits_threads(query_tables):
         note = "\nWithout a grid or a memory limit, the threads of one task run all of this."
-    plan = refit.retried(lambda: _plan(text, found, explain=True), found)
-    return "".join(asked) + plan.text + note
+    plan = refit.retried(lambda: _plan(text, query_tables, explain=True), query_tables)
+    return "".join(database_lines) + plan.text + note
 
 
 def _tables(text: str, given: Mapping[str, Any], read: bool = True) -> Tables:
@@ -218,15 +221,15 @@ def _check_installed() -> None:
     except importlib.metadata.PackageNotFoundError:
         version = ""
     if not version.startswith(f"{DATAFUSION}."):
-        run = (
+        run_advice = (
             f"grid run {sys.argv[0]} (which installs it), or "
             if sys.argv[0].endswith(".py")
             else ""
         )
-        has = f"this Python has {version or 'no DataFusion installed'}"
+        installed_text = f"this Python has {version or 'no DataFusion installed'}"
         raise grid.GridError(
-            f"grid.sql needs DataFusion {DATAFUSION}; {has}. Try: "
-            f"{run}pip install '{REQUIREMENTS[0]}'"
+            f"grid.sql needs DataFusion {DATAFUSION}; {installed_text}. Try: "
+            f"{run_advice}pip install '{REQUIREMENTS[0]}'"
         )
 
 
@@ -358,8 +361,10 @@ def _run_stages(
             outputs[number] = _output(
                 stages[number], list(progress.counted(running.pop(number), *titles[number]))
             )
-            read = {need for later in (*waiting, *running) for need in stages[later].needs}
-            for done in [done for done in outputs if done not in read and done != len(stages) - 1]:
+            needed_stages = {need for later in (*waiting, *running) for need in stages[later].needs}
+            for done in [
+                done for done in outputs if done not in needed_stages and done != len(stages) - 1
+            ]:
                 stored = (piece.data for piece in itertools.chain(*outputs.pop(done)))
                 grid.discard(*(data for data in stored if isinstance(data, grid.File)))
     finally:

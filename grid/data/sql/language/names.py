@@ -62,8 +62,8 @@ class Resolver:
         # The offsets of the words that follow AS. The tree doesn't record whether an alias had it.
         self._after_as = {
             token.start
-            for before, token in itertools.pairwise(parsing.tokens(text))
-            if before.text.lower() == "as"
+            for previous, token in itertools.pairwise(parsing.tokens(text))
+            if previous.text.lower() == "as"
         }
 
     def query(self, node: exp.Expr, outer: Scope | None, ctes: Ctes) -> Fields:
@@ -78,7 +78,7 @@ class Resolver:
             return fields
         if isinstance(node, exp.SetOperation):
             left = node.meta.pop("anchor", None) or self.query(node.this, outer, ctes)
-            fields = _combined(node, left, self.query(node.expression, outer, ctes))
+            fields = _set_operation_fields(node, left, self.query(node.expression, outer, ctes))
         elif isinstance(node, exp.Subquery):
             fields = self.query(node.this, outer, ctes)
         else:
@@ -128,8 +128,10 @@ class Resolver:
         """
         if not isinstance(alias, exp.Identifier) or alias.quoted:
             return alias.name
-        own = alias.name if alias.meta.get("start") in self._after_as else alias.name.lower()
-        return next(iter(matching(alias.name, self._columns)), own)
+        default_name = (
+            alias.name if alias.meta.get("start") in self._after_as else alias.name.lower()
+        )
+        return next(iter(matching(alias.name, self._columns)), default_name)
 
     def ask(self, node: exp.Expr, ctes: Ctes) -> Fields:
         """Return the columns that DataFusion finds in a query or in an item of FROM."""
@@ -201,20 +203,20 @@ class Resolver:
             parts = (
                 [part.name for part in word.parts] if isinstance(word, exp.Column) else [word.name]
             )
-            found = [each for each in scope.find(parts)[0] if each in fields]
-            return found or [self.one(named(parts[-1], fields), word, fields)]
+            matches = [column for column in scope.find(parts)[0] if column in fields]
+            return matches or [self.one(named(parts[-1], fields), word, fields)]
 
-        left_out = {each for word in star.args.get("except_") or () for each in chosen(word)}
-        values, names = {}, {}
+        excluded = {column for word in star.args.get("except_") or () for column in chosen(word)}
+        replacements, new_names = {}, {}
         for change in star.args.get("replace") or ():
             self.expression(change, scope, ctes)
-            values[chosen(change.args["alias"])[0]] = change.this
+            replacements[chosen(change.args["alias"])[0]] = change.this
         for change in star.args.get("rename") or ():
-            names[chosen(change.this)[0]] = change.alias
-        for each in fields:
-            if each not in left_out:
-                value = values.get(each) or each.reference()
-                yield aliased(value, names.get(each, each.name))
+            new_names[chosen(change.this)[0]] = change.alias
+        for column in fields:
+            if column not in excluded:
+                value = replacements.get(column) or column.reference()
+                yield aliased(value, new_names.get(column, column.name))
 
     def _order(self, node: exp.Expr, fields: Fields, scope: Scope, ctes: Ctes) -> None:
         """Resolve the clauses that see the result's columns first, such as ORDER BY."""
@@ -238,35 +240,45 @@ class Resolver:
         and can be planned by itself. Otherwise it is named by its text. A repeated name gets a
         number, so `SELECT a.id, b.id` has the columns `id` and `id_1`.
         """
-        holder = node.find_ancestor(exp.From, exp.Join, exp.CTE, exp.Select)
-        is_seen = not isinstance(holder, exp.Select) and not node.meta["scope"].is_correlated
-        asked = self.ask(node, ctes) if is_seen and not all(each.name for each in fields) else None
-        if asked and len(asked) != len(fields):
+        enclosing = node.find_ancestor(exp.From, exp.Join, exp.CTE, exp.Select)
+        can_plan_alone = (
+            not isinstance(enclosing, exp.Select) and not node.meta["scope"].is_correlated
+        )
+        planned_fields = (
+            self.ask(node, ctes)
+            if can_plan_alone and not all(field.name for field in fields)
+            else None
+        )
+        if planned_fields and len(planned_fields) != len(fields):
             return False
         names = [
-            each.name
-            or (self._from.tidied(asked[at].name) if asked else _label(node.expressions[at]))
-            for at, each in enumerate(fields)
+            field.name
+            or (
+                self._from.tidied(planned_fields[index].name)
+                if planned_fields
+                else _label(node.expressions[index])
+            )
+            for index, field in enumerate(fields)
         ]
-        if _is_tested(node):
+        if _is_predicate_operand(node):
             # DataFusion adds the columns of correlated conditions, whose names must not clash.
-            names = [f"_item{at}" for at in range(len(names))]
+            names = [f"_item{index}" for index in range(len(names))]
             for key in ("order", "distinct"):
                 for column in node.args[key].find_all(exp.Column) if node.args.get(key) else ():
                     if column.meta.get("field") in fields:
                         column.set("this", identifier(names[fields.index(column.meta["field"])]))
         # DataFusion calls a second `id` in a named subquery `id:1`.
-        is_named = isinstance(holder, exp.CTE) or bool(node.parent and node.parent.alias)
+        is_named = isinstance(enclosing, exp.CTE) or bool(node.parent and node.parent.alias)
         separator = ":" if is_named else "_"
-        seen: set[str] = set()
-        for name, each in zip(names, fields, strict=True):
-            assert each.item is not None
-            if name in seen:
-                name = unused(name, [*names, *seen], separator)
-            each.name = name
-            each.item = aliased(each.item.unalias(), each.name)
-            seen.add(each.name)
-        node.set("expressions", [each.item for each in fields])
+        taken_names: set[str] = set()
+        for name, field in zip(names, fields, strict=True):
+            assert field.item is not None
+            if name in taken_names:
+                name = unused(name, [*names, *taken_names], separator)
+            field.name = name
+            field.item = aliased(field.item.unalias(), field.name)
+            taken_names.add(field.name)
+        node.set("expressions", [field.item for field in fields])
         return True
 
     # Expressions
@@ -293,24 +305,24 @@ class Resolver:
     ) -> exp.Expr:
         """Return the expression for which the column `node` stands in `clause`."""
         parts = [part.name for part in node.parts]
-        result = next(iter(named(parts[0], results)), None) if len(parts) == 1 else None
-        found: list[Field] = []
+        select_item = next(iter(named(parts[0], results)), None) if len(parts) == 1 else None
+        matches: list[Field] = []
         # Search outwards. A scope with unknown columns ends the search, since it may have the name.
-        for each in (scopes := scope.chain()):
-            found, members = each.find(parts)
-            if found or not each.is_known:
+        for searched_scope in (scopes := scope.chain()):
+            matches, members = searched_scope.find(parts)
+            if matches or not searched_scope.is_known:
                 break
-        depth = scopes.index(each)
-        if result and (not found or _prefers_alias(node, clause, found[0], depth)):
-            value = self._aliased(node, clause, result, results.index(result) + 1)
+        depth = scopes.index(searched_scope)
+        if select_item and (not matches or _prefers_alias(node, clause, matches[0], depth)):
+            value = self._aliased(node, clause, select_item, results.index(select_item) + 1)
             # Tell `ambiguities.py` of a case like `SELECT -x AS x … ORDER BY x + 1`.
-            if found and not depth and isinstance(clause, exp.Order) and result.item:
-                is_renamed = result.item.this.meta.get("field") is not found[0]
-                value.meta["hides_column"] = is_renamed and not combines_rows(result.item)
+            if matches and not depth and isinstance(clause, exp.Order) and select_item.item:
+                is_renamed = select_item.item.this.meta.get("field") is not matches[0]
+                value.meta["hides_column"] = is_renamed and not combines_rows(select_item.item)
             return value
-        if not found and not each.is_known:
+        if not matches and not searched_scope.is_known:
             return node
-        field = self.one(found, node, [*scope.fields, *results])
+        field = self.one(matches, node, [*scope.fields, *results])
         for inner in scopes[:depth]:
             inner.is_correlated = True
         value = field.reference()
@@ -400,7 +412,7 @@ def _expand_group_by_all(select: exp.Select) -> None:
     select.set("group", exp.Group(expressions=positions) if positions else None)
 
 
-def _is_tested(select: exp.Select) -> bool:
+def _is_predicate_operand(select: exp.Select) -> bool:
     """Return whether `select` is the operand of EXISTS, IN, ANY or ALL."""
     node = select.parent if isinstance(select.parent, exp.Subquery) else select
     return node.arg_key == "query" or isinstance(node.parent, exp.Exists | exp.Any | exp.All)
@@ -433,7 +445,7 @@ def _label(item: exp.Expr) -> str:
     return write(copy.this)
 
 
-def _combined(node: exp.SetOperation, left: Fields, right: Fields) -> Fields:
+def _set_operation_fields(node: exp.SetOperation, left: Fields, right: Fields) -> Fields:
     """Return the columns of a UNION, INTERSECT or EXCEPT."""
     if left is None or right is None:
         return None

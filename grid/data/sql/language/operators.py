@@ -103,8 +103,8 @@ def _bits(node: exp.Expr) -> int:
 
 def _checked(node: exp.Expr) -> exp.Expr:
     """Return an equivalent of the sum, difference or product of integers that can't wrap around."""
-    one, other = _bits(node.this), _bits(node.expression)
-    bits = one + other if isinstance(node, exp.Mul) else max(one, other) + 1
+    left_bits, right_bits = _bits(node.this), _bits(node.expression)
+    bits = left_bits + right_bits if isinstance(node, exp.Mul) else max(left_bits, right_bits) + 1
     if bits < 64:
         if str(type_of(node.this)) != "int64":
             node.set("this", cast(node.this, "BIGINT"))

@@ -49,19 +49,19 @@ def rename_namesakes(tree: exp.Expr) -> None:
         if not select.meta.get("fields"):
             continue
         scope = select.meta["scope"]
-        counts = Counter(each.name for each in scope.qualified)
+        name_counts = Counter(each.name for each in scope.qualified)
         for _, group in itertools.groupby(scope.qualified, lambda each: each.table):
             fields = list(group)
-            unsafe = [
+            confusable = [
                 each
                 for each in fields
-                if counts[each.name] > 1 and (each.is_padded or scope.is_correlated)
+                if name_counts[each.name] > 1 and (each.is_padded or scope.is_correlated)
             ]
-            for each in unsafe:
+            for each in confusable:
                 each.name = f"{each.name} ({each.table})"
-            if unsafe and (table := fields[0].relation):
+            if confusable and (table := fields[0].relation):
                 table.args["alias"].set("columns", [identifier(each.name) for each in fields])
-            renamed.update(unsafe)
+            renamed.update(confusable)
     for column in tree.find_all(exp.Column) if renamed else ():
         if column.meta.get("field") in renamed:
             column.this.set("this", column.meta["field"].name)
@@ -113,15 +113,24 @@ def _keys_of_grouping_sets(node: exp.Expr, context: Context) -> None:
     members = (
         each for part in node.args["group"].find_all(*GROUPINGS) for each in part.iter_expressions()
     )
-    keys = {_bare(each) for each in members if not isinstance(each, GROUPINGS) and not each.is_int}
+    keys = {
+        _without_brackets(each)
+        for each in members
+        if not isinstance(each, GROUPINGS) and not each.is_int
+    }
     # A subquery can refer to a key only if that is a column, so such a column is copied instead.
     queries = (each for part in after_where(node) for each in part.find_all(exp.Query))
-    shared = [each for query in queries for each in outer_columns(query) if _bare(each) in keys]
-    keys.difference_update(map(_bare, shared))
+    keys_in_subqueries = [
+        each
+        for query in queries
+        for each in outer_columns(query)
+        if _without_brackets(each) in keys
+    ]
+    keys.difference_update(map(_without_brackets, keys_in_subqueries))
     for part in after_where(node):
         for use in list(_uses(part, keys)):
             use.replace(_opaque(use.copy()))
-    for field in dict.fromkeys(each.meta["field"] for each in shared):
+    for field in dict.fromkeys(each.meta["field"] for each in keys_in_subqueries):
         if field.relation is not None:
             _copy(field)
 
@@ -130,7 +139,7 @@ def _uses(node: exp.Expr, keys: set[exp.Expr]) -> Iterator[exp.Expr]:
     """Yield the largest expressions within `node` that stand for one of its query's `keys`."""
     if isinstance(node, exp.Query) or (in_aggregate(node) and not _is_in_grouping(node)):
         return
-    if not isinstance(node, exp.Paren) and _bare(node) in keys:
+    if not isinstance(node, exp.Paren) and _without_brackets(node) in keys:
         yield node
     else:
         for child in node.iter_expressions():
@@ -141,7 +150,7 @@ def _is_in_grouping(node: exp.Expr) -> bool:
     return is_call(node.find_ancestor(exp.Anonymous), "grouping")
 
 
-def _bare(node: exp.Expr) -> exp.Expr:
+def _without_brackets(node: exp.Expr) -> exp.Expr:
     """Return a copy of `node` without brackets, which don't make two expressions differ."""
     holder = exp.Tuple(expressions=[node.copy()])
     for each in reversed(list(holder.find_all(exp.Paren))):

@@ -85,14 +85,14 @@ def deep_recursion() -> Iterator[None]:
 
     Raises SqlError if the block recurses even more deeply.
     """
-    before = sys.getrecursionlimit()
-    sys.setrecursionlimit(max(before, DEPTH_MAX * FRAMES_PER_LEVEL))
+    previous_limit = sys.getrecursionlimit()
+    sys.setrecursionlimit(max(previous_limit, DEPTH_MAX * FRAMES_PER_LEVEL))
     try:
         yield
     except RecursionError:
         raise _too_deep(DEPTH_MAX, "levels of operators") from None
     finally:
-        sys.setrecursionlimit(before)
+        sys.setrecursionlimit(previous_limit)
 
 
 def _too_deep(limit: int, what: str) -> SqlError:
@@ -133,7 +133,7 @@ def parse(text: str) -> Statement | None:
     keyword = words[0].text.lower() if words else ""
     start = 0
     if keyword == "explain":
-        starts = (at for at, word in enumerate(words) if word.text.lower() in _QUERY_STARTS)
+        starts = (index for index, word in enumerate(words) if word.text.lower() in _QUERY_STARTS)
         start = next(starts, 0)
     elif keyword in ("describe", "desc"):
         start = 1
@@ -147,13 +147,13 @@ def parse(text: str) -> Statement | None:
             trees = DIALECT.parser().parse(words, text)
     except SqlglotError:
         return None
-    found = [tree for tree in trees if tree and not isinstance(tree, exp.Semicolon)]
-    if len(found) != 1 or not isinstance(found[0], exp.Query | exp.Values | exp.Pivot):
+    statements = [tree for tree in trees if tree and not isinstance(tree, exp.Semicolon)]
+    if len(statements) != 1 or not isinstance(statements[0], exp.Query | exp.Values | exp.Pivot):
         return None
-    _balance(found[0])
+    _balance(statements[0])
     with deep_recursion():
-        _check_depth(found[0], 1, 0, {})
-    return Statement(prefix, found[0])
+        _check_depth(statements[0], 1, 0, {})
+    return Statement(prefix, statements[0])
 
 
 def first_mistake(text: str) -> int:
@@ -162,9 +162,9 @@ def first_mistake(text: str) -> int:
         with deep_recursion():
             DIALECT.parser().parse(tokens(text), text)
     except ParseError as error:
-        found = error.errors[0] if error.errors else {}
+        details = error.errors[0] if error.errors else {}
         for token in tokens(text):
-            if (token.line, token.col) == (found.get("line"), found.get("col")):
+            if (token.line, token.col) == (details.get("line"), details.get("col")):
                 return token.start
     return 0
 
@@ -183,8 +183,8 @@ def _check_depth(node: exp.Expr, depth: int, nesting: int, ctes: dict[str, int])
         raise _too_deep(SUBQUERIES_MAX, "nested subqueries")
     steps = ctes.get(node.name.lower(), 0) if isinstance(node, exp.Table) else 0
     for child in sorted(node.iter_expressions(), key=lambda each: not isinstance(each, exp.With)):
-        below = _check_depth(child, depth + 1, nesting, ctes)
-        steps = steps if isinstance(child, exp.With) else max(steps, below)
+        child_steps = _check_depth(child, depth + 1, nesting, ctes)
+        steps = steps if isinstance(child, exp.With) else max(steps, child_steps)
     if isinstance(node, exp.Select):
         steps += 1
     if steps > STEPS_MAX:

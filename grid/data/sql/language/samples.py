@@ -53,29 +53,29 @@ class Samples:
         With `is_loose`, all its columns get the same value instead, and an expression that still
         can't be computed yields those values. That suffices to look for rare characters.
         """
-        found: list[str] = []
+        texts: list[str] = []
         waiting: list[exp.Expr | Field] = [root]
         # The list grows during the loop. A field that is reached twice is followed only once.
         for node in waiting:
             if isinstance(node, Field):
                 table = self._tables.get(node)
                 if table and table not in self._views and not is_constant:
-                    found += self._sample(table, node.name)
-                viewed = named(node.name, self._views.get(table, ()))
-                parts: list[exp.Expr | Field] = [*node.inputs, *viewed]
+                    texts += self._sample(table, node.name)
+                view_fields = named(node.name, self._views.get(table, ()))
+                parts: list[exp.Expr | Field] = [*node.inputs, *view_fields]
                 if node.item:
                     parts = [node.item]
                 waiting += [each for each in parts if each not in waiting]
             elif node.is_string:
-                found.append(node.name)
+                texts.append(node.name)
             elif isinstance(node, exp.Column | exp.SetOperation):
                 waiting += node.meta.get("fields") or filter(None, [node.meta.get("field")])
             # The rules put `greatest` around some operands, and it returns one of its arguments.
             elif isinstance(node, _WRAPPERS) or node.name == "greatest":
                 waiting += node.expressions or node.iter_expressions()
             elif not is_constant:
-                found += self._computed(node, is_loose)
-        return [*filter(None, dict.fromkeys(found))]
+                texts += self._computed(node, is_loose)
+        return [*filter(None, dict.fromkeys(texts))]
 
     def _computed(self, node: exp.Expr, is_loose: bool) -> list[str]:
         """Evaluate `node` on the samples of its text columns. `values` explains `is_loose`."""

@@ -83,8 +83,8 @@ class Scope:
         # A table's first name wins over the other names of any table, such as `a` for 'a.csv'.
         for rank in (slice(1), slice(1, None)):
             pairs = [(name, each) for each in self.qualified for name in each.qualifiers[rank]]
-            if found := matching(table, pairs, lambda pair: pair[0]):
-                return list(dict.fromkeys(each for _, each in found))
+            if matches := matching(table, pairs, lambda pair: pair[0]):
+                return list(dict.fromkeys(each for _, each in matches))
         return []
 
     def find(self, parts: list[str]) -> tuple[list[Field], list[str]]:
@@ -93,9 +93,11 @@ class Scope:
         The name may begin with a table, and may end with the members of a struct.
         """
         # Try `table.column`, and then `schema.table.column`.
-        for at in (1, 2):
-            if parts[at:] and (found := named(parts[at], self.of_table(parts[at - 1]))):
-                return found, parts[at + 1 :]
+        for column_index in (1, 2):
+            if parts[column_index:] and (
+                matches := named(parts[column_index], self.of_table(parts[column_index - 1]))
+            ):
+                return matches, parts[column_index + 1 :]
         return named(parts[0], self.fields), parts[1:]
 
 
@@ -125,8 +127,8 @@ def item_behind(node: exp.Expr) -> exp.Expr | None:
 def matching(name: str, candidates: Iterable[T], key: Callable[[T], str] = str) -> list[T]:
     """Return the candidates that are spelled like `name`, or else those that differ in case."""
     lower = name.lower()
-    found = [each for each in candidates if key(each).lower() == lower]
-    return [each for each in found if key(each) == name] or found
+    matches = [each for each in candidates if key(each).lower() == lower]
+    return [each for each in matches if key(each) == name] or matches
 
 
 def named(name: str, fields: Iterable[Field]) -> list[Field]:

@@ -51,7 +51,7 @@ def first(text: str, table: str) -> Shared | None:
     tree, unsteady = statement.tree, set[str]()
     # Sorted by their ends, the WITH queries come after those that they read.
     for cte in sorted(tree.find_all(exp.CTE), key=lambda each: _span(each, text)[2]):
-        if not any(_is_unsteady(node, unsteady) for node in cte.this.walk()):
+        if not any(_is_nondeterministic(node, unsteady) for node in cte.this.walk()):
             continue
         unsteady.add(name := cte.alias.lower())
         owner = cte.find_ancestor(exp.Query) or tree
@@ -62,7 +62,7 @@ def first(text: str, table: str) -> Shared | None:
     return None
 
 
-def _is_unsteady(node: exp.Expr, unsteady: set[str]) -> bool:
+def _is_nondeterministic(node: exp.Expr, unsteady: set[str]) -> bool:
     """Return True if `node` may give other rows in another run, as the tables `unsteady` may."""
     if isinstance(node, exp.Table):
         return node.name.lower() in unsteady
@@ -99,18 +99,18 @@ def _alone(cte: exp.Expr, text: str) -> str:
         if isinstance(node, exp.CTE):
             assert node.index is not None
             clause = node.parent
-            visible = node.index + 1 if node is cte else node.index
+            visible_count = node.index + 1 if node is cte else node.index
         else:
             # The WITH clause that we come from has been added already.
             clause = node.args.get("with_")
             is_new = clause and all(each is not cte for each in clause.find_all(exp.CTE))
-            visible = len(clause.expressions) if is_new else 0  # type: ignore[union-attr]
-        if clause and visible:
-            start, end = (
+            visible_count = len(clause.expressions) if is_new else 0  # type: ignore[union-attr]
+        if clause and visible_count:
+            first_span, last_span = (
                 _span(clause.expressions[0], text),
-                _span(clause.expressions[visible - 1], text),
+                _span(clause.expressions[visible_count - 1], text),
             )
             keyword = "WITH RECURSIVE" if clause.args.get("recursive") else "WITH"
-            query = f"SELECT * FROM ({keyword} {text[start[0] : end[2]]} {query})"
+            query = f"SELECT * FROM ({keyword} {text[first_span[0] : last_span[2]]} {query})"
         node = node.parent
     return query

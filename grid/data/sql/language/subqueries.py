@@ -90,12 +90,12 @@ def _in_subquery(node: exp.Expr, context: Context) -> Replacement:
         return None
     if not _is_condition(node):
         return _any(node, exp.EQ, query)
-    above = list(_above(node))
+    operators = list(_enclosing_operators(node))
     # Below only AND and OR, null and false drop the same rows.
-    if all(isinstance(each, exp.And | exp.Or) for each in above):
+    if all(isinstance(each, exp.And | exp.Or) for each in operators):
         return None
-    is_negation = isinstance(above[0], exp.Not) and all(
-        isinstance(each, exp.And) for each in above[1:]
+    is_negation = isinstance(operators[0], exp.Not) and all(
+        isinstance(each, exp.And) for each in operators[1:]
     )
     # The optimizer may reduce any other operand to a constant, as it does with `p AND false`. The
     # join then has no key, and overlooks the nulls of the subquery.
@@ -104,7 +104,7 @@ def _in_subquery(node: exp.Expr, context: Context) -> Replacement:
     return exp.EQ(this=node.this, expression=exp.Any(this=query))
 
 
-def _above(node: exp.Expr) -> Iterator[exp.Expr]:
+def _enclosing_operators(node: exp.Expr) -> Iterator[exp.Expr]:
     """Yield the operators between `node` and the clause that uses it as a condition."""
     while node.parent and not isinstance(
         node.parent, exp.Where | exp.Having | exp.Qualify | exp.Join | exp.Query

@@ -83,13 +83,13 @@ def _call(node: exp.Expr) -> None:
     if node.name == "json_extract" and node.expressions:
         first, *rest = node.expressions
         if isinstance(first, exp.Column) and any(first in each.walk() for each in rest):
-            _lambda(node)
+            _refuse_lambda(node)
     if re.fullmatch(r"(list_|array_)?(transform|filter|reduce|apply)", node.name.lower()):
-        _lambda(node)
+        _refuse_lambda(node)
     _null_treatment(node)
 
 
-def _lambda(node: exp.Expr) -> None:
+def _refuse_lambda(node: exp.Expr) -> None:
     message = "lambda functions are not supported. Turn the list into rows with unnest()"
     raise _RefusedError(message, "")
 
@@ -116,10 +116,10 @@ def _window(node: exp.Expr) -> None:
     if not select or not isinstance(node.this, exp.IgnoreNulls):
         return
     # A window can only be based on one that is defined before it.
-    for named in reversed(select.args.get("windows") or []):
-        if named.name.lower() == node.alias.lower():
+    for definition in reversed(select.args.get("windows") or []):
+        if definition.name.lower() == node.alias.lower():
             node.set("alias", None)
-            for key, value in named.copy().args.items():
+            for key, value in definition.copy().args.items():
                 if not node.args.get(key):
                     node.set(key, value)
 
@@ -232,19 +232,19 @@ def _pivot(
             item = exp.Alias(this=total.unalias().copy())
             for each in list(filter(is_aggregate, item.find_all(exp.Anonymous))):
                 with_filter(each, exp.and_(*tests))
-            words = [value.alias or _label(value) for value in values]
-            words += [total.alias or write(total)] if total.alias or totals[1:] else []
-            item.set("alias", identifier("_".join(words)))
+            name_parts = [value.alias or _label(value) for value in values]
+            name_parts += [total.alias or write(total)] if total.alias or totals[1:] else []
+            item.set("alias", identifier("_".join(name_parts)))
             items.append(item)
     if group:
-        rows = [each.copy() for each in group.expressions]
-        return select_from(source, *rows, *items).group_by(*group.expressions, copy=False)
-    read = [
+        group_keys = [each.copy() for each in group.expressions]
+        return select_from(source, *group_keys, *items).group_by(*group.expressions, copy=False)
+    used_columns = [
         column
         for each in [*(key.this for key in keys), *totals]
         for column in each.find_all(exp.Column)
     ]
-    select = select_from(source, _all_except(read), *items)
+    select = select_from(source, _all_except(used_columns), *items)
     select.set("group", exp.Group(all=True))
     return select
 
@@ -312,8 +312,8 @@ _REWRITES: dict[type[exp.Expr], Callable[[exp.Expr], None]] = {
     exp.Fetch: _limit,
     exp.In: _in,
     exp.Join: _join,
-    exp.Comprehension: _lambda,
-    exp.Lambda: _lambda,
+    exp.Comprehension: _refuse_lambda,
+    exp.Lambda: _refuse_lambda,
     exp.Lateral: _unnest,
     exp.Limit: _limit,
     exp.Pivot: _pivot_statement,

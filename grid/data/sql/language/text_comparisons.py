@@ -29,14 +29,14 @@ _NUMBER = re.compile(r"[-+]?\d+(\.\d+)?")
 
 def doubtful_comparisons(tree: exp.Expr, samples: Samples) -> Iterator[tuple[str, str]]:
     """Yield the name of the column and a warning for each doubtful comparison in `tree`."""
-    for node, one, others in _operands(tree):
+    for node, operand, others in _operands(tree):
         strings = (each for other in others for each in samples.values(other, is_constant=True))
         bounds = [each for each in strings if _TIME.fullmatch(each) or _NUMBER.fullmatch(each)]
-        if bounds and (column := one.find(exp.Column)) and is_a(one, "text"):
-            values = samples.values(one)
+        if bounds and (column := operand.find(exp.Column)) and is_a(operand, "text"):
+            values = samples.values(operand)
             for bound in bounds[:BOUNDS_MAX]:
-                if odd := _misfit(values, bound, isinstance(node, ORDERINGS)):
-                    yield column.name, _warning(column.name, odd, bound)
+                if misfit := _misfit(values, bound, isinstance(node, ORDERINGS)):
+                    yield column.name, _warning(column.name, misfit, bound)
 
 
 def _warning(name: str, odd: str, bound: str) -> str:
@@ -66,13 +66,15 @@ def _misfit(values: list[str], bound: str, is_ordered: bool) -> str:
     if _TIME.fullmatch(bound):
         # A value may be more precise than the bound, or be a date where the bound has a time too.
         form = _form(bound[: len("2024-01-01 00:00")])
-        odd = [v for v in values if _form(v[: len(form)]) != form[: max(len(v), len("2024-01-01"))]]
+        misfits = [
+            v for v in values if _form(v[: len(form)]) != form[: max(len(v), len("2024-01-01"))]
+        ]
     elif 2 * sum(_form(each) != each for each in values) > len(values):
         # Text in which most values have no digit is ordinary text, and may be compared with '0'.
-        odd = [each for each in values if not _fits_number(each, bound, is_ordered)]
+        misfits = [each for each in values if not _fits_number(each, bound, is_ordered)]
     else:
         return ""
-    return odd[0] if odd and (is_ordered or len(odd) == len(values)) else ""
+    return misfits[0] if misfits and (is_ordered or len(misfits) == len(values)) else ""
 
 
 def _form(text: str) -> str:

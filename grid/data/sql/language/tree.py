@@ -130,8 +130,10 @@ def outer_columns(node: exp.Expr) -> list[exp.Column]:
 
     No table has the name of a table in an enclosing query, so the names alone decide that.
     """
-    own = {each.name for each in node.find_all(exp.TableAlias)}
-    return [each for each in node.find_all(exp.Column) if each.table and each.table not in own]
+    inner_tables = {each.name for each in node.find_all(exp.TableAlias)}
+    return [
+        each for each in node.find_all(exp.Column) if each.table and each.table not in inner_tables
+    ]
 
 
 def is_total(query: exp.Expr) -> bool:

@@ -179,9 +179,9 @@ def _filtered_total(node: exp.Expr, context: Context) -> Replacement:
     before they are aggregated. The result then has a row with a count of 0, instead of no row. A
     subquery that is used as a value needs this too, because a plan in stages joins it as a table.
     """
-    holder = node.find_ancestor(exp.From, exp.Join, exp.CTE, exp.Select)
-    is_list = node.parent is not None and node.parent.arg_key == "query"
-    is_table = is_list or (holder is not None and not isinstance(holder, exp.Select))
+    enclosing = node.find_ancestor(exp.From, exp.Join, exp.CTE, exp.Select)
+    is_operand_of_in = node.parent is not None and node.parent.arg_key == "query"
+    is_table = is_operand_of_in or (enclosing is not None and not isinstance(enclosing, exp.Select))
     group = node.args.get("group")
     # The items of a ROLLUP are no constants (`outer_joins.py`), so few filters can pass it. Its
     # LIMIT is too large for a staged plan, and makes one task run the query.
@@ -192,12 +192,12 @@ def _filtered_total(node: exp.Expr, context: Context) -> Replacement:
     )
     # A filter on a random key would draw that key again (apache/datafusion#25415).
     needs_limit = has_total or (group and any(map(is_volatile, [group, *node.expressions])))
-    is_joined = is_table or (holder is not None and is_total(node))
+    is_joined = is_table or (enclosing is not None and is_total(node))
     if not is_joined or not needs_limit or is_correlated(node) or node.args.get("limit"):
         return None
-    is_operand = isinstance(node.parent, exp.SetOperation)
+    is_in_set_operation = isinstance(node.parent, exp.SetOperation)
     node.set("limit", exp.Limit(expression=exp.Literal.number(1 << 62 if group else 1)))
-    return exp.Subquery(this=node) if is_operand else None
+    return exp.Subquery(this=node) if is_in_set_operation else None
 
 
 @rule(exp.Select)
@@ -211,11 +211,11 @@ def _distinct_on(node: exp.Expr, context: Context) -> Replacement:
     if not distinct or not distinct.args.get("on") or not node.meta.get("fields"):
         return None
     items = {item.alias: item.this for item in node.expressions}
-    names: dict[exp.Expr, str] = {}
+    inner_names: dict[exp.Expr, str] = {}
 
     def column(value: exp.Expr) -> exp.Expr:
         """Return the column of the inner query that computes `value`."""
-        return exp.column(identifier(names.setdefault(value, f"_item{len(names)}")))
+        return exp.column(identifier(inner_names.setdefault(value, f"_item{len(inner_names)}")))
 
     outer = exp.Select(
         expressions=[column(value).as_(identifier(name)) for name, value in items.items()]
@@ -223,12 +223,14 @@ def _distinct_on(node: exp.Expr, context: Context) -> Replacement:
     for each in order.expressions if order else ():
         each.set("this", column(with_items(each.this, node)))
     keys = [column(with_items(each, node)) for each in distinct.args["on"].expressions]
-    number = exp.Window(this=call("row_number"), partition_by=keys, order=order and order.copy())
-    outer.set("qualify", exp.Qualify(this=build("$1 = 1", number)))
+    row_number = exp.Window(
+        this=call("row_number"), partition_by=keys, order=order and order.copy()
+    )
+    outer.set("qualify", exp.Qualify(this=build("$1 = 1", row_number)))
     for clause in ("order", "limit", "offset"):
         outer.set(clause, node.args.pop(clause, None))
     node.set("distinct", None)
-    node.set("expressions", [value.as_(identifier(name)) for value, name in names.items()])
+    node.set("expressions", [value.as_(identifier(name)) for value, name in inner_names.items()])
     outer.set("from_", exp.From(this=exp.Subquery(this=node)))
     outer.meta.update(node.meta)
     return outer
@@ -246,13 +248,16 @@ def _sort_by_hidden_namesake(node: exp.Expr, context: Context) -> Replacement:
     names = [item.alias for item in node.expressions]
     if not all(names) or not any(each.table and each.name in names for each in columns):
         return None
-    others = {name: f"_item{at}" for at, name in enumerate(names)}
+    inner_names = {name: f"_item{index}" for index, name in enumerate(names)}
     for item in node.expressions:
-        item.set("alias", identifier(others[item.alias]))
+        item.set("alias", identifier(inner_names[item.alias]))
     for column in columns:
-        if not column.table and column.name in others:
-            column.set("this", identifier(others[column.name]))
-    items = (aliased(exp.column(identifier(other)), name) for name, other in others.items())
+        if not column.table and column.name in inner_names:
+            column.set("this", identifier(inner_names[column.name]))
+    items = (
+        aliased(exp.column(identifier(inner_name)), name)
+        for name, inner_name in inner_names.items()
+    )
     outer = select_from(node, *items)
     outer.meta.update(node.meta)
     return outer

@@ -131,16 +131,16 @@ def wider(one: Any, other: Any) -> Any:
         zone = zones[0] if len({*zones}) == 1 else "UTC"
         units = [each.unit for each in times]
         return pa.timestamp(max(units, key=TICKS.__getitem__), zone) if units else pa.date32()
-    exact = list(filter(None, map(_digits, pair)))
+    digit_counts = list(filter(None, map(_digits, pair)))
     has_decimal = any(map(pa.types.is_decimal, pair))
-    if exact and any(map(pa.types.is_floating, pair)):
-        is_long = has_decimal and sum(exact[0]) > FLOAT_DIGITS
-        return None if is_long else pa.float64()
+    if digit_counts and any(map(pa.types.is_floating, pair)):
+        exceeds_float = has_decimal and sum(digit_counts[0]) > FLOAT_DIGITS
+        return None if exceeds_float else pa.float64()
     # No integer type holds both uint64 and negative numbers, so that pair needs a decimal too.
-    if len(exact) == 2 and (
+    if len(digit_counts) == 2 and (
         has_decimal or (pa.uint64() in pair and any(map(pa.types.is_signed_integer, pair)))
     ):
-        whole, scale = map(max, zip(*exact, strict=True))
+        whole, scale = map(max, zip(*digit_counts, strict=True))
         if whole + scale > DECIMAL_DIGITS_MAX:
             return None
         return (pa.decimal128 if whole + scale <= 38 else pa.decimal256)(whole + scale, scale)
@@ -171,10 +171,12 @@ def _wider_nested(one: Any, other: Any) -> Any:
 
 def names_in(kind: Any, target: Any) -> list[str | None]:
     """Return the name that each member of `kind` has in `target`, a type of the same shape."""
-    own, others = ([each.name for each in nested.members(one)] for one in (kind, target))
+    member_names, target_names = (
+        [each.name for each in nested.members(one)] for one in (kind, target)
+    )
     if nested.shape(kind) != "struct":
-        return [*others]
-    return [match(name, own, others) for name in own]
+        return [*target_names]
+    return [match(name, member_names, target_names) for name in member_names]
 
 
 def pairs(kind: Any, target: Any) -> list[tuple[Any, Any]] | None:
@@ -196,16 +198,16 @@ def pairs(kind: Any, target: Any) -> list[tuple[Any, Any]] | None:
     # DataFusion adds missing fields to structs, but not to those inside a map.
     if shape == "map" and len({len([*nested.leaves(one)]) for one in (kind, target)}) > 1:
         return None
-    found: list[tuple[Any, Any]] = []
-    kinds = {each.name: each.type for each in nested.members(target)}
-    for name, each in zip(names_in(kind, target), nested.members(kind), strict=True):
+    leaf_pairs: list[tuple[Any, Any]] = []
+    target_types = {member.name: member.type for member in nested.members(target)}
+    for name, member in zip(names_in(kind, target), nested.members(kind), strict=True):
         if name is not None:
-            below = pairs(each.type, kinds[name])
-            if below is None or (name != each.name and shape == "struct"):
+            member_pairs = pairs(member.type, target_types[name])
+            if member_pairs is None or (name != member.name and shape == "struct"):
                 return None
-            found += below
+            leaf_pairs += member_pairs
     # DataFusion refuses to convert between structs that have no field in common.
-    return found if any(names_in(kind, target)) else None
+    return leaf_pairs if any(names_in(kind, target)) else None
 
 
 def limit(kind: Any, target: Any) -> int | None:

@@ -43,7 +43,7 @@ def advising(query: str, tables: Tables) -> Iterator[None]:
     remarks = dict.fromkeys(remark for table in tables.values() for remark in table.remarks)
     is_described = text.is_describe(query)
     uses = _uses(queries) if any(remark.column for remark in remarks) else []
-    concerned = {
+    columns_by_use = {
         "used": {name for name, _ in uses},
         "compared": {name for name, user in uses if _orders(user)},
         "matched": {name for name, user in uses if _matches(user)},
@@ -54,7 +54,7 @@ def advising(query: str, tables: Tables) -> Iterator[None]:
     for remark in remarks:
         if remark.text in shown:
             continue
-        names = concerned.get(remark.when, ())
+        names = columns_by_use.get(remark.when, ())
         if remark.when == "described":
             if is_described:
                 tell(remark.text)
@@ -64,13 +64,13 @@ def advising(query: str, tables: Tables) -> Iterator[None]:
     try:
         yield
     except SqlError as error:
-        said = str(error).partition("\n")[0]
+        message = str(error).partition("\n")[0]
         why = {
             name.lower(): why for table in tables.values() for name, why in table.why_text.items()
         }
-        if not why or not _ABOUT_TYPES.search(said):
+        if not why or not _ABOUT_TYPES.search(message):
             raise
-        reasons = [why[name] for name in _suspects(said, _uses(queries), why)]
+        reasons = [why[name] for name in _suspects(message, _uses(queries), why)]
         lines = [f"{each[0].upper()}{each[1:]}" for each in reasons[:REASONS_SHOWN]]
         raise SqlError("\n".join([str(error), *lines])) from None
 
@@ -165,8 +165,8 @@ def _suspects(said: str, uses: _Uses, texts: Mapping[str, str]) -> list[str]:
     words = {*re.findall(r"\w+", said.lower())}
     # `count` takes any type, so it can't have caused the error.
     uses = [(name, user) for name, user in uses if name in texts and _function(user) != "count"]
-    named = [name for name, user in uses if _function(user) in words]
-    computed = [
+    in_named_function = [name for name, user in uses if _function(user) in words]
+    in_computation = [
         name
         for name, user in uses
         if user is None
@@ -175,4 +175,8 @@ def _suspects(said: str, uses: _Uses, texts: Mapping[str, str]) -> list[str]:
             and not any(each.is_string for each in user.iter_expressions())
         )
     ]
-    return [*dict.fromkeys(named or computed or (name for name, user in uses if _function(user)))]
+    return [
+        *dict.fromkeys(
+            in_named_function or in_computation or (name for name, user in uses if _function(user))
+        )
+    ]

@@ -17,7 +17,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
         batches = map(reader.get_batch, range(reader.num_record_batches))
     else:
         batches = reader = pa.ipc.open_stream(data)
-    own = plain_schema(reader.schema)
-    yield own.empty_table()
+    file_schema = plain_schema(reader.schema)
+    yield file_schema.empty_table()
     for batch in batches:
-        yield pa.table(batch).cast(own)
+        yield pa.table(batch).cast(file_schema)

@@ -108,15 +108,15 @@ def _number(call: Call, value: exp.Expr, pattern: exp.Expr) -> exp.Expr:
     digits = integer_part.replace(",", "")
     min_digits = max(len(digits.lstrip("9")), 0 if places else 1)
     rounded = f"CAST(round($1, {len(places)}) AS DECIMAL(38, {len(places)}))"
-    unsigned_text = f"CAST(abs({rounded}) AS VARCHAR)"
-    sql = f"ltrim(split_part({unsigned_text}, '.', 1), '0')"
+    exact = f"CAST(abs({rounded}) AS VARCHAR)"
+    sql = f"ltrim(split_part({exact}, '.', 1), '0')"
     fits = f"length({sql}) <= {len(digits)}"
     sql = f"lpad({sql}, greatest(length({sql}), {min_digits}), '0')"
     if "," in integer_part:
         sql = f"ltrim(reverse(regexp_replace(reverse({sql}), '([0-9]{{3}})', '\\1,', 'g')), ',')"
     if places:
-        optional_places = len(places) - len(places.rstrip("9")) if no_padding else 0
-        sql += f" || '.' || regexp_replace(split_part({unsigned_text}, '.', 2), '0{{0,{optional_places}}}$', '')"
+        optional = len(places) - len(places.rstrip("9")) if no_padding else 0
+        sql += f" || '.' || regexp_replace(split_part({exact}, '.', 2), '0{{0,{optional}}}$', '')"
     overflow = re.sub("[90]", "#", text.removeprefix("FM"))
     sql = f"CASE WHEN {fits} THEN {sql} WHEN $1 IS NOT NULL THEN '{overflow}' END"
     sql = f"CASE WHEN {rounded} < 0 THEN '-' ELSE '' END || {sql}"
