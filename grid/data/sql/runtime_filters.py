@@ -149,6 +149,7 @@ class _Placer:
         if node.stage is None or node.stage in barred or self._readers[node.stage] > 1:
             return False
         stage = self.stages[node.stage]
+        # An operator without `text` was added by us, and not by DataFusion.
         is_filtered = (
             stage.body.kind == Kind.HASH_JOIN
             and not stage.body.text
@@ -199,6 +200,7 @@ def _origin(node: Node, column: _Column) -> tuple[int, _Column] | None:
         return int(node.join_type == plan.RIGHT_SEMI), column
     if node.join_type != plan.INNER or (left := _stage_scan(node.inputs[0])) is None:
         return None
+    # An inner join yields the columns of its left input, and then those of its right.
     width = len(_types(left))
     return (0, column) if column.at < width else (1, column._replace(at=column.at - width))
 

@@ -12,6 +12,8 @@ For example, a block with `1,500` allows a decimal comma and a thousands comma. 
 Files of one table may come from different countries, so one file proves nothing about another. Each
 file therefore also has evidence of its own (`examined_alone`). If that allows only the decimal
 comma, the file is read so (`for_file`). If it allows two readings, the user gets a warning.
+
+A *chunk* is a file or a range of its lines, and a *share* is the chunks that one task reads.
 """
 
 from __future__ import annotations
@@ -125,6 +127,7 @@ def rules_of(name: str, options: Options) -> Rules:
     """Return the rules that the checked `options` of a call such as `read_csv` give a column."""
 
     def own(key: str) -> Any:
+        """Return this column's value of an option, which may be a dict by column name."""
         value = options.get(key)
         if not isinstance(value, dict):
             return value
@@ -150,6 +153,7 @@ def rules_of(name: str, options: Options) -> Rules:
     patterns = [each for each in (own("timestampformat"), own("dateformat")) if each]
     given = [Calendar(times.order_of(each), each) for each in patterns]
     dates: tuple[Notation, ...] = () if is_used_as_text else notations.DATES
+    # If the user's pattern fixes the order of day and month, no other order is guessed.
     dates = dates[:1] if any(each.order for each in given) else dates
     return Rules((*given, plain, *numbers, *dates), kind, missing, is_used_as_text)
 
@@ -224,6 +228,7 @@ class Evidence:
             self.has_unquoted or other.has_unquoted,
             self.is_any_case or other.is_any_case,
             self.has_year_last or other.has_year_last,
+            # A full sample still takes two cells, which may be the pair that a task has found.
             cells=self.cells + other.cells[: 2 if len(self.cells) >= CELLS_MAX else None],
         )
 

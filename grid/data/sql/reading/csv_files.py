@@ -3,6 +3,9 @@
 `csv_layout.py` guesses each file's layout, and `csv_text.py` supplies well-formed rows, which Arrow
 parses. Empty rows and repetitions of the header are left out, and an empty field is null. Whatever
 was left out or repaired is reported in a `Note`.
+
+In the regular expressions, D is the delimiter and Q is the quote (`Syntax.pattern`). The internal
+option `verbatim` turns off all repairs, to read a file as release 0.1.0 does.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     """Yield the rows of `chunk` as tables of text, followed by notes."""
     options = OPTIONS_0_1_0 if chunk.options is None else chunk.options
     verbatim, told = options.get("verbatim", False), dict[str, bytes]()
+    # Keep the first example of each kind of repair.
     tell: Tell = told.setdefault  # type: ignore[assignment]
     encoding = options.get("encoding") or csv_text.encoding_of(data.peek(200))
     lines, layout = csv_text.lines(data, options.get("encoding", ""), tell), chunk.layout
@@ -62,6 +66,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
         layout, lines = csv_layout.guess(lines, chunk.kind, options, chunk.model)
         lines = csv_layout.without_lines(lines, len(layout.header.splitlines()))
     elif layout is None:
+        # This later part of a file came with only the first line, as release 0.1.0 sends it.
         header = chunk.first_line.decode("utf-8-sig").encode()
         layout, _ = csv_layout.guess(iter([header]), chunk.kind, options)
     if not layout.names:
@@ -163,6 +168,7 @@ def _check_joined(block: bytes, rows: int, layout: Layout, tell: Tell) -> None:
 
 
 def _parsed(block: bytes, layout: Layout, kept: list[str], options: Options) -> Any:
+    """Parse `block` with Arrow. Raises ValueError for a row with too few or too many fields."""
     import pyarrow.csv
 
     syntax, ragged = layout.syntax, []

@@ -145,6 +145,7 @@ def _with_names(
                 f"{'the header' if has_header else 'data'}. To say whether it is a header, write "
                 "read_csv(…, header = true) or header = false"
             )
+    # If all rows but the first end with a delimiter, they have one more column, without a name.
     if not verbatim and body and all(len(row) == len(first) + 1 and not row[-1] for row in body):
         first = [*first, ""]
     if len(given) > len(first) and not options.get("null_padding"):
@@ -248,6 +249,9 @@ def _fit(rows: list[Row]) -> tuple[float, bool, float, int]:
 
     The right delimiter gives all rows the width of the header. If several do, the right one needs
     no title to explain the first row, and then leaves fewer other delimiters within text.
+
+    The rating is compared as a tuple: the fraction of rows with the header's width, whether there
+    is no title, minus the fraction of cells with a delimiter inside, and the width.
     """
     title = title_rows(rows, has_header=True)
     has_title = any(map(any, rows[:title]))
@@ -279,6 +283,7 @@ def title_rows(rows: list[Row], has_header: bool) -> int:
             continue
         if at == blank or len(row) != width:
             return blank
+        # This is the first full row, and there is text above it. Decide whether that is a title.
         is_set_off = not any(rows[at - 1]) or rows[blank][0].startswith("#")
         is_names = not any(map(resembles_value, row)) and len({*row}) > filled / 2
         is_narrow = all(len(each) == 1 for each in rows[:at]) and width > 2
@@ -339,6 +344,7 @@ def is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, 
         # All is text. A name rarely recurs in its own column, or differs from file to file.
         recurring = sum(cell in cells for cell, cells in pairs)
         return recurring <= len(pairs) / 2, not recurring and not known
+    # pandas writes the header 0,1,2 for columns without names.
     is_range = len(first) > 2 and first == [*map(str, range(len(first)))]
     is_alone = not body and len(values) < len(pairs) / 2
     return is_unlike or is_series or is_range or is_alone, False

@@ -6,6 +6,8 @@ is therefore checked first, with Arrow's functions: a closing quote must end its
 that fails this check is repaired, field by field, in Python.
 
 With `verbatim`, nothing is repaired. That is how release 0.1.0 reads a file (`options.py`).
+
+In the regular expressions, D is the delimiter, Q the quote and E the escape (`Syntax.pattern`).
 """
 
 from __future__ import annotations
@@ -121,6 +123,7 @@ def lines(
         if len(rest) > ROW_BYTES_MAX:
             if not splits:
                 raise _too_long(rest)
+            # Cut neither within a character of several bytes nor within a CRLF.
             end = len(rest.rstrip(b"\r" + bytes(range(128, 256))))
             block, rest = block + rest[:end], rest[end:]
         if block:
@@ -297,6 +300,7 @@ def repaired(
     ]
     start = rf"(?s)(?:(?<![^\r\n])|(?<=D)){'' if verbatim else ' *'}"
     pieces: list[bytes] = []
+    # The current row begins at `block[row_start]` and at `pieces[row_piece]`.
     done = row_start = row_piece = 0
     for found in re.finditer(syntax.pattern(f"{start}(?:{'|'.join(forms)})"), block):
         between = block[done : found.start()]

@@ -30,7 +30,10 @@ _NO_VALUE = re.compile(
     rb'<(?:\w+:)?c r="([A-Z]+\d+)"(?:[^>]* t="e"[^>]*>(?:<(?:\w+:)?f\b[^>]*>(?:[^<]*</[^>]*>)?)?'
     rb'<(?:\w+:)?v>([^<]*)|(?![^>]* t="str")[^>]*><f\b[^>]*>(?:[^<]*</f>)?(?:<v ?/>|<v></v>)?</c>)'
 )
-"""Matches an error such as #DIV/0!, or a formula without a stored result, in a sheet's XML."""
+"""Matches an error such as #DIV/0!, or a formula without a stored result, in a sheet's XML.
+
+Group 1 is the cell's address, and group 2 is the error, if it has one.
+"""
 
 
 def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:

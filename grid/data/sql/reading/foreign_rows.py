@@ -50,6 +50,7 @@ _NUMBER = re.compile(r"[-+]?[0-9]{1,15}(\.[0-9]+)?")
 _WITH_POINTS = str.maketrans("(\u2212", "--", f",) %$€£¥{GAPS}")
 _WITH_COMMAS = str.maketrans("(\u2212,", "--.", f".) %$€£¥{GAPS}")
 Columns = list[list[str]]
+"""The examined cells as text, indexed by column and then by row."""
 
 
 def ends(earlier: Any, block: Any) -> Any:
@@ -78,6 +79,7 @@ def notes(chunk: Chunk, rows: Any, length: int) -> list[Note]:
             "be a further header": next(_headers(rows.column_names, cells, not chunk.start), None),
             "hold totals": next(_totals(cells, is_whole), None),
         }
+        # Stop if neither kind of row was found.
         if found == dict.fromkeys(found):
             break
     return [
@@ -111,6 +113,7 @@ def _headers(names: list[str], cells: Columns, is_start: bool) -> Iterator[int]:
             for each in valued
             if not each[at][:1].isdigit() and _is_word(each[at]) and each.count(each[at]) == 1
         }
+        # One such word suffices in a file's first row of data. Any other row needs two.
         is_wordy = len(words) > (at > 0 or not is_start) and all(
             _is_word(each[at]) or not each[at] for each in valued
         )
@@ -163,6 +166,8 @@ def _totals(cells: Columns, is_whole: bool) -> Iterator[int]:
         others = sum(bool(column[at]) for column in numbers) - len(each)
         if at == len(cells[0]) - 1:
             each.append(max(map(_odds_of_last_label, cells)))
+        # Standing out multiplies the odds by `ODDS_MIN`. Each of up to three numbers that are no
+        # sums divides them by it.
         if math.prod(each) * ODDS_MIN ** (_stands_out(cells, at) - min(others, 3)) >= ODDS_MIN:
             yield at
     if len(cells) > 1 and _TOTAL.fullmatch(next((each[-1] for each in cells if each[-1]), "")):
@@ -192,6 +197,7 @@ def _stands_out(cells: Columns, at: int) -> bool:
 
 def _grand_total(column: list[int], is_whole: bool) -> dict[int, float]:
     """Return the index of the sum of all other numbers, with the odds against chance."""
+    # A column that includes its own total adds up to twice that total.
     total, parts = sum(column) // 2, len(column) - column.count(0) - 1
     if not is_whole:
         *_, second, first = 0, *sorted(map(abs, column))

@@ -85,7 +85,11 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
 
 
 class _Parser:
-    """Turns consecutive pieces of a file into tables. `schema` is that of `blocks`."""
+    """Turns consecutive pieces of a file into tables. `schema` is that of `blocks`.
+
+    In the first pass, `schema` is None and the rows decide the types. In the second pass
+    (`_is_final`), every table must get the columns and types of `schema`.
+    """
 
     def __init__(self, chunk: Chunk, schema: Any, tell: Tell) -> None:
         self._options, self._tell = chunk.options or {}, tell
@@ -117,6 +121,7 @@ class _Parser:
         return pa.table([each for _, each in found], pa.schema(field for field, _ in found))
 
     def _kept(self, names: list[str]) -> list[str]:
+        """Return the columns to yield. The first pass keeps one even if none is wanted."""
         wanted = [name for name in names if not self._wanted or folded(name) in self._wanted]
         fallback = [] if self._is_final else names[:1]
         return self._names or wanted or fallback

@@ -96,6 +96,7 @@ def _is_flag(value: Any) -> bool:
 
 
 def _is_mark(value: Any) -> bool:
+    """Return whether `value` is empty, or one ASCII character that can be a quote or an escape."""
     return isinstance(value, str) and bool(re.fullmatch(r"[\x01-\t\x0e-/:-@\[-`{-~]?", value))
 
 

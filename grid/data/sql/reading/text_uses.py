@@ -69,6 +69,7 @@ def find(queries: Sequence[str]) -> tuple[str, ...]:
                 if not isinstance(node, ORDERINGS):
                     for name in names:
                         links[name] += names
+    # The list grows during the loop, so chains of links are followed to their ends.
     for name in found:
         found += links.pop(name, ())
     return tuple(sorted({*found}))

@@ -38,14 +38,17 @@ ZONES = {
 }
 """Offsets from UTC in hours. Names that stand for several zones, such as CST, are left out."""
 _UP_TO_HOUR = re.compile(r"(?:(.+?)(?:,? +(?:at )?|T))?([0-9]{1,2})")
+"""The text before the first colon. Its groups are the day, if there is one, and the hour."""
 _AFTER_HOUR = re.compile(
     r"([0-9]{2})(:[0-9]{2}(?:[.,][0-9]+)?)?\s?(?:([AaPp])\.?[Mm]\.?)? ?([-+A-Z][-+A-Z0-9:]*)?:"
 )
+"""The text after it. Its groups are the minute, the seconds, the A or P of AM/PM, and the zone."""
 _DAY = re.compile(
     r"(?i)(?P<weekday>(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*,? )?"
     r"([0-9]{1,4}|[a-z]{3,9})(?:st|nd|rd|th)?([-/. ]|\. )([0-9]{1,2}|[a-z]{3,9})(?:st|nd|rd|th)?"
     r"([-/. ]|[.,] )([0-9]{1,4})"
 )
+"""A day. Groups 2, 4 and 6 are its three parts, and groups 3 and 5 are the separators."""
 
 
 def to_iso(texts: Any, order: str, pattern: str = "") -> Any:
@@ -60,6 +63,9 @@ def to_iso(texts: Any, order: str, pattern: str = "") -> Any:
         pattern = ""
     if b":" not in bytes(texts.buffers()[2]):
         return _mapped(texts, lambda text: _iso_day(text, order, pattern))
+    # The appended colon gives every value two parts. AM or PM stands in the second but changes the
+    # hour in the first, so a one-character mark (see `_iso_rest`) is carried over. For example,
+    # "25 Dec 2023 1:30 PM" becomes "25 Dec 2023 1p" and ":30:00", and then "2023-12-25 13:30:00".
     parts = pc.split_pattern(pc.binary_join_element_wise(texts, "", ":"), ":", max_splits=1)
     coded = pc.list_element(parts, 1).dictionary_encode()
     rests = pa.array(map(_iso_rest, coded.dictionary.to_pylist()), pa.string())
@@ -103,6 +109,7 @@ def resembles(text: str) -> bool:
 
 
 def _mapped(texts: Any, translate: Callable[[str], str]) -> Any:
+    """Apply `translate` to an Arrow array, with one call for each distinct value."""
     coded = texts.dictionary_encode()
     return pa.array(map(translate, coded.dictionary.to_pylist()), pa.string()).take(coded.indices)
 
