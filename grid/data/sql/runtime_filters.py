@@ -95,8 +95,10 @@ def pruned(node: Node) -> Node:
     if not node.is_runtime_filter:
         return node
     keys, rows = node.inputs
-    worth = min(BYTES_MAX, max(BYTES_MIN, rows.input_bytes // rows.partitions // INPUT_RATIO))
-    return node if keys.input_bytes <= worth and len(keys.splits) <= PIECES_MAX else rows
+    max_key_bytes = min(
+        BYTES_MAX, max(BYTES_MIN, rows.input_bytes // rows.partitions // INPUT_RATIO)
+    )
+    return node if keys.input_bytes <= max_key_bytes and len(keys.splits) <= PIECES_MAX else rows
 
 
 class _Placer:
@@ -111,10 +113,10 @@ class _Placer:
         scan = _stage_scan(join.inputs[0])
         if scan is None or scan.stage is None or join.join_type not in _DROPS_UNMATCHED:
             return
-        before = self._lineage(scan.stage)
+        small_side_stages = self._lineage(scan.stage)
         has_condition = any(
             node.kind == Kind.FILTER
-            for number in before
+            for number in small_side_stages
             for node in self.stages[number].root.walk()
         )
         if not has_condition or get(join.settings, plan.JOIN_IS_NULL_AWARE):
@@ -123,17 +125,17 @@ class _Placer:
             left, right = _column(get(pair, 1)), _column(get(pair, 2))
             if left is not None and right is not None and _types(scan)[left.at] in _EXACT_TYPES:
                 keys = _Keys(_distinct(scan, left.at), get(join.settings, plan.JOIN_NULL_EQUALITY))
-                if self._sink(join.inputs[1], right, keys, before):
+                if self._sink(join.inputs[1], right, keys, small_side_stages):
                     return
 
     def _lineage(self, number: int) -> set[int]:
         """Return `number` and the numbers of all stages on which that stage depends."""
-        found: set[int] = set()
-        new = {number}
-        while new:
-            found |= new
-            new = {need for each in new for need in self.stages[each].needs} - found
-        return found
+        lineage: set[int] = set()
+        frontier = {number}
+        while frontier:
+            lineage |= frontier
+            frontier = {need for each in frontier for need in self.stages[each].needs} - lineage
+        return lineage
 
     def _sink(self, node: Node, column: _Column, keys: _Keys, barred: set[int]) -> bool:
         """Trace `column` of `node` back to the earliest stage that allows a filter. Add the filter
@@ -164,11 +166,11 @@ class _Placer:
 
 def _column(expression: bytes) -> _Column | None:
     """Decode `expression` if it is a plain column reference, and otherwise return None."""
-    found = get(expression, plan.COLUMN, None)
+    message = get(expression, plan.COLUMN, None)
     return (
         None
-        if found is None
-        else _Column(get(found, plan.COLUMN_INDEX), get(found, plan.COLUMN_NAME, b"").decode())
+        if message is None
+        else _Column(get(message, plan.COLUMN_INDEX), get(message, plan.COLUMN_NAME, b"").decode())
     )
 
 
@@ -186,8 +188,8 @@ def _origin(node: Node, column: _Column) -> tuple[int, _Column] | None:
             node.settings,
             plan.PROJECTION_VALUES if node.kind == Kind.PROJECTION else plan.AGGREGATE_KEYS,
         )
-        below = _column(values[column.at]) if column.at < len(values) else None
-        return below and (0, below)
+        input_column = _column(values[column.at]) if column.at < len(values) else None
+        return input_column and (0, input_column)
     if node.kind not in (Kind.FILTER, Kind.HASH_JOIN):
         return None
     if kept := packed(node.settings, plan.KEPT_COLUMNS):
@@ -220,8 +222,8 @@ def _filtered(node: Node, column: _Column, keys: _Keys) -> Node:
     """Return the stage's plan `node` with the filter inserted as far down as possible."""
     if _stage_scan(node) is None and (origin := _origin(node, column)):
         inputs = (
-            _filtered(below, origin[1], keys) if at == origin[0] else below
-            for at, below in enumerate(node.inputs)
+            _filtered(child, origin[1], keys) if index == origin[0] else child
+            for index, child in enumerate(node.inputs)
         )
         return replace(node, inputs=tuple(inputs))
     pair = field(1, plan.column(0, "key")) + field(2, plan.column(*column))

@@ -147,15 +147,15 @@ def rules_of(name: str, options: Options) -> Rules:
     plain, numbers = PLAIN, () if is_used_as_text else notations.NUMBERS
     if "decimal_separator" in options or "thousands" in options:
         decimal = options.get("decimal_separator", "," if options.get("thousands") == "." else ".")
-        usual = COMMA.thousands if decimal == "," else ""
+        default_thousands = COMMA.thousands if decimal == "," else ""
         plain = notations.Plain(has_floats=decimal == ".")
-        numbers = (Digits(decimal, options.get("thousands", usual)),)  # type: ignore[assignment]
+        numbers = (Digits(decimal, options.get("thousands", default_thousands)),)  # type: ignore[assignment]
     patterns = [each for each in (own("timestampformat"), own("dateformat")) if each]
-    given = [Calendar(times.order_of(each), each) for each in patterns]
+    user_calendars = [Calendar(times.order_of(each), each) for each in patterns]
     dates: tuple[Notation, ...] = () if is_used_as_text else notations.DATES
     # If the user's pattern fixes the order of day and month, no other order is guessed.
-    dates = dates[:1] if any(each.order for each in given) else dates
-    return Rules((*given, plain, *numbers, *dates), kind, missing, is_used_as_text)
+    dates = dates[:1] if any(each.order for each in user_calendars) else dates
+    return Rules((*user_calendars, plain, *numbers, *dates), kind, missing, is_used_as_text)
 
 
 @dataclass(frozen=True)
@@ -286,21 +286,29 @@ def decided(evidence: TableEvidence, rules: Mapping[str, Rules]) -> Readings:
     do, provided that they agree and spell dates alike. `12/25/2023` says nothing about `10-11-12`.
     Likewise, `1.200` is 1200 if all other columns with fractions have decimal commas.
     """
-    readings = {name: known.reading(rules[name]) for name, known in evidence.items()}
+    readings = {
+        name: column_evidence.reading(rules[name]) for name, column_evidence in evidence.items()
+    }
     orders = {name: each.notation for name, each in readings.items() if each.notation in ORDERS}
 
     def spelling(name: str) -> str:
         cell = evidence[name].example
         return times.pattern_of(cell.text if cell else "", "dmy")
 
-    for name, known in evidence.items():
-        if known.rivals:
-            usual = {order for other, order in orders.items() if spelling(other) == spelling(name)}
-            readings[name] = known.reading(rules[name], usual.pop() if len(usual) == 1 else None)
+    for name, column_evidence in evidence.items():
+        if column_evidence.rivals:
+            similar_orders = {
+                order for other, order in orders.items() if spelling(other) == spelling(name)
+            }
+            readings[name] = column_evidence.reading(
+                rules[name], similar_orders.pop() if len(similar_orders) == 1 else None
+            )
     floats = [name for name, each in readings.items() if each.kind == pa.float64()]
-    grouped = [name for name in floats if (evidence[name].kinds or {}).get(COMMA) == pa.int64()]
-    if {readings[name].notation for name in floats if name not in grouped} == {COMMA}:
-        readings |= dict.fromkeys(grouped, Reading(pa.int64(), COMMA))
+    maybe_thousands = [
+        name for name in floats if (evidence[name].kinds or {}).get(COMMA) == pa.int64()
+    ]
+    if {readings[name].notation for name in floats if name not in maybe_thousands} == {COMMA}:
+        readings |= dict.fromkeys(maybe_thousands, Reading(pa.int64(), COMMA))
     return readings
 
 
@@ -364,25 +372,29 @@ def examined(
 
     def add(part: Any) -> tuple[Evidence, ByNotation]:
         """Return the evidence with the texts `part` added, and their values by notation."""
-        found = notations.parsed(part, allowed, rules.kind) if part.null_count < len(part) else None
-        if found is None:
+        values_by_notation = (
+            notations.parsed(part, allowed, rules.kind) if part.null_count < len(part) else None
+        )
+        if values_by_notation is None:
             return known, {}
-        best = next(iter(found.values()), texts)
+        best = next(iter(values_by_notation.values()), texts)
         limits = pc.min_max(best).as_py().values() if best.type == pa.int64() else ()
-        kinds = {notation: each.type for notation, each in found.items()}
+        kinds = {notation: each.type for notation, each in values_by_notation.items()}
         has_huge = any(abs(n) >= 10**18 for n in limits)
-        return known + Evidence(kinds, has_huge=has_huge, has_unquoted=has_unquoted), found
+        return known + Evidence(
+            kinds, has_huge=has_huge, has_unquoted=has_unquoted
+        ), values_by_notation
 
     def cell(at: int) -> Cell:
         return Cell(texts[at].as_py(), file, None if row is None else row + at)
 
     # This narrows the notations and widens the types. The rest of the function gathers the examples
     # and hints from which `findings.py` writes its warnings.
-    evidence, found = add(texts)
+    evidence, values_by_notation = add(texts)
     kinds = evidence.kinds or {}
-    first = pc.index(texts.is_valid(), True).as_py()
+    first_index = pc.index(texts.is_valid(), True).as_py()
     if known.kinds is None:
-        evidence = replace(evidence, example=cell(first))
+        evidence = replace(evidence, example=cell(first_index))
     if not kinds or known.kinds is None:
         evidence = _with_sample(evidence, known, texts)
     if not kinds:
@@ -393,20 +405,24 @@ def examined(
     has_narrowed = known.kinds is None or len(kinds) < len(known.kinds)
     is_notable = evidence.resembles_values or rules.kind is not None
     if has_narrowed and PLAIN not in kinds and is_notable and allowed:
-        at = _first_where(lambda part: len(add(part)[0].kinds or ()) == len(kinds), texts, first)
+        at = _first_where(
+            lambda part: len(add(part)[0].kinds or ()) == len(kinds), texts, first_index
+        )
         blamed = {"example" if kinds else "culprit": cell(at)}
         evidence = replace(evidence, **blamed)  # type: ignore[arg-type]
     elif not kinds:
-        evidence = replace(evidence, culprit=cell(first))
+        evidence = replace(evidence, culprit=cell(first_index))
     # For dates, check whether a two-digit year leaves the century or the order in doubt.
     best = next(iter(kinds), PLAIN)
     if isinstance(best, Calendar) and not best.pattern and not evidence.old_year:
-        evidence = replace(evidence, old_year=_old_year(found[best], cell))
+        evidence = replace(evidence, old_year=_old_year(values_by_notation[best], cell))
     if isinstance(best, Calendar) and best in ORDERS and not evidence.has_year_last:
-        other = Calendar("", times.year_first((evidence.example or cell(first)).text, best.order))
-        fits = other.pattern and notations.parsed(texts, [other])
+        year_first_notation = Calendar(
+            "", times.year_first((evidence.example or cell(first_index)).text, best.order)
+        )
+        fits = year_first_notation.pattern and notations.parsed(texts, [year_first_notation])
         evidence = replace(evidence, has_year_last=not fits)
-    return evidence, found
+    return evidence, values_by_notation
 
 
 def sampled(cells: Any, known: Evidence, rules: Rules) -> tuple[str, ...]:
@@ -419,10 +435,10 @@ def _with_sample(evidence: Evidence, known: Evidence, texts: Any) -> Evidence:
     """Add what a sample of `texts` looks like. `known` is the evidence of the earlier blocks."""
     present = texts.drop_null()
     sample = present.take([*range(0, len(present), len(present) // SAMPLED_CELLS + 1)]).to_pylist()
-    likely = [each for each in sample if len(each) < 50 and notations.resembles_value(each)]
+    value_like = [each for each in sample if len(each) < 50 and notations.resembles_value(each)]
     return replace(
         evidence,
-        resembles_values=known.resembles_values or 2 * len(likely) >= len(sample),
+        resembles_values=known.resembles_values or 2 * len(value_like) >= len(sample),
         sorts_as_text=known.sorts_as_text and notations.are_codes(sample),
     )
 
@@ -448,8 +464,8 @@ def _old_year(moments: Any, cell: Callable[[int], Cell]) -> Cell | None:
     year = latest.cast("string").as_py()[:4]
     if not "2030" <= year <= "2068" or not year.isdigit():
         return None
-    found = cell(pc.index(moments, latest).as_py())
-    return None if year in found.text else found
+    latest_cell = cell(pc.index(moments, latest).as_py())
+    return None if year in latest_cell.text else latest_cell
 
 
 def typed(values: Any, reading: Reading, rules: Rules, found: ByNotation) -> Any:
@@ -459,8 +475,10 @@ def typed(values: Any, reading: Reading, rules: Rules, found: ByNotation) -> Any
     """
     if reading.kind == pa.string():
         return values
-    if (known := found.get(reading.notation)) is not None and known.type == reading.kind:
-        return known
+    if (
+        parsed_earlier := found.get(reading.notation)
+    ) is not None and parsed_earlier.type == reading.kind:
+        return parsed_earlier
     if (texts := _trimmed(values, rules)).null_count == len(texts):
         return pa.nulls(len(texts), reading.kind)
     if not (parsed := notations.parsed(texts, [reading.notation], reading.kind)):

@@ -39,20 +39,24 @@ def remarks(
     # The candidates are pairs of indexes into `files`: (original, copy).
     by_name, by_size = [], []
     # The first file for each (partition, words of its stem), and for each (partition, size).
-    first: dict[Any, int] = {}
+    first_index_by_key: dict[Any, int] = {}
     # An original has a shorter path than its copy, so it is seen first.
     for at in sorted(range(len(files)), key=lambda at: len(paths[at])):
-        file, place = files[at], tuple(values[at] for values in partitions.values())
+        file, partition = files[at], tuple(values[at] for values in partitions.values())
         name, stem = (tuple(_WORDS.findall(each.lower())) for each in (file.name, file.stem))
         # The original's stem may begin this name (`a.csv~`) or end this stem (`Copy of a`).
-        bases = (base for n in range(1, len(name) + 1) for base in (name[:n], stem[-n:]))
+        original_stems = (base for n in range(1, len(name) + 1) for base in (name[:n], stem[-n:]))
         if kind in ("csv", "tsv", "json") or file.size <= BINARY_BYTES_MAX:
-            by_name += [(first[place, b], at) for b in bases if (place, b) in first][-1:]
-        first.setdefault((place, stem), at)
+            by_name += [
+                (first_index_by_key[partition, b], at)
+                for b in original_stems
+                if (partition, b) in first_index_by_key
+            ][-1:]
+        first_index_by_key.setdefault((partition, stem), at)
         if (
-            other := first.setdefault((place, file.size), at)
+            same_size_index := first_index_by_key.setdefault((partition, file.size), at)
         ) != at and file.size >= SAME_BYTES_MIN:
-            by_size.append((other, at))
+            by_size.append((same_size_index, at))
     # Equal names in different folders are common, and must not use up the comparisons.
     by_name.sort(key=lambda pair: files[pair[0]].name == files[pair[1]].name)
     copies = itertools.chain(

@@ -57,9 +57,9 @@ def layout_of(chunk: Chunk) -> tuple[Layout, bool]:
 def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     """Yield the rows of `chunk` as tables of text, followed by notes."""
     options = OPTIONS_0_1_0 if chunk.options is None else chunk.options
-    verbatim, told = options.get("verbatim", False), dict[str, bytes]()
+    verbatim, repair_examples = options.get("verbatim", False), dict[str, bytes]()
     # Keep the first example of each kind of repair.
-    tell: Tell = told.setdefault  # type: ignore[assignment]
+    tell: Tell = repair_examples.setdefault  # type: ignore[assignment]
     encoding = options.get("encoding") or csv_text.encoding_of(data.peek(200))
     lines, layout = csv_text.lines(data, options.get("encoding", ""), tell), chunk.layout
     if not chunk.start:
@@ -72,42 +72,48 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     if not layout.names:
         return
     wanted = {*map(folded, chunk.columns)}
-    kept = [name for name in layout.names if not wanted or folded(name) in wanted]
-    kept = kept or [layout.names[0]]
+    kept_names = [name for name in layout.names if not wanted or folded(name) in wanted]
+    kept_names = kept_names or [layout.names[0]]
     unnamed = layout.names[len(layout.names) - layout.unnamed :]
 
     def notes() -> Iterator[Note]:
-        said = {kind: WARNINGS[kind].format(shown(told[kind])) for kind in WARNINGS if kind in told}
-        for kind, text in (said | layout.doubts).items():
+        description = {
+            kind: WARNINGS[kind].format(shown(repair_examples[kind]))
+            for kind in WARNINGS
+            if kind in repair_examples
+        }
+        for kind, text in (description | layout.doubts).items():
             yield Note(kind, chunk.file.name, text)
 
     def marked(table: Any) -> Any:
         """Mark the columns as text to be typed, and drop those with neither a name nor values."""
-        names = [n for n in kept if n not in unnamed or table[n].null_count < len(table)]
-        names = names or kept
+        names = [n for n in kept_names if n not in unnamed or table[n].null_count < len(table)]
+        names = names or kept_names
         return pa.table([table[n] for n in names], pa.schema(map(columns.guessed, names)))
 
     block = b""
     for block in csv_text.rows(lines, layout.syntax, tell, bool(chunk.first_line), verbatim):
-        rows = marked(_table(block, layout, kept, options, tell))
-        if "joined" not in told and "quote" not in options:
+        rows = marked(_table(block, layout, kept_names, options, tell))
+        if "joined" not in repair_examples and "quote" not in options:
             _check_joined(block, len(rows), layout, tell)
         yield from notes()
         yield rows
     if not block:
-        yield marked(pa.schema(map(columns.guessed, kept)).empty_table())
+        yield marked(pa.schema(map(columns.guessed, kept_names)).empty_table())
     yield from notes()
-    guessed = {
+    layout_options = {
         "header": bool(layout.header),
         "delim": layout.syntax.delim + (" " if layout.is_padded else ""),
         "skip": layout.skip,
         "quote": layout.syntax.quote,
         "escape": layout.syntax.escape or layout.syntax.quote,
-        "encoding": encoding or ("windows-1252" if "encoding" in told else "utf-8"),
+        "encoding": encoding or ("windows-1252" if "encoding" in repair_examples else "utf-8"),
     }
     if not chunk.start:
-        said = ", ".join(f"{key} = {literal(value)}" for key, value in guessed.items())
-        yield Note("layout", chunk.file.name, said)
+        description = ", ".join(
+            f"{key} = {literal(value)}" for key, value in layout_options.items()
+        )
+        yield Note("layout", chunk.file.name, description)
 
 
 def _table(block: bytes, layout: Layout, kept: list[str], options: Options, tell: Tell) -> Any:
@@ -148,7 +154,7 @@ def _check_joined(block: bytes, rows: int, layout: Layout, tell: Tell) -> None:
 
     `rows` is the number of rows that `block` has given.
     """
-    syntax, gaps = layout.syntax, len(layout.names) - 1
+    syntax, delims_per_row = layout.syntax, len(layout.names) - 1
     if b'"' not in block:
         return
     line_end = b"\n" if b"\n" in block else b"\r"
@@ -158,11 +164,13 @@ def _check_joined(block: bytes, rows: int, layout: Layout, tell: Tell) -> None:
     if line_count <= rows:
         return
     # Such a value holds at least as many delimiters as a row. Arrow can count up to 1000.
-    value = rf"Q(?:(?:[^QD]|QQ)*D){{{min(gaps, 1000)}}}"
-    if gaps and csv_text.matches(block, syntax.pattern(rf"(?:\A|[D\n]){value}")):
+    value = rf"Q(?:(?:[^QD]|QQ)*D){{{min(delims_per_row, 1000)}}}"
+    if delims_per_row and csv_text.matches(block, syntax.pattern(rf"(?:\A|[D\n]){value}")):
         for row in syntax.cut(block):
             lines = row.splitlines()
-            if len(lines) > 1 and all(line.count(syntax.delim.encode()) == gaps for line in lines):
+            if len(lines) > 1 and all(
+                line.count(syntax.delim.encode()) == delims_per_row for line in lines
+            ):
                 tell("joined", row)
                 return
 
@@ -175,10 +183,10 @@ def _parsed(block: bytes, layout: Layout, kept: list[str], options: Options) -> 
     delim = syntax.delim
     # Arrow's delimiter is a single byte.
     if len(delim.encode()) > 1:
-        either = syntax.pattern(
+        quoted_or_delim = syntax.pattern(
             r"((?:(?<![^\r\n])|(?<=D))Q(?:[^Q]++|QQ)*+Q)|D" if syntax.quote else "()D"
         )
-        block = re.sub(either, lambda found: found[1] or _UNIT_SEPARATOR.encode(), block)
+        block = re.sub(quoted_or_delim, lambda found: found[1] or _UNIT_SEPARATOR.encode(), block)
         delim = _UNIT_SEPARATOR
 
     def on_ragged(row: Any) -> str:

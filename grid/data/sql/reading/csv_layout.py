@@ -70,26 +70,30 @@ def guess(
     blocks = itertools.chain([head], blocks)
     if model and not skip and _is_like(head, model):
         return model, blocks
-    sample, skipped, declared = _sample(head)
-    delim = options.get("delim") or declared or ("\t" if kind == "tsv" else "")
+    sample, skipped_lines, declared_delim = _sample(head)
+    delim = options.get("delim") or declared_delim or ("\t" if kind == "tsv" else "")
     is_padded = len(delim) == 2 and delim[1] == " " != delim[0]
     syntax = _syntax(sample, delim[0] if is_padded else delim, options)
     texts, rows = _rows(sample, syntax)
     doubts = _doubts_of_tabs(sample, syntax, rows, options) if kind == "tsv" else {}
-    title = 0 if "skip" in options else title_rows(rows, options.get("header", True))
-    skipped += _lines(texts[:title])
-    titles = (text for text, row in zip(texts[:title], rows, strict=False) if any(row))
-    if said := next(titles, b""):
+    title_row_count = 0 if "skip" in options else title_rows(rows, options.get("header", True))
+    skipped_lines += _lines(texts[:title_row_count])
+    titles = (
+        first_line
+        for first_line, row in zip(texts[:title_row_count], rows, strict=False)
+        if any(row)
+    )
+    if title_line := next(titles, b""):
         doubts["skip"] = (
-            f"begins with a title, which was left out: '{shown(said.strip())}'. To say where the "
-            f"table begins, write read_csv(…, skip = {skipped})"
+            f"begins with a title, which was left out: '{shown(title_line.strip())}'. To say where the "
+            f"table begins, write read_csv(…, skip = {skipped_lines})"
         )
-    blocks = without_lines(blocks, skipped)
-    if not rows[title:]:
+    blocks = without_lines(blocks, skipped_lines)
+    if not rows[title_row_count:]:
         return Layout(syntax, (), 0, b"", 0, is_padded=False, doubts={}), blocks
-    layout = Layout(syntax, (), skip + skipped, b"", 0, is_padded, doubts)
-    text, known = texts[title].rstrip(b"\r\n"), model.names if model else ()
-    return _with_names(layout, text, rows[title:], known, options), blocks
+    layout = Layout(syntax, (), skip + skipped_lines, b"", 0, is_padded, doubts)
+    first_line, model_names = texts[title_row_count].rstrip(b"\r\n"), model.names if model else ()
+    return _with_names(layout, first_line, rows[title_row_count:], model_names, options), blocks
 
 
 def _head(blocks: Iterator[bytes]) -> bytes:
@@ -134,11 +138,11 @@ def _with_names(
 
     `known` has the names in the table's first file.
     """
-    first, *body = rows
-    given, verbatim = options.get("names", ()), options.get("verbatim", False)
+    first_row, *body = rows
+    user_names, verbatim = options.get("names", ()), options.get("verbatim", False)
     has_header = options.get("header")
     if has_header is None:
-        has_header, is_sure = is_header(first, body, given or known)
+        has_header, is_sure = is_header(first_row, body, user_names or known)
         if not is_sure:
             layout.doubts["header"] = (
                 f"begins with '{shown(text)}', which was read as "
@@ -146,23 +150,29 @@ def _with_names(
                 "read_csv(…, header = true) or header = false"
             )
     # If all rows but the first end with a delimiter, they have one more column, without a name.
-    if not verbatim and body and all(len(row) == len(first) + 1 and not row[-1] for row in body):
-        first = [*first, ""]
-    if len(given) > len(first) and not options.get("null_padding"):
-        raise ValueError(f"{len(given)} columns are named, but it has {len(first)}: {shown(text)}")
+    if (
+        not verbatim
+        and body
+        and all(len(row) == len(first_row) + 1 and not row[-1] for row in body)
+    ):
+        first_row = [*first_row, ""]
+    if len(user_names) > len(first_row) and not options.get("null_padding"):
+        raise ValueError(
+            f"{len(user_names)} columns are named, but it has {len(first_row)}: {shown(text)}"
+        )
     if has_header:
-        own = first
-    elif len(known) == len(first):
-        own = list(known)
+        names = first_row
+    elif len(known) == len(first_row):
+        names = list(known)
     else:
-        own = [""] * len(first)
-    own = [*given, *own[len(given) :]]
-    unnamed = len([*itertools.takewhile(lambda name: not name, own[:0:-1])])
+        names = [""] * len(first_row)
+    names = [*user_names, *names[len(user_names) :]]
+    unnamed = len([*itertools.takewhile(lambda name: not name, names[:0:-1])])
     syntax, is_padded = layout.syntax, layout.is_padded
     if "delim" not in options and not verbatim and syntax.delim.encode() + b" " in text:
         is_padded = not re.search(syntax.pattern(r"D[^ ]"), _unquoted(text, syntax))
     return layout._replace(
-        names=tuple(unique(own)),
+        names=tuple(unique(names)),
         header=text if has_header else b"",
         unnamed=unnamed if has_header and not verbatim else 0,
         is_padded=is_padded,
@@ -259,10 +269,12 @@ def _fit(rows: list[Row]) -> tuple[float, bool, float, int]:
     if not rows or len(rows[0]) == 1:
         return 0, False, 0, 0
     width = len(rows[0])
-    even = sum(len(row) == width or row[width:] == [""] for row in rows) / len(rows)
+    even_fraction = sum(len(row) == width or row[width:] == [""] for row in rows) / len(rows)
     cells = [cell for row in rows[:10] for cell in row]
-    mixed = sum(bool(re.search("[\t;,|]", cell)) and not resembles_value(cell) for cell in cells)
-    return even, not has_title, -mixed / len(cells), width
+    cells_with_delims = sum(
+        bool(re.search("[\t;,|]", cell)) and not resembles_value(cell) for cell in cells
+    )
+    return even_fraction, not has_title, -cells_with_delims / len(cells), width
 
 
 def title_rows(rows: list[Row], has_header: bool) -> int:
@@ -271,26 +283,26 @@ def title_rows(rows: list[Row], has_header: bool) -> int:
     Those rows are empty, or narrower than the table, or mostly empty with nothing at their end, or
     set off from a header by an empty row. The row below them must look like a header.
     """
-    blank = len([*itertools.takewhile(lambda row: row == [""], rows)])
+    leading_blanks = len([*itertools.takewhile(lambda row: row == [""], rows)])
     widths = Counter(len(row) for row in rows if any(row))
     width = max(widths, key=lambda each: (widths[each], each), default=1)
-    filled = max((sum(map(bool, row)) for row in rows if len(row) == width), default=0)
-    for at, row in enumerate(rows):
-        is_sparse = not row[-1] and sum(map(bool, row)) <= filled / 2
+    most_filled = max((sum(map(bool, row)) for row in rows if len(row) == width), default=0)
+    for index, row in enumerate(rows):
+        is_sparse = not row[-1] and sum(map(bool, row)) <= most_filled / 2
         if len(row) < width or is_sparse or (row[0].startswith("# ") and len(row) != width):
             continue
-        if at == blank and _is_set_off(rows[at + 1 :], width):
+        if index == leading_blanks and _is_set_off(rows[index + 1 :], width):
             continue
-        if at == blank or len(row) != width:
-            return blank
+        if index == leading_blanks or len(row) != width:
+            return leading_blanks
         # This is the first full row, and there is text above it. Decide whether that is a title.
-        is_set_off = not any(rows[at - 1]) or rows[blank][0].startswith("#")
-        is_names = not any(map(resembles_value, row)) and len({*row}) > filled / 2
-        is_narrow = all(len(each) == 1 for each in rows[:at]) and width > 2
-        has_contrast = any(map(_holds_values, _columns(row, rows[at + 1 :])))
-        is_title = is_set_off or (is_names and (has_contrast or is_narrow))
-        return at if is_title or not has_header else blank
-    return blank
+        is_set_off = not any(rows[index - 1]) or rows[leading_blanks][0].startswith("#")
+        is_names = not any(map(resembles_value, row)) and len({*row}) > most_filled / 2
+        is_narrow = all(len(each) == 1 for each in rows[:index]) and width > 2
+        has_values_below = any(map(_holds_values, _columns(row, rows[index + 1 :])))
+        is_title = is_set_off or (is_names and (has_values_below or is_narrow))
+        return index if is_title or not has_header else leading_blanks
+    return leading_blanks
 
 
 def _is_set_off(rows: list[Row], width: int) -> bool:
@@ -321,33 +333,37 @@ def is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, 
     `known` has the names that the user or the table's first file gives the columns.
     """
     names = {*map(folded, known)}
-    strangers = [cell for cell in first if folded(cell) not in names]
-    if len(strangers) < len(first) and not any(map(_is_value, strangers)):
+    unknown_names = [cell for cell in first if folded(cell) not in names]
+    if len(unknown_names) < len(first) and not any(map(_is_value, unknown_names)):
         return True, True
-    pairs = [
-        (cell, cells) for cell, cells in zip(first, _columns(first, body), strict=True) if cell
+    columns = [
+        (cell, cells_below)
+        for cell, cells_below in zip(first, _columns(first, body), strict=True)
+        if cell
     ]
-    values = [(cell, cells) for cell, cells in pairs if _is_value(cell)]
+    value_columns = [(cell, cells_below) for cell, cells_below in columns if _is_value(cell)]
     # Pivot tables name their columns after years, dates or consecutive numbers. But one amount in a
     # row of data may well look like a year.
-    differing = [cell for cell, cells in values if _differs(cell, cells)]
-    is_unlike = len(differing) == len(values) or not all(map(_YEAR.fullmatch, differing))
-    years = [int(cell) for cell, _ in values if _YEAR.fullmatch(cell)]
+    differing = [cell for cell, cells_below in value_columns if _differs(cell, cells_below)]
+    is_unlike_body = len(differing) == len(value_columns) or not all(
+        map(_YEAR.fullmatch, differing)
+    )
+    years = [int(cell) for cell, _ in value_columns if _YEAR.fullmatch(cell)]
     steps = {later - earlier for earlier, later in itertools.pairwise(years)}
-    is_series = len(years) == len(values) and len(steps) == 1 and steps != {0}
-    for cell, cells in pairs:
+    is_series = len(years) == len(value_columns) and len(steps) == 1 and steps != {0}
+    for cell, cells_below in columns:
         is_word = any(map(str.isalpha, cell)) and not _is_value(cell) and cell not in MISSING
-        if is_word and cell not in cells and _holds_values(cells):
+        if is_word and cell not in cells_below and _holds_values(cells_below):
             # Beside values that are like those below them, the word may be one such as "unknown".
-            return True, is_unlike or is_series
-    if not values:
+            return True, is_unlike_body or is_series
+    if not value_columns:
         # All is text. A name rarely recurs in its own column, or differs from file to file.
-        recurring = sum(cell in cells for cell, cells in pairs)
-        return recurring <= len(pairs) / 2, not recurring and not known
+        recurring = sum(cell in cells_below for cell, cells_below in columns)
+        return recurring <= len(columns) / 2, not recurring and not known
     # pandas writes the header 0,1,2 for columns without names.
     is_range = len(first) > 2 and first == [*map(str, range(len(first)))]
-    is_alone = not body and len(values) < len(pairs) / 2
-    return is_unlike or is_series or is_range or is_alone, False
+    is_alone = not body and len(value_columns) < len(columns) / 2
+    return is_unlike_body or is_series or is_range or is_alone, False
 
 
 def _differs(value: str, cells: list[str]) -> bool:

@@ -246,8 +246,8 @@ def _has_standard_quotes(block: bytes, syntax: Syntax) -> bool:
     codes, is_quote = _codes(block), positions(block, syntax.quote.encode())
 
     def neighbours(shifted: Any, mask: Any) -> bytes:
-        found = shifted.filter(mask)
-        return bytes(found.buffers()[1][: len(found)])
+        selected = shifted.filter(mask)
+        return bytes(selected.buffers()[1][: len(selected)])
 
     # A quote at the start of the block follows the end of the previous line.
     before = b"\n" if is_quote[0].as_py() else b""
@@ -301,20 +301,20 @@ def repaired(
     start = rf"(?s)(?:(?<![^\r\n])|(?<=D)){'' if verbatim else ' *'}"
     pieces: list[bytes] = []
     # The current row begins at `block[row_start]` and at `pieces[row_piece]`.
-    done = row_start = row_piece = 0
-    for found in re.finditer(syntax.pattern(f"{start}(?:{'|'.join(forms)})"), block):
-        between = block[done : found.start()]
-        if line := max(between.rfind(b"\n"), between.rfind(b"\r")) + 1:
-            pieces.append(between[:line])
-            row_start, row_piece = done + line, len(pieces)
-        form = found.lastgroup or ""
+    consumed = row_start = row_piece = 0
+    for match in re.finditer(syntax.pattern(f"{start}(?:{'|'.join(forms)})"), block):
+        between = block[consumed : match.start()]
+        if line_start := max(between.rfind(b"\n"), between.rfind(b"\r")) + 1:
+            pieces.append(between[:line_start])
+            row_start, row_piece = consumed + line_start, len(pieces)
+        form = match.lastgroup or ""
         if form == "unclosed":
             return b"".join(pieces[:row_piece]), block[row_start:]
-        value, done = found[form], found.end()
+        value, consumed = match[form], match.end()
         if form == "escaped":
             value = re.sub(syntax.pattern("E([QE])"), rb"\1", value)
         if form != "standard":
-            tell("escape" if form == "escaped" else "quote", found[0])
+            tell("escape" if form == "escaped" else "quote", match[0])
             value = value.replace(quote, quote * 2)
-        pieces += between[line:], quote, value, quote
-    return b"".join([*pieces, block[done:]]), b""
+        pieces += between[line_start:], quote, value, quote
+    return b"".join([*pieces, block[consumed:]]), b""

@@ -39,44 +39,51 @@ Group 1 is the cell's address, and group 2 is the error, if it has one.
 def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     """Yield notes about the workbook `data`, and then one table with the rows of a sheet."""
     options, content = chunk.options or {}, data.read()
-    sheet, cells, other = _sheet(content, options.get("sheet"))
+    sheet, cells, other_sheet = _sheet(content, options.get("sheet"))
     top, left, bottom, right = _bounds(options.get("range", "A1"))
     top += options.get("skip", 0)
     rows = [row[left:right] for row in cells[top:bottom]]
-    said = _valueless(content, sheet, range(top, top + len(rows)), range(left, right or 1 << 20))
-    if other:
-        said["sheet"] = (
+    notes = _valueless(content, sheet, range(top, top + len(rows)), range(left, right or 1 << 20))
+    if other_sheet:
+        notes["sheet"] = (
             f"has several sheets, and only {literal(sheet)} was read. To choose one, write "
-            f"read_xlsx(…, sheet = {literal(other)})"
+            f"read_xlsx(…, sheet = {literal(other_sheet)})"
         )
-    used = [at for at, column in enumerate(zip(*rows, strict=True)) if any(map(_is_set, column))]
-    rows = [_picked(row, used) for row in rows]
-    start, names, has_header = _layout(rows, options, top, said)
+    used_columns = [
+        index for index, column in enumerate(zip(*rows, strict=True)) if any(map(_is_set, column))
+    ]
+    rows = [_picked(row, used_columns) for row in rows]
+    start, names, has_header = _layout(rows, options, top, notes)
     body_start = start + 1 if has_header else start
     header, body = rows[start:body_start], rows[body_start:]
     body = [row for row in body if row.count(None) < len(row)]
-    if header and len(used) > 1 and header[0] in body:
-        said["repeated"] = csv_files.WARNINGS["repeated"]
+    if header and len(used_columns) > 1 and header[0] in body:
+        notes["repeated"] = csv_files.WARNINGS["repeated"]
         body = [row for row in body if row != header[0]]
     for name, column in zip(names, zip(*body, strict=True), strict=False):
         # calamine turns a negative day number into a time of day.
         if (classes := {*map(type, column)}) & _DATES and datetime.time in classes:
-            said["early"] = (
+            notes["early"] = (
                 f"has bare times among the dates of the column {shown(name)}. They may be dates "
                 "before 1900, which can only be read if they are stored as text"
             )
     skip = options.get("skip", 0) + start
-    said["layout"] = f"sheet = {literal(sheet)}, skip = {skip}, header = {literal(has_header)}"
-    for kind, text in said.items():
+    notes["layout"] = f"sheet = {literal(sheet)}, skip = {skip}, header = {literal(has_header)}"
+    for kind, text in notes.items():
         yield Note(kind, chunk.file.name, text)
-    texts = {folded(each.name) for each in schema or () if each.type == pa.string()}
-    texts |= {*map(folded, names if options.get("all_varchar") else options.get("types", ()))}
-    found = [
-        _column(name, [row[at] for row in body], folded(name) in texts)
-        for at, name in enumerate(names)
+    text_columns = {folded(each.name) for each in schema or () if each.type == pa.string()}
+    text_columns |= {
+        *map(folded, names if options.get("all_varchar") else options.get("types", ()))
+    }
+    fields_and_values = [
+        _column(name, [row[index] for row in body], folded(name) in text_columns)
+        for index, name in enumerate(names)
     ]
-    if found:
-        yield pa.table([values for _, values in found], pa.schema(field for field, _ in found))
+    if fields_and_values:
+        yield pa.table(
+            [values for _, values in fields_and_values],
+            pa.schema(field for field, _ in fields_and_values),
+        )
 
 
 def _sheet(content: bytes, wanted: str | None) -> tuple[str, list[list[Any]], str]:
@@ -92,14 +99,18 @@ def _sheet(content: bytes, wanted: str | None) -> tuple[str, list[list[Any]], st
         sheets = [s for s in book.sheets_metadata if s.typ == calamine.SheetTypeEnum.WorkSheet]
         names = [each.name for each in sheets]
         if wanted is None:
-            shows = [s.name for s in sheets if s.visible == calamine.SheetVisibleEnum.Visible]
-            filled = (each for each in map(book.get_sheet_by_name, shows) if each.height)
+            visible_names = [
+                s.name for s in sheets if s.visible == calamine.SheetVisibleEnum.Visible
+            ]
+            candidates = (
+                each for each in map(book.get_sheet_by_name, visible_names) if each.height
+            )
         else:
             matching = [name for name in names if name.strip().lower() == wanted.strip().lower()]
             if not matching:
                 raise ValueError(f"it has no sheet {literal(wanted)}, only {literal(names)[1:-1]}")
-            filled = (book.get_sheet_by_name(name) for name in matching[:1])
-        first, second = next(filled, None), next(filled, None)
+            candidates = (book.get_sheet_by_name(name) for name in matching[:1])
+        first, second = next(candidates, None), next(candidates, None)
     except calamine.CalamineError as error:
         # Excel stores an encrypted workbook as a stream of this name.
         is_encrypted = "EncryptedPackage".encode("utf-16-le") in content
@@ -119,9 +130,9 @@ def _bounds(cells: str) -> tuple[int, int, int | None, int | None]:
     def number(letters: str) -> int:
         return sum((ord(each) - 64) * 26**at for at, each in enumerate(letters[::-1]))
 
-    found = RANGE.fullmatch(cells.upper().replace("$", ""))
-    assert found, cells
-    left, top, right, bottom = found.groups("")
+    match = RANGE.fullmatch(cells.upper().replace("$", ""))
+    assert match, cells
+    left, top, right, bottom = match.groups("")
     return (
         int(top or 1) - 1,
         number(left or "A") - 1,
@@ -130,7 +141,7 @@ def _bounds(cells: str) -> tuple[int, int, int | None, int | None]:
     )
 
 
-def _valueless(content: bytes, sheet: str, rows: range, places: range) -> dict[str, str]:
+def _valueless(content: bytes, sheet: str, rows: range, column_range: range) -> dict[str, str]:
     """Return warnings about the cells with errors or uncomputed formulas, by their kind.
 
     calamine reports such cells as empty, so we look for them in the XML of `.xlsx` and `.xlsm`.
@@ -145,29 +156,29 @@ def _valueless(content: bytes, sheet: str, rows: range, places: range) -> dict[s
             xml = book.read(path[1:] if path.startswith("/") else f"xl/{path}")
     except (zipfile.BadZipFile, KeyError, ValueError, ElementTree.ParseError):
         return {}
-    said: dict[str, str] = {}
-    for found in _NO_VALUE.finditer(xml) if b' t="e"' in xml or b"</f>" in xml else ():
-        row, place, _, _ = _bounds(cell := found[1].decode())
-        if row not in rows or place not in places:
+    notes: dict[str, str] = {}
+    for match in _NO_VALUE.finditer(xml) if b' t="e"' in xml or b"</f>" in xml else ():
+        row, column, _, _ = _bounds(cell := match[1].decode())
+        if row not in rows or column not in column_range:
             continue
-        if found[2]:
-            text = f"has errors, which were read as null, such as {shown(found[2])} in cell {cell}"
-            said.setdefault("error", text)
+        if match[2]:
+            text = f"has errors, which were read as null, such as {shown(match[2])} in cell {cell}"
+            notes.setdefault("error", text)
         else:
-            said.setdefault(
+            notes.setdefault(
                 "formula",
                 f"has formulas that were never computed, such as in cell {cell}. They were read as "
                 "null. Open the workbook in a spreadsheet and save it",
             )
-    return said
+    return notes
 
 
 def _layout(
-    rows: list[list[Any]], options: Options, top: int, said: dict[str, str]
+    rows: list[list[Any]], options: Options, top: int, notes: dict[str, str]
 ) -> tuple[int, list[str], bool]:
     """Return the index of the table's first row, the column names, and whether that row has them.
 
-    `top` is the number of the sheet's rows above `rows`. Doubts are added to `said`.
+    `top` is the number of the sheet's rows above `rows`. Doubts are added to `notes`.
     """
     start = next((at for at, row in enumerate(rows) if row.count(None) < len(row)), None)
     if start is None:
@@ -178,7 +189,7 @@ def _layout(
             sample, options.get("header", True)
         )
         if title:
-            said["skip"] = (
+            notes["skip"] = (
                 f"begins with a title, which was left out: '{shown(max(sample[0], key=len))}'. To "
                 f"say where the table begins, write read_xlsx(…, skip = {top + start + title})"
             )
@@ -188,7 +199,7 @@ def _layout(
     if has_header is None:
         has_header, is_sure = csv_layout.is_header(first, body, ())
         if not is_sure:
-            said["header"] = (
+            notes["header"] = (
                 f"begins with '{shown(', '.join(first))}', which was read as "
                 f"{'the header' if has_header else 'data'}. To say whether it is a header, write "
                 "read_xlsx(…, header = true) or header = false"

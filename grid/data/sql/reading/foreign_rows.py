@@ -69,29 +69,29 @@ def _ends(rows: Any, count: int) -> Any:
 
 def notes(chunk: Chunk, rows: Any, length: int) -> list[Note]:
     """Return the warnings about `chunk`, which has `length` rows. `rows` comes from `ends`."""
-    most = min(END_ROWS, max(END_CELLS // rows.num_columns, 4 * GLANCE_ROWS))
+    max_rows = min(END_ROWS, max(END_CELLS // rows.num_columns, 4 * GLANCE_ROWS))
     skips_glance = chunk.model is None and not chunk.start
-    counts = [most] if skips_glance else [GLANCE_ROWS, most]
+    counts = [max_rows] if skips_glance else [GLANCE_ROWS, max_rows]
     for count in counts:
         cells = [_stripped(column) for column in _ends(rows, count).columns]
         is_whole = length <= 2 * count and not chunk.first_line and chunk.rows is None
-        found = {
+        row_by_suspicion = {
             "be a further header": next(_headers(rows.column_names, cells, not chunk.start), None),
             "hold totals": next(_totals(cells, is_whole), None),
         }
         # Stop if neither kind of row was found.
-        if found == dict.fromkeys(found):
+        if row_by_suspicion == dict.fromkeys(row_by_suspicion):
             break
     return [
         Note(
-            what.replace(" ", "-"),
+            suspicion.replace(" ", "-"),
             chunk.file.name,
-            f"has a row that may {what}, but was read as data: "
-            f"'{shown(', '.join(each[at] for each in cells))}'. Leave such rows out with WHERE, "
+            f"has a row that may {suspicion}, but was read as data: "
+            f"'{shown(', '.join(texts[row_index] for texts in cells))}'. Leave such rows out with WHERE, "
             "or remove them",
         )
-        for what, at in found.items()
-        if at is not None
+        for suspicion, row_index in row_by_suspicion.items()
+        if row_index is not None
     ]
 
 
@@ -104,21 +104,25 @@ def _headers(names: list[str], cells: Columns, is_start: bool) -> Iterator[int]:
     """Yield the indexes of the rows that look like headers."""
     if is_start and _begins_with_units(cells):
         yield 0
-    valued = [each for each in cells if sum(map(resembles_value, each[-4:])) >= 2]
-    echoes = [{name, name.lower(), name.upper(), name.title(), folded(name)} for name in names]
-    for at, row in enumerate(zip(*cells, strict=True)):
+    value_columns = [column for column in cells if sum(map(resembles_value, column[-4:])) >= 2]
+    name_spellings = [
+        {name, name.lower(), name.upper(), name.title(), folded(name)} for name in names
+    ]
+    for index, row in enumerate(zip(*cells, strict=True)):
         # A word that recurs in its column, such as "unknown", stands for a missing value.
         words = {
-            each[at]
-            for each in valued
-            if not each[at][:1].isdigit() and _is_word(each[at]) and each.count(each[at]) == 1
+            column[index]
+            for column in value_columns
+            if not column[index][:1].isdigit()
+            and _is_word(column[index])
+            and column.count(column[index]) == 1
         }
         # One such word suffices in a file's first row of data. Any other row needs two.
-        is_wordy = len(words) > (at > 0 or not is_start) and all(
-            _is_word(each[at]) or not each[at] for each in valued
+        is_wordy = len(words) > (index > 0 or not is_start) and all(
+            _is_word(column[index]) or not column[index] for column in value_columns
         )
-        if is_wordy or 2 * sum(map(set.__contains__, echoes, row)) > len(row):
-            yield at
+        if is_wordy or 2 * sum(map(set.__contains__, name_spellings, row)) > len(row):
+            yield index
 
 
 def _begins_with_units(cells: Columns) -> bool:
@@ -159,17 +163,20 @@ def _totals(cells: Columns, is_whole: bool) -> Iterator[int]:
     # For each row that is a sum, this has the odds against chance in each column where it is.
     odds: dict[int, list[float]] = {}
     for column in numbers:
-        for at, against in (_subtotals(column) | _grand_total(column, is_whole)).items():
-            odds.setdefault(at, []).append(against)
-    for at, each in odds.items():
+        for index, column_odds in (_subtotals(column) | _grand_total(column, is_whole)).items():
+            odds.setdefault(index, []).append(column_odds)
+    for index, each in odds.items():
         # The numbers that are no sums, such as an id, suggest an ordinary row.
-        others = sum(bool(column[at]) for column in numbers) - len(each)
-        if at == len(cells[0]) - 1:
+        non_sum_count = sum(bool(column[index]) for column in numbers) - len(each)
+        if index == len(cells[0]) - 1:
             each.append(max(map(_odds_of_last_label, cells)))
         # Standing out multiplies the odds by `ODDS_MIN`. Each of up to three numbers that are no
         # sums divides them by it.
-        if math.prod(each) * ODDS_MIN ** (_stands_out(cells, at) - min(others, 3)) >= ODDS_MIN:
-            yield at
+        if (
+            math.prod(each) * ODDS_MIN ** (_stands_out(cells, index) - min(non_sum_count, 3))
+            >= ODDS_MIN
+        ):
+            yield index
     if len(cells) > 1 and _TOTAL.fullmatch(next((each[-1] for each in cells if each[-1]), "")):
         yield -1
 
@@ -185,31 +192,35 @@ def _odds_of_last_label(column: list[str]) -> int:
     return LAST_ROW_ODDS if len(last) > longest or column != sorted(column) else 1
 
 
-def _stands_out(cells: Columns, at: int) -> bool:
+def _stands_out(cells: Columns, index: int) -> bool:
     """Return whether a row has a label, or an empty cell, that ordinary rows wouldn't have."""
     return any(
-        _TOTAL.fullmatch(each[at])
-        or (not each[at] and 2 * each.count("") < len(each))
-        or (_is_word(each[at]) and 2 * sum(map(resembles_value, each[:9])) > len(each[:9]))
-        for each in cells
+        _TOTAL.fullmatch(column[index])
+        or (not column[index] and 2 * column.count("") < len(column))
+        or (_is_word(column[index]) and 2 * sum(map(resembles_value, column[:9])) > len(column[:9]))
+        for column in cells
     )
 
 
 def _grand_total(column: list[int], is_whole: bool) -> dict[int, float]:
     """Return the index of the sum of all other numbers, with the odds against chance."""
     # A column that includes its own total adds up to twice that total.
-    total, parts = sum(column) // 2, len(column) - column.count(0) - 1
+    total, term_count = sum(column) // 2, len(column) - column.count(0) - 1
     if not is_whole:
-        *_, second, first = 0, *sorted(map(abs, column))
-        is_huge = parts >= GLANCE_ROWS and first > second * max(2, len(column) / 25)
-        return {at: math.inf for at in (0, -1) if is_huge and abs(column[at]) == first}
-    if parts < 2 or not total or total not in column:
+        *_, second_largest, largest = 0, *sorted(map(abs, column))
+        is_huge = term_count >= GLANCE_ROWS and largest > second_largest * max(2, len(column) / 25)
+        return {index: math.inf for index in (0, -1) if is_huge and abs(column[index]) == largest}
+    if term_count < 2 or not total or total not in column:
         return {}
     # Round numbers in order, such as 10, 20, 30, add up as easily as 1, 2, 3.
     unit = math.gcd(*column, 0 if _is_sorted(column) else UNITS)
     # More numbers rarely add up to one of them, unless they cancel out by their signs.
     is_largest = abs(total) == max(map(abs, column))
-    odds = abs(total) / unit * (math.factorial(min(parts, 5)) / 2 if is_largest else 1 / parts)
+    odds = (
+        abs(total)
+        / unit
+        * (math.factorial(min(term_count, 5)) / 2 if is_largest else 1 / term_count)
+    )
     return {column.index(total): odds if abs(total) >= 10 * math.gcd(unit, UNITS) else 1}
 
 
@@ -219,21 +230,21 @@ def _subtotals(column: list[int]) -> dict[int, float]:
     The groups must begin at an end of the file. Each ends with its sum, as seen from that end.
     """
     # Numbers of both signs have small sums, which meet by chance far more often.
-    least = (1000 if min(column) < 0 < max(column) else 10) * math.gcd(*column, UNITS)
+    min_subtotal = (1000 if min(column) < 0 < max(column) else 10) * math.gcd(*column, UNITS)
     for order in () if _is_sorted(column) else (range(len(column)), range(len(column))[::-1]):
         # For each running sum after which a group may begin, this has the count of numbers so far,
         # and the subtotals of the groups before it.
         starts: dict[int, tuple[int, list[int]]] = {0: (0, [])}
-        running = 0
-        for count, at in enumerate(at for at in order if column[at]):
-            if start := starts.get(running - column[at]):
-                is_sum = count - start[0] > 1 and abs(column[at]) >= least
-                found = [*start[1], at] if is_sum else start[1]
-                starts[running + column[at]] = count + 1, found
+        running_sum = 0
+        for count, index in enumerate(index for index in order if column[index]):
+            if start := starts.get(running_sum - column[index]):
+                is_sum = count - start[0] > 1 and abs(column[index]) >= min_subtotal
+                subtotal_rows = [*start[1], index] if is_sum else start[1]
+                starts[running_sum + column[index]] = count + 1, subtotal_rows
                 # Two groups suffice only if nothing but a grand total follows.
-                if len(found) >= (2 if abs(at - order[-1]) <= 1 else 4):
-                    return {found[0]: ODDS_MIN ** len(found)}
-            running += column[at]
+                if len(subtotal_rows) >= (2 if abs(index - order[-1]) <= 1 else 4):
+                    return {subtotal_rows[0]: ODDS_MIN ** len(subtotal_rows)}
+            running_sum += column[index]
     return {}
 
 

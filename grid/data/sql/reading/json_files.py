@@ -62,14 +62,16 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     if chunk.options is None:
         yield from _blocks_as_in_0_1_0(chunk, data, schema)
         return
-    told: dict[str, Any] = {}
+    warning_examples: dict[str, Any] = {}
     encoding = chunk.options.get("encoding") or csv_text.encoding_of(data.peek(200)[:200])
-    pieces = csv_text.lines(data, chunk.options.get("encoding", ""), told.setdefault, splits=True)
-    parser = _Parser(chunk, schema, told.setdefault)
+    pieces = csv_text.lines(
+        data, chunk.options.get("encoding", ""), warning_examples.setdefault, splits=True
+    )
+    parser = _Parser(chunk, schema, warning_examples.setdefault)
     try:
         for piece in itertools.chain(pieces, [b""]):
             table = parser.table(piece)
-            for kind, text in told.items():
+            for kind, text in warning_examples.items():
                 yield Note(kind, chunk.file.name, WARNINGS[kind].format(csv_text.shown(text)))
             if table is not None:
                 yield table
@@ -80,8 +82,8 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
             raise CutInQuotes from None
         raise
     if not chunk.start:
-        named = f", encoding = {literal(encoding)}" if encoding else ""
-        yield Note("layout", chunk.file.name, f"format = '{parser.scanner.form}'{named}")
+        encoding_option = f", encoding = {literal(encoding)}" if encoding else ""
+        yield Note("layout", chunk.file.name, f"format = '{parser.scanner.form}'{encoding_option}")
 
 
 class _Parser:
@@ -110,15 +112,20 @@ class _Parser:
             if self._counts_lines:
                 self.scanner.line += piece.count(b"\n") or piece.count(b"\r")
             count, names = len(table), self._kept(table.schema.names)
-            found = [self._column(name, table[name].chunk(0), {str}) for name in names]
+            fields_and_values = [self._column(name, table[name].chunk(0), {str}) for name in names]
         elif rows := [*self.scanner.rows(piece.decode(), is_last=not piece)]:
             count, values = len(rows), json_records.members(rows, self._names)
-            found = [self._by_python(name, values[name]) for name in self._kept([*values])]
+            fields_and_values = [
+                self._by_python(name, values[name]) for name in self._kept([*values])
+            ]
         else:
             return None
-        if not found:
+        if not fields_and_values:
             return pa.table({"": pa.nulls(count)}).select([])
-        return pa.table([each for _, each in found], pa.schema(field for field, _ in found))
+        return pa.table(
+            [each for _, each in fields_and_values],
+            pa.schema(field for field, _ in fields_and_values),
+        )
 
     def _kept(self, names: list[str]) -> list[str]:
         """Return the columns to yield. The first pass keeps one even if none is wanted."""
@@ -245,11 +252,11 @@ def _with_times(values: Any, kind: Any, notation: notations.Calendar) -> Any:
     that can be parsed.
     """
     if pa.types.is_struct(values.type):
-        found = {
+        members = {
             each.name: _with_times(inner, None if kind is None else kind[each.name].type, notation)
             for each, inner in zip(values.type, values.flatten(), strict=True)
         } or {NO_MEMBER: pa.nulls(len(values))}
-        return pa.StructArray.from_arrays([*found.values()], [*found], mask=values.is_null())
+        return pa.StructArray.from_arrays([*members.values()], [*members], mask=values.is_null())
     if pa.types.is_list(values.type):
         items = _with_times(values.values, None if kind is None else kind.value_type, notation)
         return pa.ListArray.from_arrays(values.offsets, items, mask=values.is_null())

@@ -70,12 +70,12 @@ class Digits:
             raise ValueError("a value is no number")
         # With dots, four groups may be an IP address. If both separators are decimal ones, nothing
         # shows that the comma in `1,500` is, too.
-        unless = {",": _IP_ADDRESS, ".,": r"^\D?[1-9]\d?\d?,\d\d\d$"}.get(self.decimal)
-        if unless and pc.any(matches(unless)).as_py():
+        ambiguous_pattern = {",": _IP_ADDRESS, ".,": r"^\D?[1-9]\d?\d?,\d\d\d$"}.get(self.decimal)
+        if ambiguous_pattern and pc.any(matches(ambiguous_pattern)).as_py():
             raise ValueError("a value may mean something else")
-        present = _as_one_string(texts).to_pylist()[0]
+        all_text = _as_one_string(texts).to_pylist()[0]
         for old, new in (*((gap, "") for gap in self.thousands), (",", "."), ("\u2212", "-")):
-            if old in present:
+            if old in all_text:
                 texts = pc.replace_substring(texts, old, new)
         return texts
 
@@ -116,22 +116,22 @@ def parsed(texts: Any, notations: Iterable[Notation], kind: Any = None) -> ByNot
     The values get the type `kind`, or by default the narrowest type that loses nothing. `texts`
     must have at least one value, and no spaces around its values.
     """
-    first = texts.drop_null()[:TRIED_ROWS]
-    found: ByNotation = {}
+    sample = texts.drop_null()[:TRIED_ROWS]
+    by_notation: ByNotation = {}
     plain = _cast(texts, kind)
     for notation in notations:
         # If one notation has read the values without any doubt, the others would agree with it.
         if plain is not None and notation.keeps(plain.type):
-            found[notation] = plain
-        elif notation in ORDERS and DATES[0] in found:
-            found[notation] = found[DATES[0]]
+            by_notation[notation] = plain
+        elif notation in ORDERS and DATES[0] in by_notation:
+            by_notation[notation] = by_notation[DATES[0]]
         else:
             with contextlib.suppress(ValueError):
-                notation.to_plain(first)
+                notation.to_plain(sample)
                 values = notation.to_plain(texts)
                 if (values := _cast(values, kind or _time_of_day(values))) is not None:
-                    found[notation] = values
-    return found
+                    by_notation[notation] = values
+    return by_notation
 
 
 def merged(texts: Any, notation: Notation, kind: Any) -> tuple[str, ...]:
@@ -144,12 +144,12 @@ def merged(texts: Any, notation: Notation, kind: Any) -> tuple[str, ...]:
         return ()
     values = parsed(texts, [notation], kind).get(notation, texts)
     if len(pc.unique(values)) < len(texts):
-        first: dict[str, str] = {}
+        text_by_value: dict[str, str] = {}
         for text, value in zip(texts.to_pylist(), map(repr, values.to_pylist()), strict=True):
-            if first.setdefault(value, text) != text and value != "nan":
-                return first[value], text
-    long = texts.filter(pc.match_substring_regex(texts, r"^[-+]?\d{16,19}$")).to_pylist()
-    rounded = (each for each in long if kind == pa.float64() and float(each) != int(each))
+            if text_by_value.setdefault(value, text) != text and value != "nan":
+                return text_by_value[value], text
+    long_integers = texts.filter(pc.match_substring_regex(texts, r"^[-+]?\d{16,19}$")).to_pylist()
+    rounded = (each for each in long_integers if kind == pa.float64() and float(each) != int(each))
     return next(((each, f"{float(each):.0f}") for each in rounded), ())
 
 
@@ -170,7 +170,7 @@ def _time_of_day(texts: Any) -> Any:
 
 def _cast(texts: Any, kind: Any) -> Any:
     """Cast plain `texts` to `kind`, or to the first type that fits. Return None if that fails."""
-    first = texts.drop_null()[:TRIED_ROWS]
+    sample = texts.drop_null()[:TRIED_ROWS]
     if kind is not None and pa.types.is_time(kind):
         # Arrow parses a time of day only as a part of a timestamp.
         texts = pc.binary_join_element_wise("1970-01-01", texts, " ")
@@ -178,7 +178,7 @@ def _cast(texts: Any, kind: Any) -> Any:
         return None if values is None else values.cast(kind)
     if kind is not None:
         with contextlib.suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
-            first.cast(kind)
+            sample.cast(kind)
             return texts.cast(kind)
         # Arrow parses neither `1.0` as an integer, nor a time with a zone as one without.
         values = _cast(texts, None)
@@ -189,16 +189,19 @@ def _cast(texts: Any, kind: Any) -> Any:
     moments = [pa.timestamp(unit, zone) for unit in ("us", "ns") for zone in (None, "UTC")]
     # Each type is paired with a pattern. Values that match the pattern must remain text, even if
     # they could be cast to the type.
-    for each, unless in {
+    for candidate, text_pattern in {
         pa.int64(): _NO_NUMBER,
         pa.float64(): _NO_FLOAT,
         pa.bool_(): "[01]",
         **dict.fromkeys([pa.date32(), *moments], ""),
     }.items():
         with contextlib.suppress(pa.ArrowInvalid):
-            first.cast(each)
-            if not unless or not pc.match_substring_regex(_as_one_string(texts), unless).true_count:
-                return texts.cast(each)
+            sample.cast(candidate)
+            if (
+                not text_pattern
+                or not pc.match_substring_regex(_as_one_string(texts), text_pattern).true_count
+            ):
+                return texts.cast(candidate)
     return None
 
 

@@ -57,8 +57,8 @@ TYPE_NAMES = {
 def arrow_type(name: str) -> Any:
     """Return the Arrow type that SQL calls `name`. Raises SqlError if a column can't have it."""
     word = " ".join(name.upper().split())
-    if found := re.fullmatch(r"(?:DECIMAL|NUMERIC) ?(?:\( ?(\d+) ?(?:, ?(\d+) ?)?\))?", word):
-        digits, scale = (int(found[1]), int(found[2] or 0)) if found[1] else (18, 3)
+    if match := re.fullmatch(r"(?:DECIMAL|NUMERIC) ?(?:\( ?(\d+) ?(?:, ?(\d+) ?)?\))?", word):
+        digits, scale = (int(match[1]), int(match[2] or 0)) if match[1] else (18, 3)
         if max(1, scale) <= digits <= 38:
             return pa.decimal128(digits, scale)
     if word == "HUGEINT":
@@ -68,8 +68,10 @@ def arrow_type(name: str) -> Any:
     for alias, names in TYPE_NAMES.items():
         if re.sub(r" ?\(\d+\)$", "", word) in names:
             return pa.type_for_alias(alias)
-    known = ", ".join(names[0] for names in TYPE_NAMES.values())
-    raise SqlError(f"a column can't be read as {name}. Choose {known}, TIMESTAMPTZ or DECIMAL(p,s)")
+    type_names = ", ".join(names[0] for names in TYPE_NAMES.values())
+    raise SqlError(
+        f"a column can't be read as {name}. Choose {type_names}, TIMESTAMPTZ or DECIMAL(p,s)"
+    )
 
 
 def sql_type(kind: Any) -> str:
@@ -198,14 +200,18 @@ def checked(kind: str, given: Options) -> dict[str, Any]:
     options = {}
     for name, value in given.items():
         if (key := ALIASES.get(name, name)) not in allowed:
-            known = [*allowed, "filename", "union_by_name", "hive_partitioning"]
-            close = difflib.get_close_matches(
+            option_names = [*allowed, "filename", "union_by_name", "hive_partitioning"]
+            close_matches = difflib.get_close_matches(
                 name,
-                [*known, *(each for each, main in ALIASES.items() if main in allowed)],
+                [*option_names, *(each for each, main in ALIASES.items() if main in allowed)],
                 1,
                 0.75,
             )
-            advice = f"Did you mean {close[0]}?" if close else f"It has: {', '.join(known)}"
+            advice = (
+                f"Did you mean {close_matches[0]}?"
+                if close_matches
+                else f"It has: {', '.join(option_names)}"
+            )
             raise SqlError(f"{function} has no option {name}. {advice}")
         is_valid, wanted = allowed[key]
         if not is_valid(value):

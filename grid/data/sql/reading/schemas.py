@@ -50,8 +50,8 @@ def respelled(names: Sequence[str], known: Collection[str]) -> list[str]:
 
     Names that one file uses side by side, such as `id` and `ID`, remain different columns.
     """
-    spelled = {folded(name): name for name in reversed([*known]) if name not in names}
-    return [name if name in known else spelled.pop(folded(name), name) for name in names]
+    spelling_by_folded = {folded(name): name for name in reversed([*known]) if name not in names}
+    return [name if name in known else spelling_by_folded.pop(folded(name), name) for name in names]
 
 
 def wider(one: Any, other: Any, any_case: bool = False) -> Any:

@@ -137,14 +137,14 @@ class _Reader:
             # Typing a block has a high fixed cost, so the blocks of small files are typed together.
             # If that adds to the evidence, we need to know the file and the row of each cell.
             if len(run) > 1:
-                before = dict(self.evidence), self.readings, self.is_whole
+                saved_state = dict(self.evidence), self.readings, self.is_whole
                 table = self._typed(run[0]._replace(rows=pa.concat_tables(b.rows for b in run)))
-                if self.evidence == before[0]:
+                if self.evidence == saved_state[0]:
                     self._review(run)
                     if self.is_whole:
                         yield table
                     continue
-                self.evidence, self.readings, self.is_whole = before
+                self.evidence, self.readings, self.is_whole = saved_state
             for block in run:
                 table = self._typed(block)
                 self._review([block])
@@ -154,14 +154,14 @@ class _Reader:
     def outcome(self) -> TableEvidence:
         """Return the evidence of all blocks, with that of each chunk and a sample of the cells."""
         chunks, nothing = range(len(self._chunks)), Evidence()
-        found = {}
-        for name, known in self.evidence.items():
-            by_chunk = tuple(self._own.get((name, at), nothing) for at in chunks)
+        by_column = {}
+        for name, evidence in self.evidence.items():
+            by_chunk = tuple(self._own.get((name, index), nothing) for index in chunks)
             cells: tuple[str, ...] = ()
             if name in self._cells:
-                cells = columns.sampled(self._cells[name], known, self._rules(name))
-            found[name] = replace(known, by_chunk=by_chunk, cells=cells)
-        return found
+                cells = columns.sampled(self._cells[name], evidence, self._rules(name))
+            by_column[name] = replace(evidence, by_chunk=by_chunk, cells=cells)
+        return by_column
 
     def _review(self, run: list[_Block]) -> None:
         """Update `_cells` and `_own` from blocks that `_typed` has added to the evidence.
@@ -172,17 +172,27 @@ class _Reader:
         rows = pa.concat_tables(block.rows for block in run)
         # Integers have few spellings, so a sample serves in case floats follow.
         limits = {pa.int64(): columns.RETURNED_CELLS_MAX, pa.float64(): columns.CELLS_MAX}
-        for at, (name, field) in enumerate(zip(self._names(rows), rows.schema, strict=True)):
-            known = self.evidence.get(name) or Evidence()
+        for index, (name, field) in enumerate(zip(self._names(rows), rows.schema, strict=True)):
+            share_evidence = self.evidence.get(name) or Evidence()
             cells = self._cells.get(name, pa.array([], pa.string()))
-            limit = max((limits.get(kind, 0) for kind in (known.kinds or {}).values()), default=0)
+            limit = max(
+                (limits.get(kind, 0) for kind in (share_evidence.kinds or {}).values()), default=0
+            )
             if columns.is_guessed(field) and len(cells) < limit:
-                self._cells[name] = pa.chunked_array([cells, *rows.column(at).chunks]).unique()
-            for block, file, row, chunk in run if known.is_regional else ():
+                self._cells[name] = pa.chunked_array([cells, *rows.column(index).chunks]).unique()
+            for block, file, row, chunk in run if share_evidence.is_regional else ():
                 # As long as only the first chunk was read, its evidence is that of the share.
-                own = self._own.get((name, chunk), Evidence()) if run[-1].chunk else known
+                chunk_evidence = (
+                    self._own.get((name, chunk), Evidence()) if run[-1].chunk else share_evidence
+                )
                 self._own[name, chunk] = columns.examined_alone(
-                    own, known, block.column(at), field, self._rules(name), file, row
+                    chunk_evidence,
+                    share_evidence,
+                    block.column(index),
+                    field,
+                    self._rules(name),
+                    file,
+                    row,
                 )
 
     def _names(self, block: Any) -> list[str]:
@@ -190,35 +200,41 @@ class _Reader:
         return schemas.respelled(block.schema.names, known)
 
     def _blocks(self) -> Iterator[_Block]:
-        names: list[tuple[str, dict[str, None]]] = [(c.file.name, {}) for c in self._chunks]
-        for at, chunk in enumerate(self._chunks):
+        files_and_columns: list[tuple[str, dict[str, None]]] = [
+            (c.file.name, {}) for c in self._chunks
+        ]
+        for index, chunk in enumerate(self._chunks):
             row = 1
             for block in blocks.read(chunk, self._given):
                 if isinstance(block, Note):
                     self.notes.setdefault((block.kind, block.file), block)
                     continue
-                yield _Block(block, chunk.file.name, None if chunk.start else row, at)
+                yield _Block(block, chunk.file.name, None if chunk.start else row, index)
                 row += len(block)
-                names[at][1].update(dict.fromkeys(block.schema.names))
-        self.notes |= {(n.kind, n.file): n for n in drift.notes(self._chunks[0].kind, names)}
+                files_and_columns[index][1].update(dict.fromkeys(block.schema.names))
+        self.notes |= {
+            (n.kind, n.file): n for n in drift.notes(self._chunks[0].kind, files_and_columns)
+        }
 
     def _typed(self, source: _Block) -> Any:
         """Add a block to the evidence, and return its rows with the types that were decided."""
         block, self.file, row, _ = source
         names = self._names(block)
-        found: dict[str, Any] = {}
+        parsed_values: dict[str, Any] = {}
         fields = [*zip(names, block.schema, block.columns, strict=True)]
         if not self._is_final:
             for name, field, values in fields:
-                known = self.evidence.get(name) or Evidence()
-                self.evidence[name], found[name] = columns.examined(
-                    known, values, field, self._rules(name), self.file, row
+                earlier_evidence = self.evidence.get(name) or Evidence()
+                self.evidence[name], parsed_values[name] = columns.examined(
+                    earlier_evidence, values, field, self._rules(name), self.file, row
                 )
-            now = columns.decided(self.evidence, {n: self._rules(n) for n in self.evidence})
-            self.readings = now if self.readings is None else self.readings
-            self.is_whole = self.is_whole and now == self.readings
+            new_readings = columns.decided(
+                self.evidence, {n: self._rules(n) for n in self.evidence}
+            )
+            self.readings = new_readings if self.readings is None else self.readings
+            self.is_whole = self.is_whole and new_readings == self.readings
             self.is_whole = self.is_whole and not any(
-                _needs_reader(field, now[name].kind) for name, field, _ in fields
+                _needs_reader(field, new_readings[name].kind) for name, field, _ in fields
             )
         assert self.readings is not None
         self.is_whole = self.is_whole and self.readings.keys() >= {*names}
@@ -227,7 +243,7 @@ class _Reader:
         return pa.table(
             {
                 name: columns.typed(
-                    values, self.readings[name], self._rules(name), found.get(name, {})
+                    values, self.readings[name], self._rules(name), parsed_values.get(name, {})
                 )
                 if columns.is_guessed(field)
                 else values

@@ -51,28 +51,28 @@ def find(queries: Sequence[str]) -> tuple[str, ...]:
 
     The name "*" stands for all columns, because a query can rename columns without naming them.
     """
-    found: list[str] = []
+    text_names: list[str] = []
     links: dict[str, list[str]] = defaultdict(list)
     for query in queries:
         if (statement := parsing.parse(query)) is None:
-            found += [token.text.lower() for token in parsing.tokens(query)]
+            text_names += [token.text.lower() for token in parsing.tokens(query)]
             continue
         for node in statement.tree.walk():
             if _takes_text(node):
-                found += _names(_values(*node.iter_expressions()))
+                text_names += _names(_values(*node.iter_expressions()))
             for group in _same_type(node):
                 values = _values(*group)
                 names = _names(values)
                 if any(_is_spelled(each, node) for each in values):
-                    found += names
+                    text_names += names
                 # A range says nothing about spelling, and needs the typed values.
                 if not isinstance(node, ORDERINGS):
                     for name in names:
                         links[name] += names
     # The list grows during the loop, so chains of links are followed to their ends.
-    for name in found:
-        found += links.pop(name, ())
-    return tuple(sorted({*found}))
+    for name in text_names:
+        text_names += links.pop(name, ())
+    return tuple(sorted({*text_names}))
 
 
 def _takes_text(node: exp.Expr) -> bool:
@@ -115,7 +115,7 @@ def _values(*nodes: exp.Expr) -> list[exp.Expr]:
 
     For `coalesce(a, max(b), c + 1)`, those are `a`, `b` and `c + 1`.
     """
-    found, waiting = [], [*nodes]
+    values, waiting = [], [*nodes]
     while waiting:
         node = waiting.pop()
         is_call = isinstance(node, exp.Anonymous) and _RETURNS_ARGUMENT.fullmatch(node.name.lower())
@@ -130,8 +130,8 @@ def _values(*nodes: exp.Expr) -> list[exp.Expr]:
         ):
             waiting.append(node.this)
         else:
-            found.append(node)
-    return found
+            values.append(node)
+    return values
 
 
 def _names(values: list[exp.Expr]) -> list[str]:

@@ -78,23 +78,23 @@ def to_iso(texts: Any, order: str, pattern: str = "") -> Any:
 
 def pattern_of(text: str, order: str) -> str:
     """Return the `strptime` format of the day in `text`, or "" if it has none in that order."""
-    if not (found := _DAY.match(text)) or not (roles := _roles(found, order)):
+    if not (match := _DAY.match(text)) or not (roles := _roles(match, order)):
         return ""
     codes = []
-    for role, part in zip(roles, found.group(2, 4, 6), strict=True):
+    for role, part in zip(roles, match.group(2, 4, 6), strict=True):
         if len(part) == 4 and role == "y":
             codes.append("%Y")
         elif part.isdigit():
             codes.append(f"%{role}")
         else:
             codes.append("%b")
-    return codes[0] + found[3] + codes[1] + found[5] + codes[2]
+    return codes[0] + match[3] + codes[1] + match[5] + codes[2]
 
 
 def year_first(text: str, order: str) -> str:
     """Return the other format that a day such as `25/03/01` may have, or "" if there is none."""
-    found = re.fullmatch(r"%[dm](.)%[dm].%y", pattern_of(text, order))
-    return found[1].join(("%y", "%m", "%d")) if found else ""
+    match = re.fullmatch(r"%[dm](.)%[dm].%y", pattern_of(text, order))
+    return match[1].join(("%y", "%m", "%d")) if match else ""
 
 
 def order_of(pattern: str) -> str:
@@ -119,9 +119,9 @@ def _strptime(text: str, pattern: str) -> datetime.datetime:
     return datetime.datetime.strptime(text, pattern.replace("%-", "%"))
 
 
-def _roles(found: re.Match[str], order: str) -> str:
+def _roles(match: re.Match[str], order: str) -> str:
     """Return the order of the three parts that `_DAY` has found, or "" if they are no date."""
-    first, gap, second, other_gap, third = found.group(2, 3, 4, 5, 6)
+    first, gap, second, other_gap, third = match.group(2, 3, 4, 5, 6)
     if not first.isdigit():
         return "mdy" if _month(first) and second.isdigit() else ""
     if not second.isdigit():
@@ -147,9 +147,9 @@ def _iso_day(text: str, order: str, pattern: str) -> str:
     if pattern:
         with contextlib.suppress(ValueError):
             return _strptime(text, pattern).date().isoformat()
-    if not (found := _DAY.fullmatch(text)) or not (roles := _roles(found, order)):
+    if not (match := _DAY.fullmatch(text)) or not (roles := _roles(match, order)):
         raise ValueError(text)
-    year, month, day = (found.group(2, 4, 6)[roles.index(role)] for role in "ymd")
+    year, month, day = (match.group(2, 4, 6)[roles.index(role)] for role in "ymd")
     if len(year) not in (2, 4) or len(day) > 2:
         raise ValueError(text)
     century = 0
@@ -165,14 +165,14 @@ def _iso_start(text: str, order: str, pattern: str) -> str:
     text, mark = text[:-1], text[-1]
     if mark == "-":
         return _iso_day(text, order, pattern)
-    if not (found := _UP_TO_HOUR.fullmatch(text)) or (mark != "h" and int(found[2]) > 12):
+    if not (match := _UP_TO_HOUR.fullmatch(text)) or (mark != "h" and int(match[2]) > 12):
         raise ValueError(text)
-    hour = int(found[2])
+    hour = int(match[2])
     if mark != "h":
         hour %= 12
     if mark == "p":
         hour += 12
-    return f"{_iso_day(found[1], order, pattern)} {hour:02}" if found[1] else f"{hour:02}"
+    return f"{_iso_day(match[1], order, pattern)} {hour:02}" if match[1] else f"{hour:02}"
 
 
 @functools.lru_cache(PARTS_CACHED_MAX)
@@ -183,9 +183,9 @@ def _iso_rest(text: str) -> str:
     """
     if not text:
         return "-"
-    if not (found := _AFTER_HOUR.fullmatch(text)):
+    if not (match := _AFTER_HOUR.fullmatch(text)):
         raise ValueError(text)
-    minute, second, half, zone = found.groups("")
+    minute, second, half, zone = match.groups("")
     return f"{half.lower() or 'h'}:{minute}{second.replace(',', '.') or ':00'}{_iso_zone(zone)}"
 
 
@@ -194,6 +194,6 @@ def _iso_zone(text: str) -> str:
         return ""
     if text in ZONES:
         return f"{ZONES[text]:+03}:00"
-    if found := re.fullmatch(r"(?:UTC|GMT)?([-+])(\d\d?):?(\d\d)?", text):
-        return f"{found[1]}{int(found[2]):02}:{found[3] or '00'}"
+    if match := re.fullmatch(r"(?:UTC|GMT)?([-+])(\d\d?):?(\d\d)?", text):
+        return f"{match[1]}{int(match[2]):02}:{match[3] or '00'}"
     raise ValueError(text)
