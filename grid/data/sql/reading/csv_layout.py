@@ -83,9 +83,9 @@ def guess(
         for first_line, row in zip(texts[:title_row_count], rows, strict=False)
         if any(row)
     )
-    if title_line := next(titles, b""):
+    if title := next(titles, b""):
         doubts["skip"] = (
-            f"begins with a title, which was left out: '{shown(title_line.strip())}'. To say where the "
+            f"begins with a title, which was left out: '{shown(title.strip())}'. To say where the "
             f"table begins, write read_csv(…, skip = {skipped_lines})"
         )
     blocks = without_lines(blocks, skipped_lines)

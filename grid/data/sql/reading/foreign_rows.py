@@ -87,11 +87,11 @@ def notes(chunk: Chunk, rows: Any, length: int) -> list[Note]:
             suspicion.replace(" ", "-"),
             chunk.file.name,
             f"has a row that may {suspicion}, but was read as data: "
-            f"'{shown(', '.join(texts[row_index] for texts in cells))}'. Leave such rows out with WHERE, "
+            f"'{shown(', '.join(texts[row] for texts in cells))}'. Leave such rows out with WHERE, "
             "or remove them",
         )
-        for suspicion, row_index in row_by_suspicion.items()
-        if row_index is not None
+        for suspicion, row in row_by_suspicion.items()
+        if row is not None
     ]
 
 
