@@ -143,7 +143,8 @@ def _share(query: str, tables: Tables, scope: ViewScope | None) -> tuple[str, Vi
         except SqlError as error:
             raise _NotShared(
                 f"the WITH query {shared.name} is computed again for each use, and the uses may "
-                f"get different rows. It can't run by itself: {str(error).splitlines()[0]}"
+                f"get different rows. It can't run by itself: {str(error).splitlines()[0]}\n"
+                "If the uses must agree, save its rows with a separate query, and read those"
             ) from None
         parts = [file.part() for file in files]
         tables[key] = Table(parts, hidden=scope is not None, is_rewritable=True)

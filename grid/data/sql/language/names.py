@@ -113,7 +113,10 @@ class Resolver:
         if fields is None or not alias or not alias.columns:
             return fields
         if len(alias.columns) > len(fields):
-            message = f"{alias.name} is given {len(alias.columns)} names for {len(fields)} columns"
+            message = (
+                f"{alias.name} is given {len(alias.columns)} names for {len(fields)} columns. "
+                "Remove the extra names"
+            )
             raise self.error(message, alias)
         names = [*map(self._spelled, alias.columns)]
         names += [each.name for each in fields[len(names) :]]
@@ -194,7 +197,9 @@ class Resolver:
         star = item if isinstance(item, exp.Star) else item.this
         fields = scope.fields if star is item else scope.of_table(item.text("table"))
         if not fields:
-            raise self.error(f"{write(item)} matches no table in FROM", item)
+            raise self.error(
+                f"{write(item)} matches no table in FROM. Check the tables and their aliases", item
+            )
         if star.args.get("ilike"):
             raise self.error("* ILIKE is not supported. List the columns", star)
 

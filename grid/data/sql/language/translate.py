@@ -72,4 +72,6 @@ def translate(
                 check(tree, resolver.tables)
             return statement.prefix + write(with_hidden_orders(tree, is_view))
     except UnsupportedError as error:
-        raise SqlError(f"the query uses syntax that is not supported: {error}") from None
+        raise SqlError(
+            f"the query uses syntax that is not supported: {error}. Rewrite it without that part"
+        ) from None

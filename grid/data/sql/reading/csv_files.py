@@ -33,7 +33,8 @@ WARNINGS = {
     "read_csv(…, quote = ''), and otherwise quote = '\"'",
     "empty": "has rows of empty fields, which were left out. To choose, write "
     "read_csv(…, keep_empty_rows = true) or false",
-    "repeated": "repeats its header further down, and those rows were left out",
+    "repeated": "repeats its header further down, and those rows were left out. "
+    "This needs no action",
 }
 """The sentence for each kind of repair. It follows the file's name, and quotes a row."""
 _UNIT_SEPARATOR = "\x1f"

@@ -158,7 +158,8 @@ def _with_names(
         first_row = [*first_row, ""]
     if len(user_names) > len(first_row) and not options.get("null_padding"):
         raise ValueError(
-            f"{len(user_names)} columns are named, but it has {len(first_row)}: {shown(text)}"
+            f"{len(user_names)} columns are named, but it has {len(first_row)}: {shown(text)}. "
+            "Name fewer columns, or write read_csv(…, null_padding = true)"
         )
     if has_header:
         names = first_row

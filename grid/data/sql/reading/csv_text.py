@@ -139,7 +139,9 @@ def _as_utf8(block: bytes, tell: Tell) -> bytes:
             line.decode()
         except UnicodeDecodeError as error:
             if b"\0" in line:
-                raise ValueError("it is not a text file") from None
+                raise ValueError(
+                    "it is not a text file. Check that its suffix matches its format"
+                ) from None
             line = line.decode("windows-1252", "replace").encode()
             tell("encoding", line[max(0, error.start - 20) :].strip())
         return line

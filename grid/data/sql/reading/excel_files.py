@@ -162,7 +162,10 @@ def _valueless(content: bytes, sheet: str, rows: range, column_range: range) -> 
         if row not in rows or column not in column_range:
             continue
         if match[2]:
-            text = f"has errors, which were read as null, such as {shown(match[2])} in cell {cell}"
+            text = (
+                f"has errors, which were read as null, such as {shown(match[2])} in cell {cell}"
+                ". Correct those cells if you need their values"
+            )
             notes.setdefault("error", text)
         else:
             notes.setdefault(

@@ -32,7 +32,8 @@ from grid.data.sql.reading.schemas import NO_MEMBER, folded
 WARNINGS = {
     "encoding": "is not UTF-8, so it was read as Windows-1252: '{}'. To name its encoding, write "
     "read_json(…, encoding = 'windows-1252')",
-    "duplicate": "has an object with the key '{}' twice. The last value was read",
+    "duplicate": "has an object with the key '{}' twice. The last value was read. "
+    "To keep both, rename one of the keys in the file",
     "rounded": "has the integer {} among fractions, so it was rounded. To keep its digits, give "
     "its column a type, as in read_json(…, types = {{'id': 'VARCHAR'}})",
 }
@@ -76,7 +77,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
             if table is not None:
                 yield table
     except RecursionError:
-        raise ValueError("its values are nested too deeply") from None
+        raise ValueError("its values are nested too deeply. Flatten them in the file") from None
     except ValueError:
         if chunk.first_line:
             raise CutInQuotes from None
