@@ -49,7 +49,7 @@ class Delays:
         self._peak_s = 0.0
         """The grace period at the time `_peak_at_s`, from which it decays."""
         self._peak_at_s = 0.0
-        self._leaders: dict[NodeId, float] = {}
+        self._leader_heard_s: dict[NodeId, float] = {}
         """The time of the last message from the leader, and from leaders that fell silent."""
 
     def grace_s(self, now_s: float) -> float:
@@ -69,16 +69,18 @@ class Delays:
 
     def heard(self, sender: NodeId, leads: bool, now_s: float) -> None:
         """Record a message. If its sender led when it was last heard, its silence was a delay."""
-        if (since_s := self._leaders.pop(sender, None)) is not None:
+        if (since_s := self._leader_heard_s.pop(sender, None)) is not None:
             late_s = now_s - since_s - HEARTBEAT_S
             if DELAY_FACTOR * late_s > ELECTION_S:
                 # On average, the stall began half an interval before the heartbeat was due.
                 self.saw(late_s + HEARTBEAT_S / 2, now_s)
         if leads:
-            self._leaders = {
-                node: at_s for node, at_s in self._leaders.items() if now_s - at_s <= DELAY_S_MAX
+            self._leader_heard_s = {
+                node: at_s
+                for node, at_s in self._leader_heard_s.items()
+                if now_s - at_s <= DELAY_S_MAX
             } | {sender: now_s}
 
     def excuse(self, leader: NodeId) -> None:
         """Record that `leader` has died or resigned, so that its silence is no delay."""
-        self._leaders.pop(leader, None)
+        self._leader_heard_s.pop(leader, None)

@@ -49,7 +49,7 @@ IN_DOUBT: Final = "in-doubt"
 """The key of a note that is not empty while failed tasks are in doubt."""
 
 
-def _paired(group: tuple[bytes, ...], detached: bytes) -> tuple[bytes, ...]:
+def _with_detached(group: tuple[bytes, ...], detached: bytes) -> tuple[bytes, ...]:
     """Return the group, with the detached machine added if it has only one member."""
     return (*group, detached) if len(group) == 1 else group
 
@@ -57,19 +57,19 @@ def _paired(group: tuple[bytes, ...], detached: bytes) -> tuple[bytes, ...]:
 def unmet(replica: Replica, joined: Collection[bytes]) -> Groups:
     """Return the groups that the history has left behind, and whose majority is not in `joined`."""
     state = replica.job_state
-    groups = _noted(state, UNMET) + (state.provisional.groups if state.provisional else ())
+    groups = _groups_in_note(state, UNMET) + (state.provisional.groups if state.provisional else ())
     # A group of two goes on without the machine on which the user has detached (see `absence.py`).
     # That machine may be cut off rather than closed, so it is still needed for a majority.
     if detached := state.notes.get(DETACHED):
         if not groups and len(replica.voters) == 1:
             groups = (replica.voters,)
-        groups = tuple(_paired(group, detached) for group in groups)
+        groups = tuple(_with_detached(group, detached) for group in groups)
     return distinct(group for group in groups if not is_met(group, joined, replica.revoked()))
 
 
 def present(replica: Replica) -> Collection[bytes]:
     """Return the voters that the history had when its lack of a majority was last noted."""
-    return next(iter(_noted(replica.job_state, PRESENT)), replica.voters)
+    return next(iter(_groups_in_note(replica.job_state, PRESENT)), replica.voters)
 
 
 def has_regained(replica: Replica, groups: Groups, before: Collection[bytes]) -> bool:
@@ -80,9 +80,13 @@ def has_regained(replica: Replica, groups: Groups, before: Collection[bytes]) ->
 def changed_notes(replica: Replica, joined: Collection[bytes]) -> list[JobEvent]:
     """Return the events that bring the log's notes up to date. Usually there are none."""
     state, groups = replica.job_state, unmet(replica, joined)
-    notes = _notes(replica, groups)
-    was_alone = bool(_noted(state, UNMET))
-    if was_alone and has_regained(replica, groups, present(replica)) and any(state.failures()):
+    notes = _missing_notes(replica, groups)
+    lacked_majority = bool(_groups_in_note(state, UNMET))
+    if (
+        lacked_majority
+        and has_regained(replica, groups, present(replica))
+        and any(state.failures())
+    ):
         notes.append(Noted(IN_DOUBT, b"yes"))
     return notes
 
@@ -99,20 +103,20 @@ def second_attempt(replica: Replica) -> list[JobEvent]:
         for index, stage in replica.job_state.stages.items()
         for lo, hi in stage.failed
     ]
-    return [*events, *_notes(replica, unmet(replica, replica.voters)), Noted(IN_DOUBT, b"")]
+    return [*events, *_missing_notes(replica, unmet(replica, replica.voters)), Noted(IN_DOUBT, b"")]
 
 
-def _notes(replica: Replica, groups: Groups) -> list[JobEvent]:
+def _missing_notes(replica: Replica, groups: Groups) -> list[JobEvent]:
     """Return the notes that the log lacks for a history with these unmet groups."""
     wanted = {UNMET: groups, PRESENT: distinct([replica.voters]) if groups else ()}
     return [
         Noted(key, codec.encode(value))
         for key, value in wanted.items()
-        if value != _noted(replica.job_state, key)
+        if value != _groups_in_note(replica.job_state, key)
     ]
 
 
-def _noted(state: JobState, key: str) -> Groups:
+def _groups_in_note(state: JobState, key: str) -> Groups:
     if noted := state.notes.get(key):
         # A malformed note from an earlier leader must not keep this peer from leading the job.
         with suppress(codec.CodecError):

@@ -69,10 +69,10 @@ def _decoded(info: bytes) -> _Info:
 
 def tenure(info: bytes) -> Tenure:
     """Return the tenure in a hello's `info` field. A peer that states none is steady."""
-    found = _decoded(info)
-    if found.is_borrowed:
+    fields = _decoded(info)
+    if fields.is_borrowed:
         return Tenure.BORROWED
-    return Tenure.WORKSTATION if found.is_desk else Tenure.STEADY
+    return Tenure.WORKSTATION if fields.is_desk else Tenure.STEADY
 
 
 def policy(info: bytes) -> Policy:
@@ -111,5 +111,5 @@ def newcomers(
     ranks: Mapping[PeerId, Rank], members: Iterable[PeerId], not_now: Iterable[PeerId] = ()
 ) -> list[PeerId]:
     """Return the peers that are neither in `members` nor in `not_now`, best first."""
-    out = {*members, *not_now}
-    return [peer for peer in by_rank(ranks) if peer not in out]
+    excluded = {*members, *not_now}
+    return [peer for peer in by_rank(ranks) if peer not in excluded]

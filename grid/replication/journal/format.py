@@ -153,13 +153,13 @@ class Frames:
         if self.good_bytes < synced_bytes:
             return "acknowledged records are missing at the end"
         rest = self._data[self.good_bytes :]
-        if self._is_followed(rest):
+        if self._has_later_frame(rest):
             return "records are missing in the middle"
         if rest and not self._is_cut_short(rest):
             return "the last record is corrupt"
         return ""
 
-    def _is_followed(self, rest: bytes) -> bool:
+    def _has_later_frame(self, rest: bytes) -> bool:
         """Return whether a later frame follows the invalid frame at the start of `rest`.
 
         A later frame proves that the invalid frame had been synced.

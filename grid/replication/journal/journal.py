@@ -229,15 +229,15 @@ class Journal:
         frame = chain.frame(
             codec.encode(_First(FORMAT, self._generation, self.info, self.durable.records()))
         )
-        new = self.place / NEW_NAME
-        unlink_quietly(self._disk, new)
-        fd = self._disk.open(new, os.O_RDWR | os.O_CREAT | os.O_EXCL, PRIVATE_MODE)
+        new_path = self.place / NEW_NAME
+        unlink_quietly(self._disk, new_path)
+        fd = self._disk.open(new_path, os.O_RDWR | os.O_CREAT | os.O_EXCL, PRIVATE_MODE)
         try:
             write_all(self._disk, fd, frame, 0)
             self.at("journal.rewrite.written")
             self._disk.fsync(fd)
             self.at("journal.rewrite.synced")
-            self._disk.replace(new, self.place / LOG_NAME)
+            self._disk.replace(new_path, self.place / LOG_NAME)
             self.at("journal.rewrite.renamed")
             if self._mark_fd < 0:
                 self._mark_fd = self._disk.open(

@@ -281,8 +281,10 @@ class LeaderRole(RaftBase):
         ):
             # The rejection does not answer the latest probe.
             return
-        agree = self.log.agree_at_most(min(reply.hint_index, reply.index - 1), reply.hint_term)
-        progress.probe(agree + 1)
+        last_possible_match = self.log.agree_at_most(
+            min(reply.hint_index, reply.index - 1), reply.hint_term
+        )
+        progress.probe(last_possible_match + 1)
         self._replicate(sender, progress)
 
     def _advance_commit(self) -> None:
@@ -290,10 +292,10 @@ class LeaderRole(RaftBase):
         entry is from this term.
         """
         last, config = self.log.last_index, self.log.config
-        copies = sorted(
+        stored_indexes = sorted(
             last if node == self.node else self.progress[node].match for node in config.voters
         )
-        index = copies[-config.quorum]
+        index = stored_indexes[-config.quorum]
         if index > self.commit and self._committable(index):
             self._commit_to(index)
             self._heartbeat_due_s = min(self._heartbeat_due_s, self._now_s + COMMIT_NOTICE_S)
@@ -364,21 +366,21 @@ class LeaderRole(RaftBase):
 
     def _change_refusal(self, config: Config) -> Why | None:
         """Return why the configuration can't be appended now, or None if it can."""
-        now = self.log.config
-        added = set(config.voters) - set(now.voters)
+        current_config = self.log.config
+        added_voters = set(config.voters) - set(current_config.voters)
         if self.role is not Role.LEADER:
             return Why.NOT_LEADER
         if config.fault():
             return Why.BAD_CONFIG
-        if config == now:
+        if config == current_config:
             return Why.NO_CHANGE
         if self.log.config_index > self.commit:
             return Why.CHANGE_PENDING
         if not self._own_commit():
             return Why.NO_OWN_COMMIT
-        if len(added) + len(set(now.voters) - set(config.voters)) > 1:
+        if len(added_voters) + len(set(current_config.voters) - set(config.voters)) > 1:
             return Why.ONE_AT_A_TIME
-        return None if all(map(self.caught_up, added)) else Why.NOT_CAUGHT_UP
+        return None if all(map(self.caught_up, added_voters)) else Why.NOT_CAUGHT_UP
 
     def _own_commit(self) -> bool:
         """Return whether an entry of this term is committed.

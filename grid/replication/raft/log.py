@@ -241,7 +241,7 @@ class RaftLog:
         if self.term_at(snapshot.index) != snapshot.term:
             raise InvariantError(f"the snapshot at entry {snapshot.index} does not match this log")
         self.bytes_after_snapshot = 0
-        keep = trail_bytes = 0
+        kept_count = trail_bytes = 0
         for entry in reversed(self._entries):
             if entry.index > snapshot.index:
                 self.bytes_after_snapshot += entry.size_bytes
@@ -249,14 +249,14 @@ class RaftLog:
                 trail_bytes += entry.size_bytes
                 if trail_bytes > self.trail_bytes_max:
                     break
-            keep += 1
-        drop = len(self._entries) - keep
-        if drop:
+            kept_count += 1
+        dropped_count = len(self._entries) - kept_count
+        if dropped_count:
             self.base_index, self._base_term = (
-                self._entries[drop - 1].index,
-                self._entries[drop - 1].term,
+                self._entries[dropped_count - 1].index,
+                self._entries[dropped_count - 1].term,
             )
-            del self._entries[:drop]
+            del self._entries[:dropped_count]
         self._configs = [
             (index, config) for index, config in self._configs if index > snapshot.index
         ]
