@@ -114,7 +114,7 @@ class RaftLoop:
         self.led_term = raft.log.last_term
         """The latest term that is known to have had a leader."""
         self.delays = Delays()
-        self._first = first
+        self._first_effects = first
         self._stickiness = Stickiness(raft)
         self._journal = journal
         self._batch = batch
@@ -124,7 +124,7 @@ class RaftLoop:
         self._wake_s = math.inf
         self._round_began_s = clock()
         """The start of the round in progress, or infinity between rounds."""
-        self._leading = trio.lowlevel.ParkingLot()
+        self._until_leading = trio.lowlevel.ParkingLot()
         self._inbox: deque[tuple[fx.Event, int]] = deque()
         self._inbox_bytes = 0
 
@@ -149,18 +149,18 @@ class RaftLoop:
             if sender == raft.leader and raft.grace_s:
                 # If the chosen successor fails, the next election need not wait for a grace period.
                 raft.promise(now_s, 0.0)
-            if waited := self._stickiness.release(sender):
-                self.push(waited)
+            if held_vote_request := self._stickiness.release(sender):
+                self.push(held_vote_request)
             return
         message = decode(data)
         from_leader = sender == raft.leader != raft.node
-        leads = (
+        is_leader_traffic = (
             from_leader
             and message.term == raft.term
             and isinstance(message, AppendEntries | InstallSnapshot)
         )
-        self.delays.heard(sender, leads, now_s)
-        if leads and isinstance(message, AppendEntries):
+        self.delays.heard(sender, is_leader_traffic, now_s)
+        if is_leader_traffic and isinstance(message, AppendEntries):
             self._answer_at_once(sender, message, now_s)
             if is_pulse(message):
                 return
@@ -206,7 +206,7 @@ class RaftLoop:
         raft = self.raft
         while True:
             if not raft.progress:
-                await self._leading.park()
+                await self._until_leading.park()
             await next_tick(HEARTBEAT_S)
             now_s = self._clock()
             if self._is_working(now_s) and now_s < raft.quorum_until_s():
@@ -243,22 +243,28 @@ class RaftLoop:
             await self._run_rounds(take)
 
     async def _run_rounds(self, take: TakeEffect) -> None:
-        effects = self._first
+        effects = self._first_effects
         while True:
             if self.raft.progress:
-                self._leading.unpark()
-            first = next(
-                (at for at, effect in enumerate(effects) if isinstance(effect, fx.Persist)),
+                self._until_leading.unpark()
+            first_write = next(
+                (
+                    position
+                    for position, effect in enumerate(effects)
+                    if isinstance(effect, fx.Persist)
+                ),
                 len(effects),
             )
-            for effect in effects[:first]:
+            for effect in effects[:first_write]:
                 await self._do(effect, take)
-            if persists := [effect for effect in effects[first:] if isinstance(effect, fx.Persist)]:
+            if persists := [
+                effect for effect in effects[first_write:] if isinstance(effect, fx.Persist)
+            ]:
                 began_s = self._clock()
                 await self._journal.write(persists)
                 # The timeout must cover an election's two writes. Four write times are enough.
                 self.delays.saw((self._clock() - began_s) / 2, self._clock())
-            for effect in effects[first:]:
+            for effect in effects[first_write:]:
                 if not isinstance(effect, fx.Persist):
                     await self._do(effect, take)
             self._round_began_s = math.inf

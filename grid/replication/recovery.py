@@ -139,8 +139,8 @@ class QuorumRecovery:
         self._client = client
         self._open = open_branch
         self._knowledge = knowledge
-        self._awake_s = self._checked_s = clock()
-        self._gap_s = clock() if found else -math.inf
+        self._awake_since_s = self._checked_s = clock()
+        self._last_leaderless_s = clock() if found else -math.inf
         self._open_after_s = started_s + (RESTART_S if found else 0.0)
 
     @property
@@ -153,10 +153,14 @@ class QuorumRecovery:
         over the job.
         """
         replica, now_s = self._replica, self._clock()
-        goes_on = not replica.empty and replica.job_state.outcome is None
-        return goes_on and not self._in_gap(now_s) and now_s - self._gap_s > STEADY_S
+        is_running = not replica.empty and replica.job_state.outcome is None
+        return (
+            is_running
+            and not self._is_leaderless(now_s)
+            and now_s - self._last_leaderless_s > STEADY_S
+        )
 
-    def _in_gap(self, now_s: float) -> bool:
+    def _is_leaderless(self, now_s: float) -> bool:
         return now_s - min(self._replica.loop.heard_s, self._checked_s) >= RECOVERY_S
 
     async def run(self) -> None:
@@ -165,16 +169,16 @@ class QuorumRecovery:
             await next_tick(CHECK_S)
             now_s = self._clock()
             if now_s - self._checked_s > CHECK_S + SLEPT_S:
-                self._awake_s = now_s
+                self._awake_since_s = now_s
                 self.may_be_superseded = True
-            if self._in_gap(now_s):
-                self._gap_s = now_s
+            if self._is_leaderless(now_s):
+                self._last_leaderless_s = now_s
             await self._check(now_s)
             self._checked_s = self._clock()
 
     async def _check(self, now_s: float) -> None:
         replica = self._replica
-        silent_s = now_s - max(replica.loop.heard_s, self._awake_s)
+        silent_s = now_s - max(replica.loop.heard_s, self._awake_since_s)
         if replica.empty:
             if silent_s > EMPTY_S:
                 replica.stop(StopReason.EMPTY)
@@ -220,10 +224,10 @@ class QuorumRecovery:
         The request goes to the peer that sent the announcement, and then to any other holder.
         Asking only the members in this replica's log would not do, because they may all be gone.
         """
-        replica, known = self._replica, self._knowledge.standing(self._replica.job)
-        if known is None or not known[0][3]:
+        replica, announcement = self._replica, self._knowledge.standing(self._replica.job)
+        if announcement is None or not announcement[0][3]:
             return False
-        if await self._knowledge.learn_outcome(replica, [known[1]]):
+        if await self._knowledge.learn_outcome(replica, [announcement[1]]):
             return True
         holders = await self._client.holders(replica, SURVEY_TIMEOUT_S)
         return await self._knowledge.learn_outcome(replica, holders)
@@ -280,9 +284,11 @@ class QuorumRecovery:
 
         If so, the job is alive, and this replica was merely replaced or is cut off.
         """
-        known = self._knowledge.standing(self._replica.job)
+        announcement = self._knowledge.standing(self._replica.job)
         return (
-            known is not None and known[2] < RECOVERY_S and not may_lack(known[0][0], self._replica)
+            announcement is not None
+            and announcement[2] < RECOVERY_S
+            and not may_lack(announcement[0][0], self._replica)
         )
 
     async def _branch(self, survivors: list[PeerId], awaited: tuple[bytes, ...]) -> None:
@@ -307,7 +313,7 @@ class QuorumRecovery:
             raft_log.last_index,
             raft_log.last_term,
         )
-        position, was_off = replica.position, self._awake_s >= replica.loop.heard_s
+        position, was_off = replica.position, self._awake_since_s >= replica.loop.heard_s
         if opened := await self._open(replica, branch, state, payloads, survivors):
             opened.is_cancelled = replica.is_cancelled
             opened.resumed_at = position if was_off else None
@@ -336,11 +342,11 @@ def base(replica: Replica, knowledge: Knowledge) -> tuple[int, int]:
 
     If the replica knows of a leader in a later term, return that term and 0.
     """
-    known = knowledge.standing(replica.job)
-    mine = replica.loop.led_term, 0
-    if known is not None and known[0][0].name == replica.branch.name:
-        return max(mine, known[0][1:3])
-    return mine
+    announcement = knowledge.standing(replica.job)
+    local_base = replica.loop.led_term, 0
+    if announcement is not None and announcement[0][0].name == replica.branch.name:
+        return max(local_base, announcement[0][1:3])
+    return local_base
 
 
 def standing(replica: Replica, knowledge: Knowledge) -> Standing:
@@ -355,16 +361,18 @@ def _waiting_message(replica: Replica, verdict: Verdict, name: NameOf) -> str:
     names = ", ".join(
         sorted("revoked" if n.peer in revoked else name(PeerId(n.peer)) for n in verdict.missing)
     )
-    # `what` completes a sentence such as "3 of 5 replicas can't be reached (<peers>): ...".
+    # `consequence` completes a sentence such as "3 of 5 replicas can't be reached (<peers>): ...".
     match verdict.step:
         case Step.STRICT if 2 * sum(node.peer in revoked for node in voters) > len(voters):
-            what = "a strict job can't continue without them, so submit it again"
+            consequence = "a strict job can't continue without them, so submit it again"
         case Step.STRICT:
-            what = "a strict job waits for a majority of them"
+            consequence = "a strict job waits for a majority of them"
         case Step.FOLLOW:
-            what = f"{name(PeerId(verdict.opener.peer))} has the newest copy and will take over"
+            consequence = (
+                f"{name(PeerId(verdict.opener.peer))} has the newest copy and will take over"
+            )
         case Step.OPEN:
-            what = "the job will continue from this machine's copy"
+            consequence = "the job will continue from this machine's copy"
         case _:
             return "a new leader is being elected"
-    return f"{len(verdict.missing)} of {len(voters)} replicas can't be reached ({names}): {what}"
+    return f"{len(verdict.missing)} of {len(voters)} replicas can't be reached ({names}): {consequence}"

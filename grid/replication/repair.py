@@ -221,10 +221,10 @@ class GroupRepair:
         config = replica.raft.log.config
         silent = [node for node in config.members if node != replica.node and self._is_lost(node)]
         lost = self._to_remove(config, silent)
-        if changed := membership.next_config(
+        if new_config := membership.next_config(
             replica.raft, self._voters_wanted, lost, self._required_voter()
         ):
-            replica.change(changed)
+            replica.change(new_config)
         elif membership.has_vacancy(config, self._voters_wanted) or self._can_add_required_voter():
             await self._add_learner()
 

@@ -211,10 +211,10 @@ class Replica:
         self._enlister = enlister
         self._hooks = hooks
         self._collect = collect
-        self._settled = settled
+        self._on_snapshot_loaded = settled
         self._clock = clock
         self._batch = Batch()
-        self._own_term = 0
+        self._leading_term = 0
         """The term in which this member is the leader. It is 0 if the member does not lead, or has
         not yet applied the term's first entry.
         """
@@ -222,8 +222,8 @@ class Replica:
         """The term that was reported to `Hooks.took_over`, or 0 if that leadership has ended."""
         self._stopping = trio.CancelScope()
         self._journal = journal
-        self.raft, first = _start_raft(journal, found, rng, clock())
-        self.loop = RaftLoop(self.raft, first, journal, self._batch, post, clock)
+        self.raft, first_effects = _start_raft(journal, found, rng, clock())
+        self.loop = RaftLoop(self.raft, first_effects, journal, self._batch, post, clock)
 
     def __repr__(self) -> str:
         return f"<{short_id(self.job)} {self.raft!r}>"
@@ -370,7 +370,7 @@ class Replica:
         raft = self.raft
         return (
             raft.role is Role.LEADER
-            and self._own_term == raft.term
+            and self._leading_term == raft.term
             and self._clock() < raft.quorum_until_s()
         )
 
@@ -378,8 +378,8 @@ class Replica:
         """Return for how long the member on `peer` may be silent from now on without being lost."""
         now_s = self._clock()
         promises_s = [
-            each.promised_s - now_s
-            for node, each in self.raft.progress.items()
+            progress.promised_s - now_s
+            for node, progress in self.raft.progress.items()
             if node.peer == peer
         ]
         return max([ELECTION_S + self.raft.grace_s, *promises_s])
@@ -387,12 +387,12 @@ class Replica:
     def explain_takeovers(self) -> str:
         """Return a line for users about recent takeovers without progress, or "" if none were."""
         grace_s = self.loop.delays.grace_s(self._clock())
-        is_over = self._takeovers < FUTILE_TAKEOVERS
-        if not self._futile_takeovers or (is_over and grace_s <= GRACE_S_MIN):
+        has_advanced = self._takeovers < FUTILE_TAKEOVERS
+        if not self._futile_takeovers or (has_advanced and grace_s <= GRACE_S_MIN):
             return ""
         return (
             f"the job changed its leader {self._futile_takeovers} times in a row without a new "
-            f"result or output{', and has advanced since' if is_over else ''}. In case the "
+            f"result or output{', and has advanced since' if has_advanced else ''}. In case the "
             "machines are only slow, a silent leader is now given "
             f"{ELECTION_S + grace_s:.0f} s before it is replaced"
         )
@@ -406,7 +406,7 @@ class Replica:
         batched with later ones. Raises NotLeadingError, or ValueError if an event is too large.
         """
         # A patient event is merely queued, and Raft checks the lease before it takes the queue.
-        if not (self._own_term if patient else self.leads()):
+        if not (self._leading_term if patient else self.leads()):
             raise NotLeadingError("this peer does not lead the job any more")
         due_s = self._batch.due_s()
         number = self._batch.add(proposed, self._clock(), patient)
@@ -530,7 +530,7 @@ class Replica:
             if entry.kind is Kind.DATA:
                 for event in events_of(entry):
                     if isinstance(event, events.Needed):
-                        await self._take_needs(event.needs)
+                        await self._require_features(event.needs)
                     self.job_state.apply(event)
                     self._hooks.applied(self, event)
                     # A queued job changes its leader on purpose.
@@ -546,7 +546,7 @@ class Replica:
                 and entry.term == self.raft.term
                 and self.raft.role is Role.LEADER
             ):
-                self._own_term = entry.term
+                self._leading_term = entry.term
                 self._collect(self, entry.term)
             elif entry.kind is Kind.CONFIG and self.leads():
                 self._collect(self, self.raft.term)
@@ -560,7 +560,7 @@ class Replica:
             timeout_s = ELECTION_S * 2 ** min(self._takeovers - 1, 16)
             self.loop.delays.lengthen(timeout_s - ELECTION_S, self._clock())
 
-    async def _take_needs(self, needs: tuple[str, ...]) -> None:
+    async def _require_features(self, needs: tuple[str, ...]) -> None:
         """Record the features that the log requires, and stop the replica if this peer lacks one.
 
         A leader logs a requirement only when all members have the feature. A member can therefore
@@ -588,10 +588,10 @@ class Replica:
             raise InvariantError(
                 f"{self!r}: the snapshot at entry {snapshot.index} is invalid: {error}"
             ) from error
-        await self._take_needs(job_state.needs)
+        await self._require_features(job_state.needs)
         self.job_state, self.applied_index = job_state, snapshot.index
         self._hooks.restored(self)
-        self._settled(self)
+        self._on_snapshot_loaded(self)
         self.progress.unpark_all()
 
     async def _snapshot(self) -> None:
@@ -626,11 +626,17 @@ class Replica:
         new branch must get its own confirmation before it is allowed to show output or end the job.
         The events `Confirmed` and `Ended` are therefore left out.
         """
-        kept = (
-            [event for event in each if not isinstance(event, events.Confirmed | events.Ended)]
-            for each in self._events_after(self.applied_index)
+        inherited_entries = (
+            [
+                event
+                for event in entry_events
+                if not isinstance(event, events.Confirmed | events.Ended)
+            ]
+            for entry_events in self._events_after(self.applied_index)
         )
-        return tuple(events.encode(each) for each in kept if each)
+        return tuple(
+            events.encode(entry_events) for entry_events in inherited_entries if entry_events
+        )
 
     def _events_after(self, index: int) -> Iterator[tuple[JobEvent, ...]]:
         """Yield the events of each entry that follows the entry `index` in the log."""
@@ -657,7 +663,7 @@ class Replica:
 
     def _lose(self, why: str) -> None:
         """Stop leading, if this member is the leader, and wake the tasks that wait for commits."""
-        self._own_term = 0
+        self._leading_term = 0
         self.recruit = None
         self._batch.lose()
         if self._active_term:
@@ -667,13 +673,13 @@ class Replica:
 
 
 def _start_raft(
-    journal: Journal, found: Founding | None, rng: random.Random, now_s: float
+    journal: Journal, founding: Founding | None, rng: random.Random, now_s: float
 ) -> tuple[Raft, list[fx.Effect]]:
     """Return the member that `journal` holds, or a new group's leader, with its first effects."""
     node = journal.info.node
-    if found is None:
+    if founding is None:
         return Raft.restart(node, journal.durable, rng, now_s)
-    return Raft.found(node, found.config, node, rng, now_s, found.state, found.payloads)
+    return Raft.found(node, founding.config, node, rng, now_s, founding.state, founding.payloads)
 
 
 def events_of(entry: Entry) -> tuple[JobEvent, ...]:

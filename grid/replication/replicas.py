@@ -181,9 +181,9 @@ class ReplicaManager:
         self.name = name
         """A function that returns a machine's name for a message to the user."""
         self._recoveries: dict[Replica, QuorumRecovery] = {}
-        self._busy = WeakValueDictionary[JobId, trio.Lock]()
+        self._job_locks = WeakValueDictionary[JobId, trio.Lock]()
         # Each item is the job, the branch and this peer's incarnation in an abandoned group.
-        self._given_up: deque[tuple[bytes, bytes, int]] = deque(maxlen=GIVEN_UP_MAX)
+        self._abandoned_groups: deque[tuple[bytes, bytes, int]] = deque(maxlen=GIVEN_UP_MAX)
         self._loaded = trio.Event()
         self._nursery: Supervisor | None = None
 
@@ -224,14 +224,14 @@ class ReplicaManager:
                 aside.report(
                     self._store.folder.parent, place, f"the job's journal can't be opened ({error})"
                 )
-            self._running.start_soon(self._load_later, place)
+            self._supervisor.start_soon(self._load_later, place)
 
     def _place(self, info: ReplicaInfo) -> Path:
         return self._store.place(info.job, info.branch.name)
 
     def _set_aside(self, place: Path, reason: str) -> None:
         try:
-            kept = self._store.set_aside(place, reason)
+            new_path = self._store.set_aside(place, reason)
         except OSError as error:
             log.warning(
                 "the replica in %s can't be read (%s) or moved aside (%s)", place, reason, error
@@ -242,7 +242,7 @@ class ReplicaManager:
                 "unreadable replica %s was moved to %s, "
                 "and the job's other replicas will replace it: %s",
                 place,
-                kept,
+                new_path,
                 reason,
             )
 
@@ -263,7 +263,7 @@ class ReplicaManager:
                 log.warning("%s can't be removed: %s", place, error)
 
     @property
-    def _running(self) -> Supervisor:
+    def _supervisor(self) -> Supervisor:
         if self._nursery is None:
             raise RefusedError("this peer is shutting down")
         return self._nursery
@@ -289,7 +289,7 @@ class ReplicaManager:
                 self._client.mail,
                 self._clock,
                 random.Random(self._environment.rng.getrandbits(64)),
-                collect=partial(self._running.start_soon, self._begin_leading),
+                collect=partial(self._supervisor.start_soon, self._begin_leading),
                 settled=lambda replica: self._branches.settle(replica, self._of(replica.job)),
                 found=found,
                 enlister=enlister,
@@ -308,7 +308,7 @@ class ReplicaManager:
             with trio.CancelScope(shield=True):
                 await journal.close()
             raise
-        self._running.start_soon(self._run, replica, loaded)
+        self._supervisor.start_soon(self._run, replica, loaded)
         self.changed.unpark_all()
         return replica
 
@@ -367,7 +367,8 @@ class ReplicaManager:
                 replica.stop_reason,
             )
             has_successor = any(
-                not (each.empty or each.stop_reason) for each in self._of(replica.job)
+                not (other_replica.empty or other_replica.stop_reason)
+                for other_replica in self._of(replica.job)
             )
             is_done = replica.empty or replica.job_state.outcome is not None
             if replica.stop_reason in YIELDING_STOP_REASONS and not (is_done or has_successor):
@@ -407,8 +408,10 @@ class ReplicaManager:
             p in revoked or client.has_left(p) for p in members
         ):
             return True
-        present = sum(peer == self.me or client.features_of(peer) is not None for peer in members)
-        is_short = present < spec.options.replicas
+        connected_count = sum(
+            peer == self.me or client.features_of(peer) is not None for peer in members
+        )
+        is_short = connected_count < spec.options.replicas
         return is_short and bool(placement.newcomers(client.candidates(spec), members))
 
     def put_to_sleep(self, replica: Replica, feature: str) -> None:
@@ -421,8 +424,8 @@ class ReplicaManager:
             return
         for node, progress in raft.progress.items():
             is_current = node in raft.log.config.voters and progress.match == raft.log.last_index
-            known = self._client.features_of(PeerId(node.peer))
-            if known is not None and not (is_current and feature in known):
+            peer_features = self._client.features_of(PeerId(node.peer))
+            if peer_features is not None and not (is_current and feature in peer_features):
                 return
         is_settled = replica.leads() and membership.is_settled(raft)
         if is_settled and self._may_sleep(replica) and len(self._dormant) < DORMANT_MAX:
@@ -548,10 +551,11 @@ class ReplicaManager:
         if job in self._held:
             raise RefusedError("this peer holds a replica of the job already")
         others = [peer for peer in candidates if peer != self.me]
-        wrapped = env_encryption.wrap(key, job, self._identity)
-        for asked in (others, others, []):
+        wrapped_key = env_encryption.wrap(key, job, self._identity)
+        for invited_peers in (others, others, []):
             replica = await self._found(
-                ReplicaInfo(job, Branch(), self._new_node(), signed, tuple(blobs), wrapped), asked
+                ReplicaInfo(job, Branch(), self._new_node(), signed, tuple(blobs), wrapped_key),
+                invited_peers,
             )
             if await self._await_majority(replica):
                 return replica
@@ -561,10 +565,10 @@ class ReplicaManager:
 
     async def _await_majority(self, replica: Replica) -> bool:
         """Return True if a majority stores the new group within `FOUND_S`, or else abandon it."""
-        begun = replica.raft.commit
+        initial_commit = replica.raft.commit
 
         def has_majority() -> bool:
-            return replica.leads() or replica.raft.commit > begun
+            return replica.leads() or replica.raft.commit > initial_commit
 
         try:
             with trio.move_on_after(FOUND_S):
@@ -582,7 +586,7 @@ class ReplicaManager:
         return False
 
     def _abandon(self, replica: Replica) -> None:
-        self._given_up.append((replica.job, replica.branch.name, replica.node.incarnation))
+        self._abandoned_groups.append((replica.job, replica.branch.name, replica.node.incarnation))
         self._client.end_group(replica, StopReason.ABANDONED)
 
     async def _found(
@@ -619,16 +623,16 @@ class ReplicaManager:
         """Start `branch`, which continues the log of `parent`, and return its replica if that
         succeeds. Its members are the `survivors` of the old group, plus other reachable peers.
         """
-        wanted = max(1, parent.spec.options.replicas)
+        group_size = max(1, parent.spec.options.replicas)
         # The branch inherits the parent's uncommitted entries, so its members must have the
         # features that those entries require.
-        pending = (
+        feature_events = (
             event
             for payload in payloads
             for event in events.decode(payload)
             if isinstance(event, events.Needed)
         )
-        self._needs.add(parent.spec, (name for event in pending for name in event.needs))
+        self._needs.add(parent.spec, (name for event in feature_events for name in event.needs))
         survivors = [
             peer
             for peer in survivors
@@ -640,7 +644,9 @@ class ReplicaManager:
             if parent.loop.hears_leader() or branch.name in self._held.get(parent.job, {}):
                 return None
             try:
-                return await self._found(info, [*survivors, *others][: wanted - 1], state, payloads)
+                return await self._found(
+                    info, [*survivors, *others][: group_size - 1], state, payloads
+                )
             except OSError as error:
                 log.warning(
                     "job %s can't continue on this machine: %s", short_id(parent.job), error
@@ -649,14 +655,14 @@ class ReplicaManager:
 
     def _lock(self, job: JobId) -> trio.Lock:
         """Return the lock that ensures that only one replica of the job is created at a time."""
-        return self._busy.setdefault(job, trio.Lock())
+        return self._job_locks.setdefault(job, trio.Lock())
 
-    def _of_branch(self, job: bytes, branch: bytes) -> Replica | None:
+    def _replica_of_branch(self, job: bytes, branch: bytes) -> Replica | None:
         return self._held.get(JobId(job), {}).get(branch)
 
     def _endorse(self, peer: PeerId, request: Endorse) -> Endorsed:
         """Sign a statement that `peer` is the job's leader. Raises RefusedError if it is not."""
-        replica = self._of_branch(request.job, request.branch)
+        replica = self._replica_of_branch(request.job, request.branch)
         if (
             replica is None
             or replica.term != request.epoch
@@ -676,11 +682,11 @@ class ReplicaManager:
         match message:
             case Mail() | Dismissed() if message.job in self._dormant:
                 if isinstance(message, Dismissed) or dormant.wakes(message.data):
-                    self._running.start_soon(self._handle_awake, peer, message)
+                    self._supervisor.start_soon(self._wake_and_handle, peer, message)
             case Mail():
                 self._deliver(peer, message)
             case Dismissed(job=job, branch=branch, incarnation=incarnation):
-                replica = self._of_branch(job, branch)
+                replica = self._replica_of_branch(job, branch)
                 if replica is not None and replica.node.incarnation == incarnation:
                     if self._branches.may_end(peer, replica):
                         replica.stop(StopReason.DISMISSED)
@@ -695,7 +701,7 @@ class ReplicaManager:
             case _:
                 raise RefusedError(f"{type(message).__name__} is not a message for replicas")
 
-    async def _handle_awake(self, peer: PeerId, message: Mail | Dismissed) -> None:
+    async def _wake_and_handle(self, peer: PeerId, message: Mail | Dismissed) -> None:
         await self.wake(JobId(message.job), to_lead=False)
         with suppress(RefusedError):
             await self.handle(peer, message)
@@ -703,9 +709,9 @@ class ReplicaManager:
     def _deliver(self, peer: PeerId, mail: Mail) -> None:
         """Pass a Raft message to its replica, or dismiss a sender that is not a member any more."""
         sender = NodeId(peer, mail.sender)
-        replica = self._of_branch(mail.job, mail.branch)
+        replica = self._replica_of_branch(mail.job, mail.branch)
         if replica is None or replica.node.incarnation != mail.to:
-            if (mail.job, mail.branch, mail.to) in self._given_up:
+            if (mail.job, mail.branch, mail.to) in self._abandoned_groups:
                 self._client.dismiss(mail.job, mail.branch, sender)
             return
         self.absences.heard(replica.job)
@@ -723,9 +729,9 @@ class ReplicaManager:
         await self._loaded.wait()
         match message:
             case Enlist():
-                return await self._enlisted(peer, message)
+                return await self._answer_enlist(peer, message)
             case Survey():
-                return await self._surveyed(message)
+                return await self._answer_survey(message)
             case Endorse():
                 return self._endorse(peer, message)
             case _:
@@ -736,20 +742,20 @@ class ReplicaManager:
         be this peer itself.
         """
         return (
-            await self._surveyed(survey)
+            await self._answer_survey(survey)
             if peer == self.me
             else await self._client.survey(peer, survey, SURVEY_TIMEOUT_S)
         )
 
-    async def _surveyed(self, survey: Survey) -> Surveyed:
+    async def _answer_survey(self, survey: Survey) -> Surveyed:
         job = JobId(survey.job)
         await self.wake(job, to_lead=False)
-        replica = self._of_branch(job, survey.branch)
+        replica = self._replica_of_branch(job, survey.branch)
         steady = replica in self._recoveries and self._recoveries[replica].steady
         is_final = self._knowledge.is_final(job, (survey.branch, survey.term, survey.index))
         return surveyed(self._of(job), survey, is_final, steady)
 
-    async def _enlisted(self, peer: PeerId, enlist: Enlist) -> Enlisted:
+    async def _answer_enlist(self, peer: PeerId, enlist: Enlist) -> Enlisted:
         """Create an empty replica at the request of `peer`. It is on disk when this returns."""
         job, spec = self._admission.check(enlist.spec)
         if job not in self._held and not self._client.runs(self.me, spec):
@@ -761,7 +767,7 @@ class ReplicaManager:
         prove(enlist.lineage, job, spec, peer)
         lineage = prove(enlist.lineage, job, spec, self.me)
         env_encryption.decrypt_env(spec, enlist.key)
-        wrapped = env_encryption.wrap(enlist.key, job, self._identity)
+        wrapped_key = env_encryption.wrap(enlist.key, job, self._identity)
         await self.wake(job, to_lead=False)
         async with self._lock(job):
             if self._knowledge.is_final(job):
@@ -777,7 +783,13 @@ class ReplicaManager:
                     while replica in self.all():
                         await self.changed.park()
             info = ReplicaInfo(
-                job, enlist.branch, self._new_node(), enlist.spec, enlist.blobs, wrapped, lineage
+                job,
+                enlist.branch,
+                self._new_node(),
+                enlist.spec,
+                enlist.blobs,
+                wrapped_key,
+                lineage,
             )
             # Cancellation must not leave a half-created replica on disk.
             with trio.CancelScope(shield=True):

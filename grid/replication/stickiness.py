@@ -40,28 +40,30 @@ class Stickiness:
     def admits(self, mail: Receive, now_s: float) -> bool:
         """Return whether the message should be passed on to Raft."""
         raft, message = self._raft, mail.message
-        leads = message.term == raft.term and isinstance(message, AppendEntries | InstallSnapshot)
+        claims_this_term = message.term == raft.term and isinstance(
+            message, AppendEntries | InstallSnapshot
+        )
         if raft.leader in (None, mail.sender) or not (
-            leads or (message.term > raft.term and adopts_term(message))
+            claims_this_term or (message.term > raft.term and adopts_term(message))
         ):
             return True
         if raft.role is Role.LEADER:
             config = raft.log.config
-            named = self._challengers | {mail.sender: raft.term}
+            challenged_terms = self._challengers | {mail.sender: raft.term}
             self._challengers = {
-                node: raft.term for node in config.voters if named.get(node) == raft.term
+                node: raft.term for node in config.voters if challenged_terms.get(node) == raft.term
             }
-            over = (
+            protection_ended = (
                 now_s >= raft.quorum_until_s()
                 or len(config.voters) - len(self._challengers) < config.quorum
             )
         else:
-            over = (
+            protection_ended = (
                 raft.doubts_leader or self._released_term == raft.term or now_s >= raft.promised_s
             )
-        if not over and isinstance(message, RequestVote) and message.force:
+        if not protection_ended and isinstance(message, RequestVote) and message.force:
             self._candidacy = mail
-        return over
+        return protection_ended
 
     def release(self, sender: NodeId) -> Receive | None:
         """Handle the notice that `sender` has stepped down.
@@ -71,5 +73,5 @@ class Stickiness:
         """
         if sender != self._raft.leader:
             return None
-        waited, self._candidacy, self._released_term = self._candidacy, None, self._raft.term
-        return waited
+        held_request, self._candidacy, self._released_term = self._candidacy, None, self._raft.term
+        return held_request

@@ -40,18 +40,18 @@ class ReplicaStore:
 
     def places(self) -> list[Path]:
         """Return the folders of all replicas, including incomplete ones."""
-        found: list[Path] = []
+        folders: list[Path] = []
         with suppress(FileNotFoundError):
             # `os.listdir` is used because there may be 10,000 ended jobs, and `glob` is slow on
             # that many folders.
             for job in os.listdir(self.folder):
                 with suppress(OSError):
-                    found += [
+                    folders += [
                         self.folder / job / name
                         for name in os.listdir(f"{self.folder}/{job}")
                         if name.startswith("raft-")
                     ]
-        return sorted(found)
+        return sorted(folders)
 
     async def create(self, info: ReplicaInfo) -> Journal:
         """Create the journal of a new replica. It is on disk when this returns. Raises OSError.

@@ -33,7 +33,7 @@ class Exposure:
         """`record` appends an event to the log."""
         self._notes: Notes = {}
         self._record = record
-        self._lowest: dict[tuple[bytes, int], int] = {}
+        self._lowest_stages: dict[tuple[bytes, int], int] = {}
 
     def begin(self, epoch: int, notes: Notes) -> None:
         """Record that the leader of this term writes the notes. The log has `notes` so far."""
@@ -43,9 +43,9 @@ class Exposure:
     def add(self, peer: bytes, stage: int, flags: int) -> None:
         """Note that `peer` has a result of `stage`. Call this before the result is recorded."""
         for flag in book.OUTSIDE if flags else ():
-            if flags & flag and stage < self._lowest.get((peer, flag), stage + 1):
-                self._lowest[peer, flag] = stage
-                if stage < _stage(self._notes.get(_key(peer, flag)), stage + 1):
+            if flags & flag and stage < self._lowest_stages.get((peer, flag), stage + 1):
+                self._lowest_stages[peer, flag] = stage
+                if stage < _stage_in_note(self._notes.get(_key(peer, flag)), stage + 1):
                     self._record(Noted(_key(peer, flag), b"%d" % stage))
 
 
@@ -67,7 +67,9 @@ def is_complete(notes: Notes, epochs: Iterable[int]) -> bool:
 def flags_of(notes: Notes, peer: bytes, stage: int) -> int:
     """Return the flags for the results that `peer` has contributed to a stage."""
     return sum(
-        flag for flag in book.OUTSIDE if _stage(notes.get(_key(peer, flag)), stage + 1) <= stage
+        flag
+        for flag in book.OUTSIDE
+        if _stage_in_note(notes.get(_key(peer, flag)), stage + 1) <= stage
     )
 
 
@@ -75,7 +77,7 @@ def _key(peer: bytes, flag: int) -> str:
     return f"exposed:{peer.hex()}:{flag}"
 
 
-def _stage(note: bytes | None, default: int) -> int:
+def _stage_in_note(note: bytes | None, default: int) -> int:
     if note is None:
         return default
     return int(note[:18]) if note.isdigit() else 0
