@@ -83,7 +83,7 @@ class Run(msgspec.Struct, array_like=True, gc=False):
     @staticmethod
     def of(calls: dict[int, Made]) -> Run:
         """Compress `calls`, which must not be empty."""
-        answers = [made.answer for made in calls.values() if made.answer and made.answer.blobs]
+        answers = [call.answer for call in calls.values() if call.answer and call.answer.blobs]
         blobs = [blob for answer in answers for blob in answer.blobs]
         data = zlib.compress(_encoder.encode(calls), 1)
         return Run(min(calls), max(calls) + 1, data, blobs, stored_bytes(answers))
@@ -120,13 +120,13 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
     def turns(self) -> Iterator[tuple[int, int, int]]:
         """Yield (lo, hi, turn) for each range of calls whose answers have consecutive turns."""
         lo = hi = turn = 0
-        for position, made in self.items():
-            if made.turn < 0:
+        for position, call in self.items():
+            if call.turn < 0:
                 continue
-            if (position, made.turn) != (hi, turn + hi - lo):
+            if (position, call.turn) != (hi, turn + hi - lo):
                 if lo < hi:
                     yield lo, hi, turn
-                lo, turn = position, made.turn
+                lo, turn = position, call.turn
             hi = position + 1
         if lo < hi:
             yield lo, hi, turn
@@ -134,47 +134,49 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
     @property
     def size(self) -> int:
         """The number of bytes that the calls take in the table."""
-        answers = (RECORD_BYTES + size_of(made.answer) for made in self.calls.values())
-        return sum(map(_run_bytes, self.runs)) + sum(answers)
+        call_sizes = (RECORD_BYTES + size_of(call.answer) for call in self.calls.values())
+        return sum(map(_run_bytes, self.runs)) + sum(call_sizes)
 
     def blobs(self, lo: int, hi: int) -> Iterator[SizedBlob]:
         """Yield the blobs of the answers [lo, hi). A run counts whole if it overlaps the range."""
         for run in self.runs:
             yield from run.blobs if run.lo < hi and lo < run.hi else ()
-        for at, made in self.calls.items():
-            yield from made.answer.blobs if made.answer is not None and lo <= at < hi else ()
+        for position, call in self.calls.items():
+            yield from call.answer.blobs if call.answer is not None and lo <= position < hi else ()
 
     def compress(self) -> int:
         """Move the first calls into runs, if enough are answered. Return the bytes saved."""
-        saved = 0
+        saved_bytes = 0
         # Calls are mostly answered in order, so one look usually shows that there is nothing to do.
         while len(self.calls) >= RUN_CALLS and (
             next(itertools.islice(self.calls.values(), RUN_CALLS - 1, None)).answer is not None
         ):
             items = iter(self.calls.items())
             head = list(itertools.islice(items, RUN_CALLS))
-            if any(made.answer is None for _, made in head):
+            if any(call.answer is None for _, call in head):
                 break
-            first, self.calls = dict(head), dict(items)
-            self.runs += (Run.of(first),)
-            saved += sum(RECORD_BYTES + size_of(made.answer) for made in first.values())
-            saved -= _run_bytes(self.runs[-1])
-        return saved
+            oldest_calls, self.calls = dict(head), dict(items)
+            self.runs += (Run.of(oldest_calls),)
+            saved_bytes += sum(
+                RECORD_BYTES + size_of(call.answer) for call in oldest_calls.values()
+            )
+            saved_bytes -= _run_bytes(self.runs[-1])
+        return saved_bytes
 
     def drop(self, lo: int, hi: int) -> int:
         """Drop the calls [lo, hi), and return the bytes saved."""
 
         def others(calls: dict[int, Made]) -> dict[int, Made]:
-            return {at: made for at, made in calls.items() if not lo <= at < hi}
+            return {position: call for position, call in calls.items() if not lo <= position < hi}
 
-        before, runs = self.size, []
+        old_size, runs = self.size, []
         for run in self.runs:
             if run.hi <= lo or hi <= run.lo:
                 runs.append(run)
-            elif (run.lo < lo or hi < run.hi) and (rest := others(run.calls())):
-                runs.append(Run.of(rest))
+            elif (run.lo < lo or hi < run.hi) and (kept_calls := others(run.calls())):
+                runs.append(Run.of(kept_calls))
         self.runs, self.calls = tuple(runs), others(self.calls)
-        return before - self.size
+        return old_size - self.size
 
 
 class Received(msgspec.Struct, array_like=True, gc=False):
@@ -315,8 +317,8 @@ class ActorTable(msgspec.Struct, array_like=True):
             answers = self._died(actor, event)
         for identity, position, answer in answers:
             caller = self.callers.get(identity)
-            if caller is not None and (made := caller.calls.get(position)) is not None:
-                made.answer, made.turn = answer, -1 if identity else next_turn(1)
+            if caller is not None and (call := caller.calls.get(position)) is not None:
+                call.answer, call.turn = answer, -1 if identity else next_turn(1)
                 self.size += size_of(answer)
         for identity in dict.fromkeys(identity for identity, _, _ in answers):
             if (caller := self.callers.get(identity)) is not None:
@@ -347,8 +349,8 @@ class ActorTable(msgspec.Struct, array_like=True):
     def _answered(self, actor: Actor, event: ActorAnswered) -> list[Answer]:
         if event.first != actor.answered:
             return []
-        at, answers = actor.answered - actor.base, []
-        calls = actor.calls[at : at + len(event.answers)]
+        offset, answers = actor.answered - actor.base, []
+        calls = actor.calls[offset : offset + len(event.answers)]
         for call, answer in zip(calls, event.answers, strict=False):
             call.answer = answer
             self.size += size_of(answer)
@@ -413,16 +415,16 @@ class ActorTable(msgspec.Struct, array_like=True):
             for blob, volume in self.volumes.items()
             if (volume.script and not calls[0] <= volume.script[0] <= volume.script[1] <= calls[1])
             or (volume.roots and stages.touches(*volume.roots))
-            or any(self._repeats(*each) for each in volume.owners.items())
+            or any(self._repeats(*actor_and_call) for actor_and_call in volume.owners.items())
         }
 
     def _trim(self, event: ActorsTrimmed) -> None:
         """Drop the answers that the event lists, and the callers and volumes that are obsolete."""
         for stage, root, tasks in event.tasks:
-            before = self.trimmed.get(stage, (root, []))[1]
-            valid = [(lo, hi) for lo, hi in tasks if 0 <= lo < hi <= limits.TASKS_MAX]
-            self.trimmed[stage] = root, list(RangeSet([*before, *valid]))
-            self.size += _trimmed_bytes(self.trimmed[stage][1]) - _trimmed_bytes(before)
+            old_ranges = self.trimmed.get(stage, (root, []))[1]
+            new_ranges = [(lo, hi) for lo, hi in tasks if 0 <= lo < hi <= limits.TASKS_MAX]
+            self.trimmed[stage] = root, list(RangeSet([*old_ranges, *new_ranges]))
+            self.size += _trimmed_bytes(self.trimmed[stage][1]) - _trimmed_bytes(old_ranges)
         for identity, lo, hi in event.calls:
             if (caller := self.callers.get(identity)) is not None:
                 self.size -= caller.drop(lo, hi)
@@ -436,15 +438,15 @@ class ActorTable(msgspec.Struct, array_like=True):
             blob
             for blob, volume in self.volumes.items()
             if not (volume.script or volume.roots)
-            and not any(self._repeats(*each) for each in volume.owners.items())
+            and not any(self._repeats(*actor_and_call) for actor_and_call in volume.owners.items())
         ]
 
     def was_trimmed(self, identity: bytes) -> bool:
         """Return whether this caller is a task that made calls, and was then dropped."""
         stage, task = identity[:-TASK_BYTES], int.from_bytes(identity[-TASK_BYTES:])
-        tasks = self.trimmed.get(stage, (0, []))[1]
-        at = bisect.bisect_right(tasks, task, key=lambda each: each[1])
-        return at < len(tasks) and tasks[at][0] <= task
+        task_ranges = self.trimmed.get(stage, (0, []))[1]
+        index = bisect.bisect_right(task_ranges, task, key=lambda each: each[1])
+        return index < len(task_ranges) and task_ranges[index][0] <= task
 
     def _remove(self, is_over: Callable[[Origin], bool]) -> None:
         """Remove the callers that are over, and those of methods that no rebuild will repeat."""

@@ -228,8 +228,8 @@ class Checkpointed(Event, tag=20, frozen=True):
     def stored(self) -> list[Stored]:
         """Return the locations of the blobs that `state` needs."""
         return [
-            Stored(blob, size, 0, size, (), at < self.files)
-            for at, (blob, size) in enumerate(self.blobs)
+            Stored(blob, size, 0, size, (), index < self.files)
+            for index, (blob, size) in enumerate(self.blobs)
         ]
 
 

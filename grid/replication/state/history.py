@@ -47,14 +47,14 @@ class SealedWork(msgspec.Struct, array_like=True):
 
     def add(self, event: Sealed, roots: list[int]) -> None:
         """Add the volume of `event`, whose stages descend from `roots`."""
-        spanned = RangeSet([(min(roots), max(roots) + 1)] if roots else ())
+        root_ranges = RangeSet([(min(roots), max(roots) + 1)] if roots else ())
         if self.unmerged < MERGED_VOLUMES:
             self.unmerged += 1
         else:
             for _ in range(self.unmerged if event.is_merged else 0):
-                spanned.update(self.volumes.pop().roots)
+                root_ranges.update(self.volumes.pop().roots)
             self.unmerged = 0
-        self.volumes.append(Volume(event.blob, event.size, tuple(spanned)))
+        self.volumes.append(Volume(event.blob, event.size, tuple(root_ranges)))
 
     def keep_only(self, kept: RangeSet) -> None:
         """Drop everything that doesn't descend from the roots in `kept`."""
@@ -62,7 +62,7 @@ class SealedWork(msgspec.Struct, array_like=True):
             (volume, tuple(part for span in volume.roots for part in kept.intersect(*span)))
             for volume in self.volumes
         )
-        self.volumes = [Volume(each.blob, each.size, roots) for each, roots in narrowed if roots]
+        self.volumes = [Volume(old.blob, old.size, roots) for old, roots in narrowed if roots]
         self.unmerged = 0
         self.failures = [pair for pair in self.failures if pair[0] in kept]
         self.task_blobs = {stage: row for stage, row in self.task_blobs.items() if row[0] in kept}

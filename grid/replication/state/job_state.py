@@ -58,8 +58,8 @@ def is_met(group: Iterable[bytes], voters: Iterable[bytes], revoked: Iterable[by
 
 def distinct(groups: Iterable[Iterable[bytes]]) -> Groups:
     """Return each group once. Too many are cut off by an empty group, which is never met."""
-    found = tuple(dict.fromkeys(tuple(sorted({*group})) for group in groups))
-    return found if len(found) <= GROUPS_MAX else (*found[: GROUPS_MAX - 1], ())
+    unique = tuple(dict.fromkeys(tuple(sorted({*group})) for group in groups))
+    return unique if len(unique) <= GROUPS_MAX else (*unique[: GROUPS_MAX - 1], ())
 
 
 class Provisional(msgspec.Struct, array_like=True, frozen=True):
@@ -87,8 +87,8 @@ class Provisional(msgspec.Struct, array_like=True, frozen=True):
         `revoked` have been expelled from the grid, and no member will accept one of them as leader.
         They therefore do not count towards a group's size.
         """
-        now, out = {*voters}, {*revoked}
-        return all(is_met(group, now, out) for group in self.groups)
+        voter_set, revoked_set = {*voters}, {*revoked}
+        return all(is_met(group, voter_set, revoked_set) for group in self.groups)
 
 
 class Dropped(msgspec.Struct, array_like=True):
@@ -226,31 +226,31 @@ class JobState:
     def _cut(self, event: events.SegmentsCut) -> None:
         """Declare the tasks of new segments, in place of any earlier tasks with their numbers."""
         stage = self.stages.get(event.stage)
-        if stage is None or not event.pieces or not _sane(event.arguments):
+        if stage is None or not event.pieces or not _is_in_bounds(event.arguments):
             return
-        end, total = event.first, 0
+        end, total_bytes = event.first, 0
         for count, size, digest in event.pieces:
             if count <= 0 or not 0 <= size < NUMBER_MAX or len(digest) != events.DIGEST_BYTES:
                 return
             end += count
-            total += size
+            total_bytes += size
         if event.first < 0 or end > limits.TASKS_MAX:
             return
-        self._void(stage, event.first, end)
+        self._make_room(stage, event.first, end)
         if stage.total is not None and end > stage.total:
             stage.total = None
-        given = (
+        all_arguments = (
             event.arguments
-            if event.arguments is not None and _length(event.arguments) == total
+            if event.arguments is not None and _length(event.arguments) == total_bytes
             else None
         )
-        if isinstance(given, bytes):
-            self.inline_bytes += total
-        at, offset = event.first, 0
+        if isinstance(all_arguments, bytes):
+            self.inline_bytes += total_bytes
+        task, offset = event.first, 0
         for count, size, digest in event.pieces:
-            arguments = _part(given, offset, size) if given is not None else None
-            stage.segments.record(at, at + count, at, count, size, digest, arguments)
-            at += count
+            arguments = _part(all_arguments, offset, size) if all_arguments is not None else None
+            stage.segments.record(task, task + count, task, count, size, digest, arguments)
+            task += count
             offset += size
         stage.declared.add(event.first, end)
         if stage.cancelled:
@@ -260,15 +260,15 @@ class JobState:
         stage = self.stages.get(event.stage)
         if stage is None or not 0 <= event.total <= limits.TASKS_MAX:
             return
-        self._void(stage, event.total, limits.TASKS_MAX)
+        self._make_room(stage, event.total, limits.TASKS_MAX)
         stage.total = event.total
 
-    def _void(self, stage: StageRecord, lo: int, hi: int) -> None:
+    def _make_room(self, stage: StageRecord, lo: int, hi: int) -> None:
         """Make room for the tasks [lo, hi). That is necessary only during a replay."""
         if stage.blobs or stage.left_segments or not stage.segments.is_free(lo, hi):
-            before = stage.weight
+            old_bytes = stage.weight
             self._invalidate(stage, lo, hi)
-            self.inline_bytes += stage.weight - before
+            self.inline_bytes += stage.weight - old_bytes
 
     def _invalidate(self, stage: StageRecord, lo: int, hi: int) -> None:
         """Invalidate all segments that overlap [lo, hi), because these tasks are declared again.
@@ -294,16 +294,16 @@ class JobState:
             for index in range(lo_failed, hi_failed):
                 del stage.failures[index]
         self._forget(stage.results.between(first, last), stage)
-        for a, b in ((first, lo), (hi, last)):
-            if a < b:
+        for a, outside_hi in ((first, lo), (hi, last)):
+            if a < outside_hi:
                 if stage.left_segments is None or stage.left_results is None:
                     stage.left_segments, stage.left_results = (
                         Segments(self.names),
                         Results(self.names),
                     )
-                for row in stage.segments.cut(a, b):
+                for row in stage.segments.cut(a, outside_hi):
                     stage.left_segments.put(*row)
-                for row in stage.results.cut(a, b):
+                for row in stage.results.cut(a, outside_hi):
                     stage.left_results.put(*row)
         stage.segments.cut(first, last)
         stage.results.cut(first, last)
@@ -326,7 +326,7 @@ class JobState:
             stage is None
             or not 0 <= lo < hi <= limits.TASKS_MAX
             or not -NUMBER_MAX < event.first <= lo
-            or not _sane(result)
+            or not _is_in_bounds(result)
         ):
             return
         if not 0 <= event.elapsed_us < NUMBER_MAX:
@@ -342,11 +342,13 @@ class JobState:
             if not parts:
                 return
         size = len(result) if isinstance(result, bytes) else 0
-        for a, b in parts:
-            for c, d, turn in self._turns(stage, lo, a, b, event.turn):
-                stage.results.record(c, d, event.first, result, event.peer, event.elapsed_us, turn)
+        for a, part_hi in parts:
+            for row_lo, row_hi, turn in self._assign_turns(stage, lo, a, part_hi, event.turn):
+                stage.results.record(
+                    row_lo, row_hi, event.first, result, event.peer, event.elapsed_us, turn
+                )
                 self.inline_bytes += size
-            self.tallies[event.peer] = self.tallies.get(event.peer, 0) + b - a
+            self.tallies[event.peer] = self.tallies.get(event.peer, 0) + part_hi - a
         for offset, blobs in event.blobs:
             if 0 <= offset < hi - lo:
                 stage.blobs[lo + offset] = blobs
@@ -359,8 +361,8 @@ class JobState:
             )
             if task in blobs:
                 blobs[task] = tuple(
-                    Stored(blob, each.blob_size, 0, 0) if each.blob == blob else each
-                    for each in blobs[task]
+                    Stored(blob, stored.blob_size, 0, 0) if stored.blob == blob else stored
+                    for stored in blobs[task]
                 )
 
     def _open_parts(self, stage: StageRecord, lo: int, hi: int, turn: int) -> list[Range]:
@@ -386,7 +388,7 @@ class JobState:
                 parts = [gap for a, b in parts for gap in stage.cancelled_ranges.gaps(a, b)]
         return parts
 
-    def _turns(
+    def _assign_turns(
         self, stage: StageRecord, lo: int, a: int, b: int, turn: int
     ) -> list[tuple[int, int, int]]:
         """Assign turns to the tasks [a, b), and return them as a list of (start, end, first turn).
@@ -404,17 +406,17 @@ class JobState:
             if stage.lost is not None:
                 stage.lost.cut(a, b)
             return [(a, b, turn + a - lo)]
-        given = []
+        turn_ranges = []
         if stage.lost is not None:
             for row in stage.lost.cut(a, b):
                 lost = stage.lost.read(row)
                 if a < lost.lo:
-                    given.append((a, lost.lo, self._next_turn(lost.lo - a)))
-                given.append((lost.lo, lost.hi, lost.turn))
+                    turn_ranges.append((a, lost.lo, self._next_turn(lost.lo - a)))
+                turn_ranges.append((lost.lo, lost.hi, lost.turn))
                 a = lost.hi
         if a < b:
-            given.append((a, b, self._next_turn(b - a)))
-        return given
+            turn_ranges.append((a, b, self._next_turn(b - a)))
+        return turn_ranges
 
     def _next_turn(self, count: int) -> int:
         turn = self.next_turn
@@ -427,7 +429,9 @@ class JobState:
             return
         if not self._open_parts(stage, event.index, event.index + 1, event.turn):
             return
-        ((_, _, turn),) = self._turns(stage, event.index, event.index, event.index + 1, event.turn)
+        ((_, _, turn),) = self._assign_turns(
+            stage, event.index, event.index, event.index + 1, event.turn
+        )
         stage.failed.add(event.index, event.index + 1)
         if event.files:
             stage.blobs[event.index] = event.files
@@ -456,7 +460,7 @@ class JobState:
         stage = self.stages.get(event.stage)
         if stage is None or not 0 <= event.lo < event.hi <= limits.TASKS_MAX:
             return
-        before = stage.weight
+        old_bytes = stage.weight
         rows = stage.results.cut(event.lo, event.hi)
         self._forget(rows, stage)
         for task in among(stage.blobs, event.lo, event.hi):
@@ -474,7 +478,7 @@ class JobState:
             for row in rows:
                 lost = stage.results.read(row)
                 stage.lost.record(lost.lo, lost.hi, 0, None, lost.peer, 0, lost.turn)
-        self.inline_bytes += stage.weight - before
+        self.inline_bytes += stage.weight - old_bytes
 
     # ---- the job ----
 
@@ -484,31 +488,33 @@ class JobState:
         ):
             return
         self.checkpoints[event.loop] = event
-        kept, gone = RangeSet(event.stages), []
+        kept_roots, dropped_parts = RangeSet(event.stages), []
         # A stage that a task created is kept only if its parent (that task's own stage) is kept. A
         # parent has a lower index than its children, so the sorted loop handles the parent first.
         for index, stage in sorted(self.stages.items()):
-            if not (index in kept if stage.parent is None else stage.parent[0] in self.stages):
-                gone.append((self.stages.pop(index), 0, limits.TASKS_MAX))
-        self.actors.checkpointed(kept, event.calls)
-        self.compacted_history.keep_only(kept)
+            if not (
+                index in kept_roots if stage.parent is None else stage.parent[0] in self.stages
+            ):
+                dropped_parts.append((self.stages.pop(index), 0, limits.TASKS_MAX))
+        self.actors.checkpointed(kept_roots, event.calls)
+        self.compacted_history.keep_only(kept_roots)
         self.answers[:] = [answer for answer in self.answers if answer.loop < event.loop]
-        self._drop(gone)
+        self._drop(dropped_parts)
 
     def _compacted(self, event: events.Sealed) -> None:
         """Remove the finished work that has moved to a volume on disk (see `history.py`)."""
-        listed = [*event.parts, *((index, 0, limits.TASKS_MAX) for index in event.finished)]
+        stage_ranges = [*event.parts, *((index, 0, limits.TASKS_MAX) for index in event.finished)]
         parts = sorted(
             (index, self.root_of(self.stages[index]), lo, hi)
-            for index, lo, hi in listed
+            for index, lo, hi in stage_ranges
             if index in self.stages and 0 <= lo < hi <= limits.TASKS_MAX
         )
         if not parts or not 0 <= event.size < NUMBER_MAX:
             return
         compacted_history, finished = self.compacted_history, {*event.finished}
         compacted_history.add(event, [root for _, root, _, _ in parts])
-        gone = [(self.stages[index], lo, hi) for index, _, lo, hi in parts]
-        for (stage, lo, hi), (index, root, _, _) in zip(gone, parts, strict=True):
+        dropped_parts = [(self.stages[index], lo, hi) for index, _, lo, hi in parts]
+        for (stage, lo, hi), (index, root, _, _) in zip(dropped_parts, parts, strict=True):
             room = FAILURES_KEPT_MAX - len(compacted_history.failures)
             failed = sorted(among(stage.failures, lo, hi))[:room]
             compacted_history.failures += [(root, stage.failures[task]) for task in failed]
@@ -517,7 +523,7 @@ class JobState:
                 if stage.blobs:
                     # A replica that has loaded a snapshot must encode the same state alike.
                     compacted_history.task_blobs[index] = root, dict(sorted(stage.blobs.items()))
-        self._drop(gone)
+        self._drop(dropped_parts)
 
     def _drop(self, parts: list[tuple[StageRecord, int, int]]) -> None:
         """Remove the tasks [lo, hi) of each stage, and add their outcomes to `dropped`."""
@@ -542,9 +548,9 @@ class JobState:
     def _restored(self, event: events.Unsealed) -> None:
         """Stop counting the outcomes of compacted tasks that a replay is about to declare again."""
         dropped = Counter(dict(self.dropped.tallies))
-        gone = dropped & Counter(dict(event.tallies))
-        self.tallies = dict(Counter(self.tallies) - gone)
-        self.dropped.tallies = tuple(sorted((dropped - gone).items()))
+        restored_tallies = dropped & Counter(dict(event.tallies))
+        self.tallies = dict(Counter(self.tallies) - restored_tallies)
+        self.dropped.tallies = tuple(sorted((dropped - restored_tallies).items()))
         self.dropped.failed -= max(0, min(self.dropped.failed, event.failed))
 
     def _restarted(self, event: events.Restarted) -> None:
@@ -604,7 +610,7 @@ class JobState:
             self.told[event.key] = event.at, event.at + len(event.data)
 
 
-def _sane(where: Where) -> bool:
+def _is_in_bounds(where: Where) -> bool:
     """Return whether `where`, if it refers to a part of a blob, lies within that blob."""
     if not isinstance(where, Stored):
         return True

@@ -72,24 +72,26 @@ class RangeTable:
         # In the most common case, the range lies after the last row.
         if not self._blocks or self._blocks[-1].rest[-WIDTH] <= lo:
             return True
-        at = bisect_right(self._starts, lo) - 1
-        if at >= 0:
-            block = self._blocks[at]
+        block_index = bisect_right(self._starts, lo) - 1
+        if block_index >= 0:
+            block = self._blocks[block_index]
             position = bisect_right(block.lows, lo) - 1
             if block.rest[WIDTH * position] > lo:
                 return False
             if position + 1 < len(block.lows):
                 return block.lows[position + 1] >= hi
-        return at + 1 == len(self._starts) or self._starts[at + 1] >= hi
+        return block_index + 1 == len(self._starts) or self._starts[block_index + 1] >= hi
 
     def overlapping(self, lo: int, hi: int) -> list[Row]:
         """Return the rows that overlap [lo, hi), in order and without trimming them."""
-        found: list[Row] = []
-        for at in range(max(0, bisect_right(self._starts, lo) - 1), bisect_left(self._starts, hi)):
-            block = self._blocks[at]
+        rows: list[Row] = []
+        for block_index in range(
+            max(0, bisect_right(self._starts, lo) - 1), bisect_left(self._starts, hi)
+        ):
+            block = self._blocks[block_index]
             first, last = _span(block, lo, hi)
-            found += _rows(block, first, last)
-        return found
+            rows += _rows(block, first, last)
+        return rows
 
     def between(self, lo: int, hi: int) -> list[Row]:
         """Return the rows that overlap [lo, hi), trimmed to that range."""
@@ -118,22 +120,23 @@ class RangeTable:
         self.count += hi - lo
         if payload is not None:
             self.weight += len(payload)
-        at = max(0, bisect_right(starts, lo) - 1)
+        block_index = max(0, bisect_right(starts, lo) - 1)
         # Rows mostly arrive in order. Splitting a full block for them would leave it half empty.
         if not starts or (
-            len(lows := self._blocks[at].lows) >= BLOCK_ROWS_MAX and not lows[0] < lo < lows[-1]
+            len(lows := self._blocks[block_index].lows) >= BLOCK_ROWS_MAX
+            and not lows[0] < lo < lows[-1]
         ):
-            at = bisect_right(starts, lo)
-            starts.insert(at, lo)
-            self._blocks.insert(at, _Block(array("q"), array("q"), []))
-        lows, rest, payloads = self._blocks[at]
+            block_index = bisect_right(starts, lo)
+            starts.insert(block_index, lo)
+            self._blocks.insert(block_index, _Block(array("q"), array("q"), []))
+        lows, rest, payloads = self._blocks[block_index]
         position = bisect_right(lows, lo)
         lows.insert(position, lo)
         rest[WIDTH * position : WIDTH * position] = array("q", (hi, *columns))
         payloads.insert(position, payload)
-        starts[at] = lows[0]
+        starts[block_index] = lows[0]
         if len(lows) > BLOCK_ROWS_MAX:
-            self._split(at)
+            self._split(block_index)
 
     def cut(self, lo: int, hi: int) -> list[Row]:
         """Remove [lo, hi) from the table, and return the removed rows, trimmed to that range.
@@ -143,20 +146,20 @@ class RangeTable:
         rows = self.overlapping(lo, hi)
         if not rows:
             return rows
-        for at in range(
+        for block_index in range(
             bisect_left(self._starts, hi) - 1, max(0, bisect_right(self._starts, lo) - 1) - 1, -1
         ):
-            block = self._blocks[at]
+            block = self._blocks[block_index]
             first, last = _span(block, lo, hi)
             if last - first == len(block.lows):
-                del self._blocks[at], self._starts[at]
+                del self._blocks[block_index], self._starts[block_index]
             elif first < last:
                 del (
                     block.lows[first:last],
                     block.rest[WIDTH * first : WIDTH * last],
                     block.payloads[first:last],
                 )
-                self._starts[at] = block.lows[0]
+                self._starts[block_index] = block.lows[0]
         for row in rows:
             self.count -= row.hi - row.lo
             if row.payload is not None:

@@ -189,9 +189,9 @@ class Results(_NamedTable):
 
     def read(self, row: Row) -> Done:
         """Return a row of this table as a `Done`."""
-        first, blob, offset, size, peer, elapsed_us, bias = row.columns
+        first, blob, offset, size, peer, elapsed_us, turn_offset = row.columns
         where = self.names.where(blob, offset, size, row.payload)
-        turn = -1 if bias == NO_TURN else bias + row.lo
+        turn = -1 if turn_offset == NO_TURN else turn_offset + row.lo
         return Done(row.lo, row.hi, first, where, self.names.peers[peer], elapsed_us, turn)
 
     def _take(self, source: Self, row: Row) -> None:

@@ -102,14 +102,14 @@ class _Renumbering:
         """Return the rows of `table` with the new numbers for blobs and peers."""
         if table is None:
             return ()
-        found = []
+        new_rows = []
         for lo, hi, columns, payload in table:
             numbers = list(columns)
             numbers[table.BLOB] = self.blobs.setdefault(numbers[table.BLOB], len(self.blobs) - 1)
             if isinstance(table, Results):
                 numbers[PEER] = self.peers.setdefault(numbers[PEER], len(self.peers))
-            found.append((lo, hi, tuple(numbers), payload))
-        return tuple(found)  # type: ignore[arg-type]
+            new_rows.append((lo, hi, tuple(numbers), payload))
+        return tuple(new_rows)  # type: ignore[arg-type]
 
 
 def encode_state(job_state: JobState, provisional: Provisional | None = None) -> bytes:
@@ -145,7 +145,7 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
             job_state.notes,
             job_state.needs,
             job_state.actors.pack() if job_state.actors.actors else b"",
-            _packed(job_state.compacted_history),
+            _encode_history(job_state.compacted_history),
         )
     )
     # The fields from `needs` on are left out while they are empty, so that a job which uses none of
@@ -155,7 +155,7 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
     return codec.encode(fields)
 
 
-def _packed(history: SealedWork) -> bytes:
+def _encode_history(history: SealedWork) -> bytes:
     # The canonical encoder can't sort integer keys. Their order is the same on all replicas anyway.
     return msgpack.Encoder().encode(history) if history != SealedWork() else b""
 
@@ -222,14 +222,14 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     )
     if not 0 <= history.unmerged <= len(history.volumes):
         raise ValueError(f"{history.unmerged} of {len(history.volumes)} volumes can't be unmerged")
-    before = -1
+    previous_index = -1
     for packed in snapshot.stages:
-        if not before < packed.opened.stage < snapshot.next_stage:
+        if not previous_index < packed.opened.stage < snapshot.next_stage:
             raise ValueError(
-                f"stage {packed.opened.stage} is out of order: its number must be above {before} "
+                f"stage {packed.opened.stage} is out of order: its number must be above {previous_index} "
                 f"and below {snapshot.next_stage}"
             )
-        before = packed.opened.stage
+        previous_index = packed.opened.stage
         _restore_stage(job_state, names, packed)
     return job_state
 
