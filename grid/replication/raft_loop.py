@@ -126,6 +126,7 @@ class RaftLoop:
         """The start of the round in progress, or infinity between rounds."""
         self._until_leading = trio.lowlevel.ParkingLot()
         self._inbox: deque[tuple[fx.Event, int]] = deque()
+        """The queued events, each with its size in bytes."""
         self._inbox_bytes = 0
 
     def hears_leader(self) -> bool:
@@ -174,6 +175,7 @@ class RaftLoop:
             self.push(fx.Receive(sender, self.raft.node, message), len(data))
 
     def _is_working(self, now_s: float) -> bool:
+        """Return False if this member's disk fails or hangs."""
         return not self._journal.stuck and now_s - self._round_began_s < HUNG_ROUND_S
 
     def _answer_at_once(self, leader: NodeId, message: AppendEntries, now_s: float) -> None:
@@ -205,6 +207,7 @@ class RaftLoop:
     async def _send_pulses(self) -> None:
         raft = self.raft
         while True:
+            # `progress` is empty unless this member leads and has followers.
             if not raft.progress:
                 await self._until_leading.park()
             await next_tick(HEARTBEAT_S)

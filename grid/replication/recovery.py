@@ -94,7 +94,8 @@ class Knowledge(Protocol):
         """Return whether this peer has stored the job's outcome, which says how the job ended.
 
         An announcement that the job has ended is not enough, because its sender may be gone. If
-        `position` is given, a minority failure counts only if its history includes that position.
+        `position` is given, a failure in a minority partition (see `minority.py`) counts only if
+        its history includes that position.
         """
 
     async def learn_outcome(self, replica: Replica, peers: Sequence[PeerId]) -> bool:
@@ -161,6 +162,7 @@ class QuorumRecovery:
         )
 
     def _is_leaderless(self, now_s: float) -> bool:
+        """Return True if no leader was heard, or no check has run, for `RECOVERY_S`."""
         return now_s - min(self._replica.loop.heard_s, self._checked_s) >= RECOVERY_S
 
     async def run(self) -> None:
@@ -177,6 +179,7 @@ class QuorumRecovery:
             self._checked_s = self._clock()
 
     async def _check(self, now_s: float) -> None:
+        """Stop a replica that has no purpose left, or start a survey if its leader is silent."""
         replica = self._replica
         silent_s = now_s - max(replica.loop.heard_s, self._awake_since_s)
         if replica.empty:
@@ -211,6 +214,7 @@ class QuorumRecovery:
             return
         old_voters = dict.fromkeys(PeerId(peer) for group in provisional.groups for peer in group)
         for peer in old_voters:
+            # Ask the connected old voters that have not joined this branch.
             if peer not in replica.members and peer in self._client.ages():
                 survey = Survey(replica.job, *replica.position)
                 answer = await self._client.survey(peer, survey, SURVEY_TIMEOUT_S)
@@ -225,6 +229,7 @@ class QuorumRecovery:
         Asking only the members in this replica's log would not do, because they may all be gone.
         """
         replica, announcement = self._replica, self._knowledge.standing(self._replica.job)
+        # `announcement` is ((branch, term, sequence number, has ended), leader, age).
         if announcement is None or not announcement[0][3]:
             return False
         if await self._knowledge.learn_outcome(replica, [announcement[1]]):
@@ -285,6 +290,7 @@ class QuorumRecovery:
         If so, the job is alive, and this replica was merely replaced or is cut off.
         """
         announcement = self._knowledge.standing(self._replica.job)
+        # `announcement[2]` is its age in seconds, and `announcement[0][0]` is its branch.
         return (
             announcement is not None
             and announcement[2] < RECOVERY_S
@@ -344,6 +350,7 @@ def base(replica: Replica, knowledge: Knowledge) -> tuple[int, int]:
     """
     announcement = knowledge.standing(replica.job)
     local_base = replica.loop.led_term, 0
+    # `announcement[0]` is (branch, term, sequence number, has ended).
     if announcement is not None and announcement[0][0].name == replica.branch.name:
         return max(local_base, announcement[0][1:3])
     return local_base
@@ -361,18 +368,16 @@ def _waiting_message(replica: Replica, verdict: Verdict, name: NameOf) -> str:
     names = ", ".join(
         sorted("revoked" if n.peer in revoked else name(PeerId(n.peer)) for n in verdict.missing)
     )
-    # `consequence` completes a sentence such as "3 of 5 replicas can't be reached (<peers>): ...".
+    # `ending` completes a sentence such as "3 of 5 replicas can't be reached (<peers>): ...".
     match verdict.step:
         case Step.STRICT if 2 * sum(node.peer in revoked for node in voters) > len(voters):
-            consequence = "a strict job can't continue without them, so submit it again"
+            ending = "a strict job can't continue without them, so submit it again"
         case Step.STRICT:
-            consequence = "a strict job waits for a majority of them"
+            ending = "a strict job waits for a majority of them"
         case Step.FOLLOW:
-            consequence = (
-                f"{name(PeerId(verdict.opener.peer))} has the newest copy and will take over"
-            )
+            ending = f"{name(PeerId(verdict.opener.peer))} has the newest copy and will take over"
         case Step.OPEN:
-            consequence = "the job will continue from this machine's copy"
+            ending = "the job will continue from this machine's copy"
         case _:
             return "a new leader is being elected"
-    return f"{len(verdict.missing)} of {len(voters)} replicas can't be reached ({names}): {consequence}"
+    return f"{len(verdict.missing)} of {len(voters)} replicas can't be reached ({names}): {ending}"

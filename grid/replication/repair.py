@@ -142,7 +142,8 @@ class GroupRepair:
     async def _change_members(self, now_s: float, *, needs_minimum_version: bool) -> None:
         """Make the next change of members that is due. The previous change must be committed.
 
-        Repairs pause while the machine on which the user has detached is away (see `absence.py`).
+        A user who detaches from a job may then close the laptop. Repairs pause while that machine
+        is away (see `absence.py`).
         """
         is_away = self._detached.is_away(now_s, self._client.ages, self._ranked_candidates)
         if needs_minimum_version and not self._replica.has_minimum_version:
@@ -256,6 +257,7 @@ class GroupRepair:
         # `promised_s` is the time of the member's last answer, plus `ELECTION_S`, plus its grace
         # period. `silent_s` is therefore the silence in excess of the grace period.
         silent_s = self._clock() - progress.promised_s + ELECTION_S if progress is not None else 0.0
+        # The keys of `ages()` are the connected peers.
         return silent_s > (SILENT_S if PeerId(node.peer) in self._client.ages() else LOST_S)
 
     def _to_remove(self, config: Config, silent: list[NodeId]) -> NodeId | None:

@@ -125,7 +125,7 @@ class Hooks(Protocol):
         """
 
     def closing(self, replica: Replica) -> None:
-        """Handle a replica that begins to fall asleep. `slept` follows once it is closed."""
+        """Handle a replica that is becoming dormant (see `dormant.py`). `slept` follows."""
 
     def slept(self, record: Dormant) -> None:
         """Handle a replica that is closed until it is needed. `enlisted` reports its waking."""
@@ -286,7 +286,7 @@ class Replica:
         return self.job_state.notes | {event.key: event.data for event in noted}
 
     def has_calls(self) -> bool:
-        """Return True if the log has any call of the job, committed or not."""
+        """Return True if the script has opened a stage, even if that is not committed yet."""
         opened = (isinstance(event, events.StageOpened) for event in self._unapplied_events())
         return bool(self.job_state.next_stage) or any(opened)
 
@@ -506,6 +506,7 @@ class Replica:
                 await self._journal.close()
 
     async def _take(self, effect: fx.Effect) -> None:
+        """Carry out an effect of Raft that `RaftLoop` does not handle itself."""
         match effect:
             case fx.Commit():
                 await self._apply(effect.entries)
@@ -541,6 +542,8 @@ class Replica:
                 self._count_takeover()
             self.applied_index = entry.index
             self._batch.applied(entry.index)
+            # Once a leader has applied the no-op that began its term, it has applied all events of
+            # earlier leaders, and can collect the voters' signatures.
             if (
                 entry.kind is Kind.NOOP
                 and entry.term == self.raft.term

@@ -9,6 +9,7 @@ replicas after a restart, and routes messages to them.
   restart. Its files are called its journal.
 - A job can have several histories, called branches, after its group has lost its majority. At most
   one of them continues on this peer (see `branch_choice.py`).
+- While a job is far back in a queue, its replicas are closed, or *dormant* (see `dormant.py`).
 - A replica that has been removed never resumes. The peer can only rejoin with an empty replica and
   a new incarnation. An incarnation is the random number that identifies a replica within its group.
 - A removed replica's files are deleted, unless they are unreadable (see `aside.py`).
@@ -145,7 +146,7 @@ class Admission:
 
 
 class ReplicaManager:
-    """All replicas on this peer. `found` and `request` wait until `run` has loaded them."""
+    """All replicas on this peer. The methods `found` and `request` wait until they are loaded."""
 
     def __init__(
         self,
@@ -174,6 +175,7 @@ class ReplicaManager:
         self._knowledge = knowledge
         self._clock = environment.clock
         self._held: dict[JobId, dict[bytes, Replica]] = {}
+        """The open replicas, by job and then by the name of their branch."""
         self._dormant: dict[JobId, dormant.Dormant] = {}
         self.absences = Absences(self._clock, lambda: (*self._held, *self._dormant))
         self._started_s = self._clock()
@@ -256,6 +258,7 @@ class ReplicaManager:
             await self._load(place)
 
     async def _forget(self, place: Path) -> None:
+        """Delete the journal in the folder `place`, and only warn if that fails."""
         with trio.CancelScope(shield=True):
             try:
                 await self._store.destroy(place)
@@ -371,6 +374,8 @@ class ReplicaManager:
                 for other_replica in self._of(replica.job)
             )
             is_done = replica.empty or replica.job_state.outcome is not None
+            # Until it has a new replica with data, this peer must go on refusing branches that lack
+            # this replica's entries (see `former.py`).
             if replica.stop_reason in YIELDING_STOP_REASONS and not (is_done or has_successor):
                 self._former.add(replica)
             await self._forget(place)
@@ -417,7 +422,8 @@ class ReplicaManager:
     def put_to_sleep(self, replica: Replica, feature: str) -> None:
         """Close the group that `replica` leads, unless it needs repair.
 
-        All its connected members must have the whole log, and `feature`.
+        All its connected members must have the whole log, and must support the protocol feature
+        named `feature`.
         """
         raft = replica.raft
         if self.needs_repair(replica.spec, replica.members):
@@ -512,6 +518,7 @@ class ReplicaManager:
             return False
         client, revoked = self._client, self._admission.revoked()
         others = [peer for peer in group.members if peer != self.me and peer not in revoked]
+        # There is nobody to wait for if the group has no other member, or if one is connected.
         if not others or any(client.features_of(peer) is not None for peer in others):
             return False
         if isinstance(group, dormant.Dormant):
@@ -552,6 +559,7 @@ class ReplicaManager:
             raise RefusedError("this peer holds a replica of the job already")
         others = [peer for peer in candidates if peer != self.me]
         wrapped_key = env_encryption.wrap(key, job, self._identity)
+        # Try twice with the other peers, and then alone.
         for invited_peers in (others, others, []):
             replica = await self._found(
                 ReplicaInfo(job, Branch(), self._new_node(), signed, tuple(blobs), wrapped_key),
@@ -764,6 +772,8 @@ class ReplicaManager:
             raise RefusedError(f"this peer lacks {in_words(missing)}")
         if not self._admission.has_room():
             raise RefusedError("this machine's disk is full")
+        # These calls raise unless the chain of signatures includes both the sender and this peer,
+        # and the key decrypts the job's environment.
         prove(enlist.lineage, job, spec, peer)
         lineage = prove(enlist.lineage, job, spec, self.me)
         env_encryption.decrypt_env(spec, enlist.key)

@@ -43,6 +43,8 @@ class Stickiness:
         claims_this_term = message.term == raft.term and isinstance(
             message, AppendEntries | InstallSnapshot
         )
+        # A message is a challenge only if a leader is known, and another member claims to lead its
+        # term or would start a higher one.
         if raft.leader in (None, mail.sender) or not (
             claims_this_term or (message.term > raft.term and adopts_term(message))
         ):

@@ -123,7 +123,9 @@ class Frames:
             pass
 
     def _take(self, rest: memoryview) -> bool:
+        """Read the frame at the start of `rest`, or return False if it is invalid."""
         fields = self._chain.fields(rest[:HEAD_BYTES])
+        # `fields` is (payload length, frame number).
         if (
             fields is None
             or fields[1] != self._chain.number
@@ -136,6 +138,7 @@ class Frames:
             rest[end : end + CHAIN_BYTES + len(_END)]
             != self._chain.link(rest[:HEAD_BYTES], payload) + _END
         ):
+            # `link` has counted this frame, but `damage` needs the number that was expected.
             self._chain.number -= 1
             return False
         self.payloads.append(payload)
@@ -183,6 +186,7 @@ class Frames:
             # The end of the frame is missing or consists of zeroes.
             return True
         start = 0
+        # Look for a sector that was never written.
         while start < span:
             end = start + SECTOR_BYTES - (self.good_bytes + start) % SECTOR_BYTES
             if not any(rest[start:end]):

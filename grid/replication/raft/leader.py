@@ -299,6 +299,7 @@ class LeaderRole(RaftBase):
         if index > self.commit and self._committable(index):
             self._commit_to(index)
             self._heartbeat_due_s = min(self._heartbeat_due_s, self._now_s + COMMIT_NOTICE_S)
+            # A leader that removes itself steps down once the removal is committed (4.2.2).
             if self.node not in self.log.config.voters and self.log.config_index <= index:
                 self._become_follower(self.term, None, Why.REMOVED)
 
@@ -338,6 +339,7 @@ class LeaderRole(RaftBase):
             return
         self.heard(sender, reply, self._now_s)
         snapshot = progress.snapshot
+        # Ignore a reply about another snapshot, or with an offset beyond the last byte.
         if (
             snapshot is None
             or snapshot.index != reply.index

@@ -16,6 +16,10 @@ and A, the two calls to A have consecutive numbers, but their positions are two 
 answers and snapshots are stored as *parcels*: pickled values with a list of the blobs that they
 need.
 
+An actor whose worker is lost is *rebuilt*: it starts from its snapshot, and repeats the later
+calls. Each answer to the script also has a *turn*, its place in the order in which the script
+received results, so that a restarted script gets them in the same order.
+
 Every replica applies the committed events to an `ActorTable`. The leader also keeps a copy, to
 which it applies each event at once. Invalid events are ignored. This module does no I/O.
 """
@@ -105,7 +109,7 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
     """In the leader's own table, how far the caller has got in each (peer, stage) that ran it."""
 
     def page(self, position: int) -> dict[int, Made]:
-        """Return calls by position, among which is the one at `position` if the caller has it."""
+        """Return the run, or else the uncompressed calls, in which to look up `position`."""
         if not self.runs or position >= self.runs[-1].hi:
             return self.calls
         run = self.runs[bisect.bisect_right(self.runs, position, key=lambda run: run.hi)]
@@ -266,7 +270,9 @@ class ActorTable(msgspec.Struct, array_like=True):
     actors: dict[bytes, Actor] = {}
     callers: dict[bytes, Caller] = {}
     trimmed: dict[bytes, tuple[int, list[Range]]] = {}
-    """By a stage's identity, its `Origin.root` and the tasks that an earlier release dropped."""
+    """Maps a stage's identity to its `Origin.root`, and to the ranges of its tasks whose answers
+    a leader of an earlier release has dropped.
+    """
     size: int = 0
     """An estimate of the table's size in a snapshot, in bytes, without `volumes`."""
     volumes: dict[bytes, Volume] = {}
@@ -311,6 +317,8 @@ class ActorTable(msgspec.Struct, array_like=True):
         elif isinstance(event, ActorAnswered):
             answers = self._answered(actor, event)
         elif isinstance(event, ActorSaved):
+            # A snapshot must be newer than the last one, cover all calls that are in volumes, and
+            # cover no unanswered call.
             if max(actor.start + 1, actor.base) <= event.count <= actor.answered:
                 self._forget(actor, event.count, event.snapshot)
         else:
@@ -318,6 +326,7 @@ class ActorTable(msgspec.Struct, array_like=True):
         for identity, position, answer in answers:
             caller = self.callers.get(identity)
             if caller is not None and (call := caller.calls.get(position)) is not None:
+                # Only the script, whose identity is empty, gets turns.
                 call.answer, call.turn = answer, -1 if identity else next_turn(1)
                 self.size += size_of(answer)
         for identity in dict.fromkeys(identity for identity, _, _ in answers):
@@ -410,6 +419,8 @@ class ActorTable(msgspec.Struct, array_like=True):
             if root >= 0 and root not in stages:
                 del self.trimmed[stage]
                 self.size -= _trimmed_bytes(tasks)
+        # A volume stays if it has calls that the script will repeat, calls of tasks in the kept
+        # stages, or calls that a rebuild needs.
         self.volumes = {
             blob: volume
             for blob, volume in self.volumes.items()
@@ -520,6 +531,7 @@ def _run_bytes(run: Run) -> int:
 
 
 def _trimmed_bytes(tasks: list[Range]) -> int:
+    """Estimate the size of an entry of `ActorTable.trimmed` with these ranges."""
     return RECORD_BYTES + 12 * len(tasks) if tasks else 0
 
 

@@ -34,6 +34,7 @@ class Exposure:
         self._notes: Notes = {}
         self._record = record
         self._lowest_stages: dict[tuple[bytes, int], int] = {}
+        """The lowest stage that this leader has seen for each (peer, flag)."""
 
     def begin(self, epoch: int, notes: Notes) -> None:
         """Record that the leader of this term writes the notes. The log has `notes` so far."""
@@ -61,6 +62,7 @@ def is_complete(notes: Notes, epochs: Iterable[int]) -> bool:
     so its stages count as changed anyway.
     """
     reported = all(f"{_LEADER}{epoch}" in notes for epoch in epochs if epoch > 1)
+    # A state with `TOLD_MAX` notes ignores further ones.
     return reported and len(notes) < TOLD_MAX
 
 
@@ -80,4 +82,5 @@ def _key(peer: bytes, flag: int) -> str:
 def _stage_in_note(note: bytes | None, default: int) -> int:
     if note is None:
         return default
+    # A malformed note counts as stage 0, so that all results count as exposed.
     return int(note[:18]) if note.isdigit() else 0

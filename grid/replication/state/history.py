@@ -37,7 +37,7 @@ class SealedWork(msgspec.Struct, array_like=True):
     volumes: list[Volume] = []
     """The volumes, oldest first."""
     unmerged: int = 0
-    """The number of latest volumes that no checkpoint has narrowed and no merge has considered."""
+    """The number of volumes added since the last checkpoint or the last chance to merge."""
     failures: list[tuple[int, TaskFailed]] = []
     """The first failures that have left the stages' records, each with its root."""
     task_blobs: dict[int, tuple[int, dict[int, tuple[Stored, ...]]]] = {}
@@ -51,6 +51,7 @@ class SealedWork(msgspec.Struct, array_like=True):
         if self.unmerged < MERGED_VOLUMES:
             self.unmerged += 1
         else:
+            # A merged volume replaces the latest ones, and takes over their roots.
             for _ in range(self.unmerged if event.is_merged else 0):
                 root_ranges.update(self.volumes.pop().roots)
             self.unmerged = 0
@@ -64,6 +65,7 @@ class SealedWork(msgspec.Struct, array_like=True):
         )
         self.volumes = [Volume(old.blob, old.size, roots) for old, roots in narrowed if roots]
         self.unmerged = 0
+        # In both collections, the first item of each tuple is the root.
         self.failures = [pair for pair in self.failures if pair[0] in kept]
         self.task_blobs = {stage: row for stage, row in self.task_blobs.items() if row[0] in kept}
 

@@ -15,6 +15,8 @@ arguments. This module does no I/O.
 - A script that takes results as they finish may depend on their order, so a replay must repeat that
   order. Each such result therefore gets a turn, which is a number that grows as results are
   recorded. A task keeps its turn when its result is recorded again or recomputed.
+- The state must stay small. A checkpoint of the script drops the stages that a replay will skip,
+  and other finished work is compacted into blobs called volumes (see `history.py`).
 """
 
 from __future__ import annotations
@@ -57,7 +59,11 @@ def is_met(group: Iterable[bytes], voters: Iterable[bytes], revoked: Iterable[by
 
 
 def distinct(groups: Iterable[Iterable[bytes]]) -> Groups:
-    """Return each group once. Too many are cut off by an empty group, which is never met."""
+    """Return each group once, and at most `GROUPS_MAX` groups.
+
+    An empty group replaces the surplus ones. `is_met` never holds for it, so forgetting a group
+    can't confirm a branch too early.
+    """
     unique = tuple(dict.fromkeys(tuple(sorted({*group})) for group in groups))
     return unique if len(unique) <= GROUPS_MAX else (*unique[: GROUPS_MAX - 1], ())
 
@@ -132,9 +138,11 @@ class JobState:
         """The latest checkpoint of each `grid.resume` loop in the script."""
         self.dropped = Dropped()
         self.answers: list[events.FilesAnswered] = []
+        """The answers to the script's requests to `grid://`, which a replay gets again."""
         self.notes: dict[str, bytes] = {}
         """The values that the job's leaders have stored for later leaders, by key."""
         self.needs: tuple[str, ...] = ()
+        """The protocol features that a peer must support to work on the job."""
         self.actors = ActorTable()
         self.compacted_history = SealedWork()
         self._apply: dict[type, Callable[[Any], None]] = {
@@ -207,6 +215,8 @@ class JobState:
 
     def root_of(self, stage: StageRecord) -> int:
         """Return the index of the script's own stage from which `stage` descends."""
+        # `parent` is the (stage, task) that opened a stage. Requiring a lower index keeps an
+        # invalid log from causing an endless loop.
         while stage.parent is not None and stage.parent[0] < stage.index:
             if stage.parent[0] not in self.stages:
                 return stage.parent[0]
@@ -332,6 +342,7 @@ class JobState:
         if not 0 <= event.elapsed_us < NUMBER_MAX:
             return
         parts: list[Range] = [(lo, hi)]
+        # Usually the whole range is declared and has no outcome, and the search can be skipped.
         if (
             stage.failed.count
             or stage.cancelled_ranges.count
@@ -354,6 +365,7 @@ class JobState:
                 stage.blobs[lo + offset] = blobs
 
     def _discarded(self, event: events.Discarded) -> None:
+        """Set the `size` of each discarded blob to 0, also in stages that were compacted."""
         for index, task, blob in event.blobs:
             stage = self.stages.get(index)
             blobs = (
@@ -540,6 +552,7 @@ class JobState:
                 for tasks in (stage.declared, stage.failed, stage.cancelled_ranges):
                     tasks.remove(lo, hi)
         dropped.tallies = tuple(sorted(tallies.items()))
+        # Copying the stages to new `Names` frees the entries that only dropped tasks used.
         if self.names.blobs:
             self.names = Names()
             self.stages = {index: stage.copy(self.names) for index, stage in self.stages.items()}

@@ -261,6 +261,7 @@ def _restore_stage(job_state: JobState, names: Names, packed: _Stage) -> None:
 
 
 def _check(stage: StageRecord) -> None:
+    """Raise ValueError if the stage's outcomes or its total are impossible."""
     settled = [*stage.cancelled_ranges, *((row.lo, row.hi) for row in stage.results), *stage.failed]
     covered = RangeSet(settled)
     if covered.count != sum(hi - lo for lo, hi in settled) or not all(
@@ -272,9 +273,11 @@ def _check(stage: StageRecord) -> None:
 
 
 def _fill(table: Results | Segments, rows: tuple[_Row, ...]) -> None:
+    """Add `rows` to an empty table. Raises ValueError. The table's class lists the columns."""
     end = 0
     for lo, hi, columns, payload in rows:
         blob = columns[table.BLOB]
+        # The last two columns are exempt from the bounds, because in `Segments` they hold a digest.
         if not end <= lo < hi <= limits.TASKS_MAX or not all(
             -NUMBER_MAX <= number <= NUMBER_MAX for number in columns[:5]
         ):
