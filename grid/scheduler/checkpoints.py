@@ -129,8 +129,8 @@ class Checkpoints(Extension):
 
     def _release(self, blobs: list[bytes]) -> None:
         """Have all peers delete the job's blobs, except `blobs` and those from before the loop."""
-        of_actors = (blob for blob, _ in self._scheduler.actors.table.blobs())
-        needed = Needed([*self._blobs, *blobs, *of_actors])
+        actor_blobs = (blob for blob, _ in self._scheduler.actors.table.blobs())
+        needed = Needed([*self._blobs, *blobs, *actor_blobs])
         self._place.data.release(needed)
         if self._copies is not None:
             self._copies.release(needed, self._scheduler.ledger.next_stage, self._scheduler.tallies)
@@ -171,16 +171,16 @@ class LoggedCheckpoints(Checkpoints):
         """Begin a loop, and give the script the loop's latest checkpoint if the log has one."""
         await super()._resume(request)
         self._files.loop = self._loop
-        saved = self._replica.job_state.checkpoints.get(self._loop)
-        if saved is None:
+        checkpoint = self._replica.job_state.checkpoints.get(self._loop)
+        if checkpoint is None:
             return wire.Reply(request, text=wire.SAVES)
-        for stored in saved.stored():
+        for stored in checkpoint.stored():
             await self._fetch(stored)
             self._copies.add(stored.blob, stored.size, vital=True)
         await self._output.drain()
-        self._output.skip_to(saved.lengths)
+        self._output.skip_to(checkpoint.lengths)
         return wire.Reply(
-            request, text=wire.SAVES, path=self._place.spool.write("state", saved.state).path
+            request, text=wire.SAVES, path=self._place.spool.write("state", checkpoint.state).path
         )
 
     async def free(self, blobs: list[bytes]) -> None:
@@ -195,13 +195,13 @@ class LoggedCheckpoints(Checkpoints):
 
         The job can't continue without the blob, so there is no timeout. Only the user can give up.
         """
-        for looks in itertools.count():
+        for attempts in itertools.count():
             if stored.is_file and await self._copies.has(stored):
                 return
             if (body := await self._copies.fetch(stored)) is not None:
                 payloads.release(body)
                 return
-            if looks == QUIET_LOOKS_MAX:
+            if attempts == QUIET_LOOKS_MAX:
                 self._recorder.tell(
                     "resume",
                     "the job waits for a machine that has its checkpoint: "
@@ -236,10 +236,16 @@ class LoggedCheckpoints(Checkpoints):
         lengths = recorder.length[1], recorder.length[2]
         scheduler.retire(self._stages, message.calls)
         files = {file.blob: file.size for file in recorder.files if file.blob in blobs}
-        named = tuple((files | blobs).items())
+        sized_blobs = tuple((files | blobs).items())
         await recorder.checkpoint(
             Checkpointed(
-                self._loop, tuple(self._stages), lengths, body, named, message.calls, len(files)
+                self._loop,
+                tuple(self._stages),
+                lengths,
+                body,
+                sized_blobs,
+                message.calls,
+                len(files),
             )
         )
         self._files.forget()
@@ -269,7 +275,7 @@ class LoggedCheckpoints(Checkpoints):
         for blob, size in blobs.items():
             self._copies.add(blob, size, vital=True)
         began_s = trio.current_time()
-        with trio.move_on_after(COPY_S + sum(blobs.values()) / COPY_BYTES_PER_S) as patience:
+        with trio.move_on_after(COPY_S + sum(blobs.values()) / COPY_BYTES_PER_S) as time_limit:
             while not await self._copies.durable(blobs, self._replica.voters, AGAIN_S):
                 lost = [blob for blob in blobs if not self._copies.holders(blob)]
                 for blob in lost:
@@ -277,8 +283,8 @@ class LoggedCheckpoints(Checkpoints):
                 # A disk that stays full would otherwise hold up the script at each checkpoint.
                 voters = self._replica.voters
                 if not lost and 2 * len(self._copies.willing(voters, blobs)) <= len(voters):
-                    patience.cancel()
-        if patience.cancelled_caught:
+                    time_limit.cancel()
+        if time_limit.cancelled_caught:
             return (
                 "too few machines could keep a copy of the checkpoint; "
                 "run `grid doctor` on the job's machines to check their disks"

@@ -52,8 +52,8 @@ async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, 
 
     `stdin` is the blob that the script gets as its standard input, if any.
     """
-    theirs: list[int] = []
-    source = None
+    child_fds: list[int] = []
+    stdin_fd = None
     try:
         if stdin is not None:
             path, exchange = await place.data.path(stdin.id, stdin.size), place.spool.exchange
@@ -61,18 +61,18 @@ async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, 
             # the read-only mounts. Such a script therefore gets a copy.
             if exchange.hostile:
                 path = await trio.to_thread.run_sync(shutil.copyfile, path, exchange.private_path())
-            source = os.open(path, os.O_RDONLY)
-            theirs.append(source)
+            stdin_fd = os.open(path, os.O_RDONLY)
+            child_fds.append(stdin_fd)
         pipes = [os.pipe(), os.pipe()]
-        theirs += [write for _, write in pipes]
+        child_fds += [write for _, write in pipes]
         setup = msgspec.structs.replace(place.setup, shared_bytes=shared_bytes())
         devices = place.runner.slots.reservations.devices_of(place.job)
         child = await place.processes.start_driver(
-            setup, stdin=source, stdout=pipes[0][1], stderr=pipes[1][1], devices=devices
+            setup, stdin=stdin_fd, stdout=pipes[0][1], stderr=pipes[1][1], devices=devices
         )
         return child, [read for read, _ in pipes]
     finally:
-        for descriptor in theirs:
+        for descriptor in child_fds:
             os.close(descriptor)
 
 

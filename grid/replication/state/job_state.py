@@ -304,16 +304,16 @@ class JobState:
             for index in range(lo_failed, hi_failed):
                 del stage.failures[index]
         self._forget(stage.results.between(first, last), stage)
-        for a, outside_hi in ((first, lo), (hi, last)):
-            if a < outside_hi:
+        for a, b in ((first, lo), (hi, last)):
+            if a < b:
                 if stage.left_segments is None or stage.left_results is None:
                     stage.left_segments, stage.left_results = (
                         Segments(self.names),
                         Results(self.names),
                     )
-                for row in stage.segments.cut(a, outside_hi):
+                for row in stage.segments.cut(a, b):
                     stage.left_segments.put(*row)
-                for row in stage.results.cut(a, outside_hi):
+                for row in stage.results.cut(a, b):
                     stage.left_results.put(*row)
         stage.segments.cut(first, last)
         stage.results.cut(first, last)
@@ -353,13 +353,13 @@ class JobState:
             if not parts:
                 return
         size = len(result) if isinstance(result, bytes) else 0
-        for a, part_hi in parts:
-            for row_lo, row_hi, turn in self._assign_turns(stage, lo, a, part_hi, event.turn):
+        for a, b in parts:
+            for row_lo, row_hi, turn in self._assign_turns(stage, lo, a, b, event.turn):
                 stage.results.record(
                     row_lo, row_hi, event.first, result, event.peer, event.elapsed_us, turn
                 )
                 self.inline_bytes += size
-            self.tallies[event.peer] = self.tallies.get(event.peer, 0) + part_hi - a
+            self.tallies[event.peer] = self.tallies.get(event.peer, 0) + b - a
         for offset, blobs in event.blobs:
             if 0 <= offset < hi - lo:
                 stage.blobs[lo + offset] = blobs

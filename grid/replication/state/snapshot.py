@@ -222,14 +222,14 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     )
     if not 0 <= history.unmerged <= len(history.volumes):
         raise ValueError(f"{history.unmerged} of {len(history.volumes)} volumes can't be unmerged")
-    previous_index = -1
+    last = -1
     for packed in snapshot.stages:
-        if not previous_index < packed.opened.stage < snapshot.next_stage:
+        if not last < packed.opened.stage < snapshot.next_stage:
             raise ValueError(
-                f"stage {packed.opened.stage} is out of order: its number must be above {previous_index} "
+                f"stage {packed.opened.stage} is out of order: its number must be above {last} "
                 f"and below {snapshot.next_stage}"
             )
-        previous_index = packed.opened.stage
+        last = packed.opened.stage
         _restore_stage(job_state, names, packed)
     return job_state
 

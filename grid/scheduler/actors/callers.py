@@ -83,18 +83,18 @@ def origin_of(ledger: Ledger, actors: Mapping[int, bytes], caller: wire.Caller) 
         path = ACTOR_PATH + actors[index] + _number(call + 1)
         return Origin(step(actors[index], "call", call), -1, actors[index], call, -1, path)
     stage = ledger.stage(index)
-    above = stage_origin(ledger, actors, stage)
-    identity, path = above.identity + _number(task), above.path + _number(task)
-    return Origin(identity, above.root, above.owner, above.call, index, path)
+    parent = stage_origin(ledger, actors, stage)
+    identity, path = parent.identity + _number(task), parent.path + _number(task)
+    return Origin(identity, parent.root, parent.owner, parent.call, index, path)
 
 
 def stage_origin(ledger: Ledger, actors: Mapping[int, bytes], stage: StageState) -> Origin:
     """Return the origin of a stage, with whose identity those of its tasks begin."""
     call, position = stage.place
-    above = origin_of(ledger, actors, (*(stage.parent or (-1, -1)), call))
-    root = stage.index if stage.parent is None else above.root
-    path = above.path + _number(position)
-    return Origin(step(above.identity, position), root, above.owner, above.call, -1, path)
+    opener = origin_of(ledger, actors, (*(stage.parent or (-1, -1)), call))
+    root = stage.index if stage.parent is None else opener.root
+    path = opener.path + _number(position)
+    return Origin(step(opener.identity, position), root, opener.owner, opener.call, -1, path)
 
 
 def _number(number: int) -> bytes:

@@ -171,8 +171,8 @@ class Hosts(StageOwner):
 
     def feed(self, actor: bytes | None = None) -> None:
         """Send new calls to the worker of `actor`, or to all workers."""
-        for each in list(self._hosts) if actor is None else (actor,):
-            if (host := self._hosts.get(each)) is not None:
+        for identity in list(self._hosts) if actor is None else (actor,):
+            if (host := self._hosts.get(identity)) is not None:
                 self._feed(host)
 
     def _feed(self, host: _Host) -> None:
@@ -194,9 +194,9 @@ class Hosts(StageOwner):
         elif host.compacted_calls is not None and host.sent in host.compacted_calls:
             # The next calls are in the volume that was read last.
             calls = [
-                host.compacted_calls[at]
-                for at in range(host.sent, end)
-                if at in host.compacted_calls
+                host.compacted_calls[number]
+                for number in range(host.sent, end)
+                if number in host.compacted_calls
             ]
         else:
             # The next volume must be read. Its calls may be large, so that waits until the worker
@@ -217,8 +217,10 @@ class Hosts(StageOwner):
         """Read the compacted calls that include call `number`, and continue the rebuild."""
         volume_store, calls = self._record.volume_store, dict[int, Received]()
         for blob in volume_store.may_have((ACTOR_PATH + host.actor, number)):
-            if number in (found := (await volume_store.read(blob)).lists.get(host.actor, {})):
-                calls = found
+            if number in (
+                volume_calls := (await volume_store.read(blob)).lists.get(host.actor, {})
+            ):
+                calls = volume_calls
         host.compacted_calls = calls
         if calls or host.link is None or host.sent != number:
             self._feed(host)
@@ -268,20 +270,20 @@ class Hosts(StageOwner):
         actor = self._actor_of(host)
         if host.done + len(answers) > host.sent:
             raise RefusedError(f"an actor has answered {len(answers)} calls that it did not get")
-        new = answers[actor.answered - host.done :]
-        check_size(new)
-        self._record.adopt((host.stage.index, 0), new)
+        new_answers = answers[actor.answered - host.done :]
+        check_size(new_answers)
+        self._record.adopt((host.stage.index, 0), new_answers)
         host.done += len(answers)
-        host.owed_bytes += sum(len(each.data) + len(each.printed) for each in answers)
-        if not new:
+        host.owed_bytes += sum(len(answer.data) + len(answer.printed) for answer in answers)
+        if not new_answers:
             self._feed(host)
             return
-        at = actor.answered - actor.base
-        calls = actor.calls[at : at + len(new)]
+        offset = actor.answered - actor.base
+        calls = actor.calls[offset : offset + len(new_answers)]
         self._end_waits(host, calls)
         # Only deaths without progress in between count against the limit on a task's deaths.
         host.stage.lost.clear()
-        self._actors.publish(ActorAnswered(host.actor, actor.answered, new), new)
+        self._actors.publish(ActorAnswered(host.actor, actor.answered, new_answers), new_answers)
         if actor.created.stateless:
             self._record.free(call.arguments for call in calls)
 
@@ -347,9 +349,9 @@ class Hosts(StageOwner):
 
 def frames(items: list[T], size: Callable[[T], int]) -> Iterator[tuple[T, ...]]:
     """Split `items` into parts that each fit into a message."""
-    start = total = 0
-    for at, item in enumerate(items, 1):
-        total += size(item) + wire.ACTOR_ITEM_BYTES
-        if total >= wire.ACTOR_FRAME_BYTES or at == len(items):
-            yield tuple(items[start:at])
-            start, total = at, 0
+    start = part_bytes = 0
+    for end, item in enumerate(items, 1):
+        part_bytes += size(item) + wire.ACTOR_ITEM_BYTES
+        if part_bytes >= wire.ACTOR_FRAME_BYTES or end == len(items):
+            yield tuple(items[start:end])
+            start, part_bytes = end, 0

@@ -72,7 +72,9 @@ class ActorKeeping(Extension):
             actors.record.committed = lambda: replica.job_state.actors
             actors.record.volume_store.disk_failed = run.disk_failed
             if features.ACTORS in (state := replica.job_state).needs:
-                actors.restore(state.actors, [each.calls for each in state.checkpoints.values()])
+                actors.restore(
+                    state.actors, [checkpoint.calls for checkpoint in state.checkpoints.values()]
+                )
             for blob, size in state.actors.blobs():
                 run.copies.add(blob, size, vital=True)
         if isinstance(scheduler.recorder, EventRecorder):

@@ -97,12 +97,12 @@ class ActorRecord:
         is not among them, because it must stay for as long as that volume does.
         """
         self._is_compacting = False
-        self._steps = 0.0
+        self._growth_steps = 0.0
         self._size = 0
-        """`_steps` is the blobs' growth since the last cleanup, in units of `_step_bytes`. `_size`
+        """`_growth_steps` is the blobs' growth since the last cleanup, in units of `_step_bytes`. `_size`
         is the table's size after the last volume.
         """
-        self._lag_steps = 0.0
+        self._lag_share = 0.0
         """The size of the uncommitted events and their blobs, as a share of the allowed lag."""
         self._is_flushing = False
 
@@ -127,7 +127,7 @@ class ActorRecord:
                 self._blobs.update(dict(own_blobs((call.arguments, call.answer))))
         for caller in table.callers.values():
             if any(caller.blobs(0, caller.end)):
-                self._blobs.update(dict(own_blobs(made.answer for _, made in caller.items())))
+                self._blobs.update(dict(own_blobs(record.answer for _, record in caller.items())))
         self._blobs.difference_update(*(volume.blobs for volume in table.volumes.values()))
 
     def add(self, event: ActorEvent, parcels: Sequence[Parcel] = ()) -> list[Answer]:
@@ -136,16 +136,16 @@ class ActorRecord:
         Raises RefusedError if the event is too large.
         """
         size, answered = check_size(event), self.table.apply(event)
-        blobs = {blob: size for each in parcels for blob, size in each.blobs if self.hold(blob)}
+        blobs = {blob: size for parcel in parcels for blob, size in parcel.blobs if self.hold(blob)}
         self._scheduler.recorder.actor(event, blobs)
-        self._lag_steps += size / LAG_BYTES_MAX
+        self._lag_share += size / LAG_BYTES_MAX
         if blobs:
             steps = stored_bytes(parcels) / self._step_bytes
-            self._lag_steps += steps
+            self._lag_share += steps
             if not isinstance(event, ActorSaved):
-                self._steps += steps
+                self._growth_steps += steps
                 self._blobs.update(dict(own_blobs(parcels)))
-        if self._lag_steps > 0.5 and not self._is_flushing and self._nursery is not None:
+        if self._lag_share > 0.5 and not self._is_flushing and self._nursery is not None:
             self._is_flushing = True
             self._nursery.start_soon(self._flush)
         return answered
@@ -172,7 +172,7 @@ class ActorRecord:
     @property
     def is_backlogged(self) -> bool:
         """True if the actors must get no calls until `caught_up` is called."""
-        return self._lag_steps > 1 or (
+        return self._lag_share > 1 or (
             self._is_compacting
             and self.table.size > min(self._size + GROWTH_BYTES_MAX, TABLE_BYTES_MAX)
         )
@@ -180,10 +180,10 @@ class ActorRecord:
     async def _flush(self) -> None:
         """Wait for the log and the callers until at most half of the allowed lag is left."""
         with contextlib.suppress(NotLeadingError):
-            while (steps := self._lag_steps) > 0.5:
+            while (steps := self._lag_share) > 0.5:
                 await self._scheduler.recorder.flushed()
                 await self._delivered()
-                self._lag_steps -= steps
+                self._lag_share -= steps
                 self.caught_up()
             self._is_flushing = False
 
@@ -193,18 +193,20 @@ class ActorRecord:
         """Free blobs and begin a volume, if that is due. Call this when the table has grown."""
         table = self.table
         self._size = min(self._size, table.size)
-        if self._is_compacting or (self._steps < 1 and table.size - self._size < VOLUME_BYTES):
+        if self._is_compacting or (
+            self._growth_steps < 1 and table.size - self._size < VOLUME_BYTES
+        ):
             return
-        self._steps = 0.0
-        obsolete = [
+        self._growth_steps = 0.0
+        obsolete_blobs = [
             blob
-            for each in table.obsolete_volumes()
-            for blob in (each, *table.volumes[each].arguments)
+            for volume_hash in table.obsolete_volumes()
+            for blob in (volume_hash, *table.volumes[volume_hash].arguments)
         ]
-        spare = () if self._scheduler.recorder.keeps else self._open_work().spare(table)
+        unneeded_answers = () if self._scheduler.recorder.keeps else self._open_work().spare(table)
         # Even an empty event drops those volumes, and the calls of methods that no rebuild repeats.
-        self.add(ActorsTrimmed((), spare))
-        self._free(obsolete + sorted(self._blobs.difference(dict(table.recent_blobs()))))
+        self.add(ActorsTrimmed((), unneeded_answers))
+        self._free(obsolete_blobs + sorted(self._blobs.difference(dict(table.recent_blobs()))))
         if table.size - self._size >= VOLUME_BYTES / 2 and self._nursery is not None:
             self._is_compacting = True
             self._nursery.start_soon(self._compact)

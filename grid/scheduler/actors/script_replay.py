@@ -49,24 +49,24 @@ class ScriptReplay:
         self._order = order
         self._volume_store = volume_store
         self._skipped = RangeSet(each for each in skipped if 0 <= each[0] < each[1])
-        self._unplaced = {
+        self._first_turns = {
             blob: each.first_turn for blob, each in volumes.items() if each.first_turn
         }
         """The `first_turn` of each volume whose other turns the order doesn't know yet."""
 
     async def prepare(self) -> None:
         """Have the order expect each volume. Call this before the script starts."""
-        for blob, (turn, position) in list(self._unplaced.items()):
+        for blob, (turn, position) in list(self._first_turns.items()):
             if position not in self._skipped:
                 self._order.expect(turn, turn + 1)
             elif script := (await self._volume_store.read(blob)).callers.get(SCRIPT.path):
                 # The volume's lowest turn will never come, so it can't stand in for the others.
-                del self._unplaced[blob]
+                del self._first_turns[blob]
                 self._add(await _turns(script))
 
     async def place(self, blob: bytes, script: Caller) -> None:
         """Give the order the turns of the script's calls in a volume that it has reached."""
-        if self._unplaced.pop(blob, None) is not None:
+        if self._first_turns.pop(blob, None) is not None:
             turns = await _turns(script)
             # The order must not be revived once it has been abandoned.
             if not self._order.over:
@@ -86,15 +86,17 @@ class ScriptReplay:
         start = max(first, link.ahead)
         if link.wanted or link.recorded is None or start - first >= AHEAD_CALLS_MIN:
             return
-        if start not in link.page and start in (following := link.recorded.page(start)):
-            link.page = {at: made for at, made in link.page.items() if at >= first} | following
+        if start not in link.page and start in (next_page := link.recorded.page(start)):
+            link.page = {
+                position: call for position, call in link.page.items() if position >= first
+            } | next_page
         calls: list[tuple[bytes, wire.Parcel]] = []
         turn, size = self._order.next_turn, 0
-        while size < AHEAD_BYTES_MAX and (made := link.page.get(at := start + len(calls))):
-            if made.answer is None or (turn >= 0 and made.turn != turn + at - first):
+        while size < AHEAD_BYTES_MAX and (call := link.page.get(position := start + len(calls))):
+            if call.answer is None or (turn >= 0 and call.turn != turn + position - first):
                 break
-            calls.append((made.digest, made.answer))
-            size += wire.ACTOR_ITEM_BYTES + size_of(made.answer)
+            calls.append((call.digest, call.answer))
+            size += wire.ACTOR_ITEM_BYTES + size_of(call.answer)
         if calls:
             link.ahead = start + len(calls)
             link.post(wire.ActorAhead(start, tuple(calls)), b"")

@@ -89,7 +89,7 @@ class Actors:
         self.record = ActorRecord(
             scheduler,
             lambda: OpenWork(scheduler.ledger, self.hosts.stages, self._links),
-            self._delivered,
+            self._wait_for_delivery,
         )
         self.hosts = Hosts(scheduler, self)
         self.record.caught_up = self.hosts.feed
@@ -134,8 +134,8 @@ class Actors:
 
     def seed_of(self, parent: Task, place: tuple[int, int]) -> int:
         """Return `StageOptions.seed` for the stage that the task `parent` opens in `place`."""
-        above = origin_of(self._scheduler.ledger, self.hosts.stages, (*parent, place[0]))
-        return 1 << 62 | int.from_bytes(step(above.identity, place[1])[:7])
+        opener = origin_of(self._scheduler.ledger, self.hosts.stages, (*parent, place[0]))
+        return 1 << 62 | int.from_bytes(step(opener.identity, place[1])[:7])
 
     # ---- calls ----
 
@@ -147,10 +147,10 @@ class Actors:
             return
         self._reach(link.origin.identity, link.peer, message.caller[0], message.position + 1)
         identity = step(link.origin.identity, "actor", message.position)
-        known, error = self.table.actors.get(identity), ""
-        if known is not None:
-            if known.created.digest != message.digest:
-                self._differs(message.caller, message.position, function.name)
+        existing_actor, error = self.table.actors.get(identity), ""
+        if existing_actor is not None:
+            if existing_actor.created.digest != message.digest:
+                self._fail_different_call(message.caller, message.position, function.name)
                 return
         elif len(self.hosts.stages) >= ACTORS_MAX:
             error = f"a job can have at most {ACTORS_MAX} actors: reuse the existing ones"
@@ -191,7 +191,7 @@ class Actors:
                 self._dropped(message)
                 return
             if caller is None and self.record.volume_store.may_have((origin.path, HEADER)):
-                self._drain_after(link, partial(self._recall, origin))
+                self._drain_after(link, partial(self._reload_caller, origin))
                 return
             if caller is not None and message.first < caller.end:
                 if message.first not in link.page:
@@ -219,7 +219,7 @@ class Actors:
     def _append(self, link: Link, message: wire.ActorCalls) -> None:
         """Add new calls to their actor's list."""
         origin, end = link.origin, message.first + len(message.calls)
-        refusal = self._cycle(origin.owner, message.actor) if origin.owner else None
+        refusal = self._cycle_error(origin.owner, message.actor) if origin.owner else None
         event = ActorCalled(message.actor, origin, message.first, message.calls, refusal)
         if origin.owner and refusal is None and self.table.actors[message.actor].failure is None:
             check_size(event)
@@ -232,14 +232,14 @@ class Actors:
         """Answer calls that are all in `link.page`. Fail the job if one differs from its record."""
         answered, end = [], message.first + len(message.calls)
         for position, (digest, arguments) in enumerate(message.calls, message.first):
-            made = link.page[position]
-            if made.digest != digest:
-                self._differs(
+            recorded_call = link.page[position]
+            if recorded_call.digest != digest:
+                self._fail_different_call(
                     message.caller, position, self.table.actors[message.actor].created.name
                 )
                 return
-            link.wanted[position] = made.answer if arguments.data else wire.ANSWERED_AHEAD
-            if made.answer is not None:
+            link.wanted[position] = recorded_call.answer if arguments.data else wire.ANSWERED_AHEAD
+            if recorded_call.answer is not None:
                 answered.append(position)
         self.record.free(arguments for _, arguments in message.calls)
         self._reach(link.origin.identity, link.peer, message.caller[0], end)
@@ -253,7 +253,7 @@ class Actors:
         """Run `read` in the background, and then continue with the link's queued calls."""
 
         async def resume() -> None:
-            await self._delivered()
+            await self._wait_for_delivery()
             await read()
             try:
                 if not self._has_failed:
@@ -264,12 +264,14 @@ class Actors:
 
         self.record.volume_store.later(resume)
 
-    async def _recall(self, origin: Origin) -> Caller:
+    async def _reload_caller(self, origin: Origin) -> Caller:
         """Put a caller that may have finished before into the table, with its number of calls."""
         end = 0
         for blob in self.record.volume_store.may_have((origin.path, HEADER)):
-            if found := (await self.record.volume_store.read(blob)).callers.get(origin.path):
-                end = max(end, found.end)
+            if stored_caller := (await self.record.volume_store.read(blob)).callers.get(
+                origin.path
+            ):
+                end = max(end, stored_caller.end)
         self.publish(ActorCalled(next(iter(self.table.actors)), origin, end, ()), ())
         # The table drops a method's call at once if its actor has a later snapshot.
         return self.table.callers.get(origin.identity) or Caller(origin, {})
@@ -278,12 +280,12 @@ class Actors:
         """Set `link.page` to the compacted calls that include the first of `message`."""
         path, position = link.origin.path, message.first
         for blob in self.record.volume_store.may_have((path, position)):
-            found = (await self.record.volume_store.read(blob)).callers.get(path)
-            if found is not None and position in (page := found.page(position)):
+            stored_caller = (await self.record.volume_store.read(blob)).callers.get(path)
+            if stored_caller is not None and position in (page := stored_caller.page(position)):
                 if link is self.script and self.script_replay is not None:
-                    await self.script_replay.place(blob, found)
+                    await self.script_replay.place(blob, stored_caller)
                 if link.origin.path == path:
-                    link.page, link.recorded = page, found
+                    link.page, link.recorded = page, stored_caller
                 return
         if link.queued:
             self._dropped(message)
@@ -325,12 +327,12 @@ class Actors:
             self._links.setdefault(link.origin.identity, []).append(link)
         return True
 
-    def _cycle(self, owner: bytes, actor: bytes) -> wire.Parcel | None:
+    def _cycle_error(self, owner: bytes, actor: bytes) -> wire.Parcel | None:
         """Return the error for a call from `owner` to `actor`, if it could never be answered."""
         path = self.waits.path(actor, owner)
         if not path:
             return None
-        names = " -> ".join(self.table.actors[each].created.name for each in (owner, *path))
+        names = " -> ".join(self.table.actors[identity].created.name for identity in (owner, *path))
         text = (
             f"the calls {names[:FAILURE_CHARS_MAX]} form a cycle: an actor runs one method at a "
             "time, and a method ends only when its own calls have ended. Let the script or a task "
@@ -347,7 +349,7 @@ class Actors:
         name = ledger.stage(caller[0]).name if caller[0] in ledger else f"stage {caller[0]}"
         return f"task {caller[1]} of {name}"
 
-    def _differs(self, caller: wire.Caller, position: int, name: str) -> None:
+    def _fail_different_call(self, caller: wire.Caller, position: int, name: str) -> None:
         self.fail(
             f"{self._name(caller)} ran again, and its call number {position + 1} to an actor "
             f"({name}) differs from the one that has already taken effect, in its method or its "
@@ -360,7 +362,9 @@ class Actors:
             reached = caller.reached = caller.reached or {}
             reached[peer, index] = max(end, reached.get((peer, index), 0))
 
-    def _visit(self, index: int, lo: int, hi: int, visit: Callable[[int, Caller], object]) -> None:
+    def _visit_callers(
+        self, index: int, lo: int, hi: int, visit: Callable[[int, Caller], object]
+    ) -> None:
         """Call `visit` with each unsettled task of [lo, hi) that has made calls in any run.
 
         A task that has to be looked up in a volume is visited later.
@@ -372,16 +376,16 @@ class Actors:
             return
 
         async def visit_compacted(task: int, origin: Origin) -> None:
-            visit(task, await self._recall(origin))
+            visit(task, await self._reload_caller(origin))
 
-        above = stage_origin(ledger, self.hosts.stages, stage)
+        prefix = stage_origin(ledger, self.hosts.stages, stage)
         for task in itertools.chain.from_iterable(
             itertools.starmap(range, stage.settled.gaps(lo, hi))
         ):
             number = task.to_bytes(TASK_BYTES)
-            if (caller := self.table.callers.get(above.identity + number)) is not None:
+            if (caller := self.table.callers.get(prefix.identity + number)) is not None:
                 visit(task, caller)
-            elif volume_store.may_have((above.path + number, HEADER)):
+            elif volume_store.may_have((prefix.path + number, HEADER)):
                 origin = origin_of(ledger, self.hosts.stages, (index, task, -1))
                 volume_store.later(partial(visit_compacted, task, origin))
 
@@ -391,11 +395,13 @@ class Actors:
         def reach_end(_: int, caller: Caller) -> None:
             self._reach(caller.origin.identity, peer, index, caller.end)
 
-        self._visit(index, task, task + 1, reach_end)
+        self._visit_callers(index, task, task + 1, reach_end)
 
     def failed(self, peer: bytes, index: int, task: int) -> None:
         """Note that a task's run on `peer` has failed, so that the next must repeat its calls."""
-        self._visit(index, task, task + 1, lambda _, caller: _take_reached(caller, peer, index))
+        self._visit_callers(
+            index, task, task + 1, lambda _, caller: _take_reached(caller, peer, index)
+        )
 
     def may_complete(self, peer: bytes, index: int, lo: int, hi: int) -> bool:
         """Fail the job unless the tasks' runs on `peer` made all their calls. Return False if the
@@ -403,18 +409,18 @@ class Actors:
         """
 
         def check(task: int, caller: Caller) -> None:
-            if why := self._shortfall(caller, peer, (index, task, -1)):
+            if why := self._missing_calls_error(caller, peer, (index, task, -1)):
                 self.fail(why)
 
-        self._visit(index, lo, hi, check)
+        self._visit_callers(index, lo, hi, check)
         return not self._has_failed
 
     def check_script(self) -> str:
         """Return the job's error if the script has ended without repeating its calls, or ""."""
         caller = self.table.callers.get(SCRIPT.identity)
-        return self._shortfall(caller, self._scheduler.me, (-1, -1, -1)) if caller else ""
+        return self._missing_calls_error(caller, self._scheduler.me, (-1, -1, -1)) if caller else ""
 
-    def _shortfall(self, caller: Caller, peer: bytes, who: wire.Caller) -> str:
+    def _missing_calls_error(self, caller: Caller, peer: bytes, who: wire.Caller) -> str:
         """Return the job's error if the caller's run made fewer calls than are recorded, or ""."""
         if (reached := _take_reached(caller, peer, who[0])) >= caller.end:
             return ""
@@ -443,9 +449,11 @@ class Actors:
         for identity, group in itertools.groupby(answered, lambda each: each[0]):
             answers = list(group)
             for link in list(self._links.get(identity, ())):
-                found = {at: answer for _, at, answer in answers if at in link.wanted}
-                link.wanted.update(found)
-                self._release(link, list(found))
+                awaited_answers = {
+                    position: answer for _, position, answer in answers if position in link.wanted
+                }
+                link.wanted.update(awaited_answers)
+                self._release(link, list(awaited_answers))
         self.record.tidy()
 
     def _release(self, link: Link, positions: list[int]) -> None:
@@ -478,7 +486,7 @@ class Actors:
         for part in frames(answers, lambda each: size_of(each[1])):
             link.post(wire.ActorAnswers(part), b"")
 
-    async def _delivered(self) -> None:
+    async def _wait_for_delivery(self) -> None:
         """Wait until the callers' peers have taken most of the messages that were sent to them."""
         while any(  # noqa: ASYNC110
             self.unsent(link.peer) > UNSENT_MAX for link in self._all_links()
@@ -496,8 +504,8 @@ class Actors:
         Tasks that poll an actor hardly ever wait, so they could keep another actor from starting
         forever. While that seems to be so, their answers are held back until the next sweep.
         """
-        before, self._queued = self._queued, self.hosts.queued()
-        self._is_starved = bool(before) and before == self._queued
+        previously_queued, self._queued = self._queued, self.hosts.queued()
+        self._is_starved = bool(previously_queued) and previously_queued == self._queued
         for link in [link for link in self._all_links() if link.held]:
             held, link.held = link.held, []
             self._send(link, held)

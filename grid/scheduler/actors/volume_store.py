@@ -84,22 +84,22 @@ class VolumeStore:
         volumes = self._volumes()
         if volumes is not self._indexed:
             self._indexed, self._known, self._bounds, self._covers = volumes, set(), [], [()]
-        added = itertools.takewhile(lambda blob: blob not in self._known, reversed(volumes))
-        for blob in reversed(list(added)):
+        new_volumes = itertools.takewhile(lambda blob: blob not in self._known, reversed(volumes))
+        for blob in reversed(list(new_volumes)):
             self._known.add(blob)
             for lo, hi in volumes[blob].spans:
-                for at in range(self._split(lo), self._split(max(lo, hi))):
-                    self._covers[at] = (blob, *self._covers[at])
+                for index in range(self._split(lo), self._split(max(lo, hi))):
+                    self._covers[index] = (blob, *self._covers[index])
         return self._covers[bisect.bisect_right(self._bounds, key)]
 
     def _split(self, key: VolumeKey) -> int:
         """Make `key` a bound, and return the index in `_covers` of the keys from there on."""
-        at = bisect.bisect_right(self._bounds, key)
-        if at and self._bounds[at - 1] == key:
-            return at
-        self._bounds.insert(at, key)
-        self._covers.insert(at, self._covers[at])
-        return at + 1
+        index = bisect.bisect_right(self._bounds, key)
+        if index and self._bounds[index - 1] == key:
+            return index
+        self._bounds.insert(index, key)
+        self._covers.insert(index, self._covers[index])
+        return index + 1
 
     async def read(self, blob: bytes) -> Contents:
         """Return a volume's contents, which are empty if it has become obsolete.

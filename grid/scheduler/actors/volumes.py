@@ -112,13 +112,13 @@ class OpenWork:
 
         It names the innermost open stage on the path, and that stage's next unsettled task.
         """
-        found = path[: len(ACTOR_PATH) + 2 * TASK_BYTES] if path.startswith(ACTOR_PATH) else b"", 0
+        key = path[: len(ACTOR_PATH) + 2 * TASK_BYTES] if path.startswith(ACTOR_PATH) else b"", 0
         for end in range(TASK_BYTES, len(path), TASK_BYTES):
             if (stage := self._stages.get(path[:end])) is not None:
                 task = int.from_bytes(path[end : end + TASK_BYTES])
                 gaps = stage.settled.gaps(task, limits.TASKS_MAX + 1)
-                found = path[:end], gaps[0][0] if gaps else task
-        return found
+                key = path[:end], gaps[0][0] if gaps else task
+        return key
 
 
 class Draft:
@@ -150,25 +150,31 @@ class Draft:
             for identity, actor in table.actors.items()
             if actor.base < actor.answered
         }
-        calls = itertools.chain.from_iterable(each.values() for each in lists.values())
+        calls = itertools.chain.from_iterable(
+            actor_calls.values() for actor_calls in lists.values()
+        )
         if sum(map(received_bytes, calls)) > VOLUME_BYTES:
             self.lists = lists
-            for identity, each in lists.items():
-                self._cover(identity, ACTOR_PATH + identity, min(each), max(each) + 1)
+            for identity, actor_calls in lists.items():
+                self._cover(identity, ACTOR_PATH + identity, min(actor_calls), max(actor_calls) + 1)
 
     def _take_caller(self, caller: Caller, work: OpenWork) -> None:
         origin = caller.origin
-        answered = {at: made for at, made in caller.calls.items() if made.answer is not None}
+        answered = {
+            position: call for position, call in caller.calls.items() if call.answer is not None
+        }
         part = Caller(origin, answered, caller.runs, caller.end)
         if len(answered) == len(caller.calls) and not work.has(origin):
             self._finished.append(part)
             self._cover(work.group(origin.path), origin.path, HEADER, caller.end)
         elif answered or caller.runs:
             lo = caller.runs[0].lo if caller.runs else min(answered)
-            waiting = RangeSet((at, at + 1) for at in caller.calls if at not in answered)
-            ranges = waiting.gaps(lo, caller.end)[:RANGES_MAX]
+            unanswered = RangeSet(
+                (position, position + 1) for position in caller.calls if position not in answered
+            )
+            ranges = unanswered.gaps(lo, caller.end)[:RANGES_MAX]
             part.drop(ranges[-1][1], caller.end)
-            self._calls += [(origin.identity, *each) for each in ranges]
+            self._calls += [(origin.identity, *positions) for positions in ranges]
             self._listed_bytes += ROW_BYTES * (len(ranges) - 1)
             self._cover(origin, origin.path, lo, ranges[-1][1])
         else:
@@ -178,10 +184,10 @@ class Draft:
     def _cover(self, group: object, path: bytes, lo: int, hi: int) -> None:
         """Extend the span of `group` over the positions [lo, hi) of one path."""
         span = (path, lo), (path, hi)
-        if (known := self._spans.get(group)) is None:
+        if (old_span := self._spans.get(group)) is None:
             self._listed_bytes += ROW_BYTES + 2 * len(path)
         else:
-            span = min(span[0], known[0]), max(span[1], known[1])
+            span = min(span[0], old_span[0]), max(span[1], old_span[1])
         self._spans[group] = span
         self._listed_bytes += ROW_BYTES
 
@@ -198,12 +204,14 @@ class Draft:
         """
         finished, calls = [], list(self._calls)
         for part in self._finished:
-            now = table.callers.get(part.origin.identity)
-            if now is not None and now.end == part.end and not work.has(part.origin):
+            current = table.callers.get(part.origin.identity)
+            if current is not None and current.end == part.end and not work.has(part.origin):
                 finished.append(part.origin.identity)
             else:
                 calls.append((part.origin.identity, 0, part.end))
-        lists = tuple((identity, max(each) + 1) for identity, each in self.lists.items())
+        lists = tuple(
+            (identity, max(actor_calls) + 1) for identity, actor_calls in self.lists.items()
+        )
         spans = tuple(self._spans.values())
         return ActorsArchived(
             blob, size, spans, self._first_turn, tuple(finished), tuple(calls), lists

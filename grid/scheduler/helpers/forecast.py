@@ -134,32 +134,34 @@ class Forecast:
 
     def _compute(self, tasks: int, now_s: float) -> dict[PeerId, int]:
         """Return the quota of each slow machine, and set the time at which the quotas end."""
-        usual: list[Speed] = []
+        mean_speeds: list[Speed] = []
         # This has the best speed that each machine may have, and its number of samples.
-        at_best: dict[PeerId, tuple[Speed, int]] = {}
+        best_speeds: dict[PeerId, tuple[Speed, int]] = {}
         # This is the lower bound on each quota, which lets a machine be measured (again).
-        least: dict[PeerId, int] = {}
+        min_quotas: dict[PeerId, int] = {}
         unevenness = 1.0
         for peer, since_s in self._unmeasured.items():
-            least[peer] = max(1, self._slots_of(peer))
-            at_best[peer] = Speed(least[peer], now_s - since_s, 0), 1
+            min_quotas[peer] = max(1, self._slots_of(peer))
+            best_speeds[peer] = Speed(min_quotas[peer], now_s - since_s, 0), 1
         for peer, samples in self._samples.items():
             if (slots := self._slots_of(peer)) > 0:
                 durations, sizes, times = zip(*samples, strict=True)
                 speed = Speed(slots, min(durations), fmean(sizes) / self._rate_of(peer))
-                at_best[peer] = speed, len(samples)
-                usual.append(speed._replace(task_s=fmean(durations)))
+                best_speeds[peer] = speed, len(samples)
+                mean_speeds.append(speed._replace(task_s=fmean(durations)))
                 unevenness = max(unevenness, max(durations) / speed.task_s)
-                least[peer] = 1 if now_s - times[-1] > len(samples) ** 2 * speed.round_s else 0
-        slow_s = SLOW_FACTOR * min((speed.round_s for speed in usual), default=math.inf)
+                min_quotas[peer] = 1 if now_s - times[-1] > len(samples) ** 2 * speed.round_s else 0
+        slow_s = SLOW_FACTOR * min((speed.round_s for speed in mean_speeds), default=math.inf)
         quotas = {}
         end_s = 0.0
-        for peer, (speed, count) in at_best.items():
+        for peer, (speed, sample_count) in best_speeds.items():
             # A machine with few samples may just have drawn the long tasks.
-            lucky = speed._replace(task_s=speed.task_s / unevenness ** (1 / count))
-            if lucky.round_s > slow_s:
-                end_s = end_s or makespan_s(usual, tasks)
-                quotas[peer] = max(least[peer], speed.delivers(end_s))
+            optimistic_speed = speed._replace(
+                task_s=speed.task_s / unevenness ** (1 / sample_count)
+            )
+            if optimistic_speed.round_s > slow_s:
+                end_s = end_s or makespan_s(mean_speeds, tasks)
+                quotas[peer] = max(min_quotas[peer], speed.delivers(end_s))
         if all(quota >= self._slots_of(peer) for peer, quota in quotas.items()):
             self._overdue_s = math.inf
         else:

@@ -156,7 +156,7 @@ class Helpers:
         capacity to run one task.
         """
         self._idle = IdlePeers()
-        self._spare = 0
+        self._spare_task_count = 0
         """The tasks that helpers could spare at the last sweep, or 0 unless `_sends_away`."""
         self._declare = lru_cache(DECLARATIONS_CACHED)(partial(self._sign_declaration, identity))
         self._copies = copies
@@ -167,7 +167,7 @@ class Helpers:
             scheduler.claims,
             scheduler.runner,
             self._slots_of,
-            self._timed,
+            self._record_task_time,
         )
         self._placement = Placement(scheduler, self._speculator, data, self.wake_idle_peers, copies)
         self.granter = Granter(
@@ -190,7 +190,7 @@ class Helpers:
             nursery,
             self.reasons.__setitem__,
             self._placement.holds,
-            self._timed,
+            self._record_task_time,
         )
         self._calls = RemoteCalls(scheduler, data, outgoing, epoch)
         hooks = HelperHooks(
@@ -214,9 +214,14 @@ class Helpers:
 
     def _sign_declaration(self, identity: Identity, stage: int) -> Signed:
         """Sign the function and the options of a stage, which a helper needs to run its tasks."""
-        scheduler, known = self.scheduler, self.scheduler.ledger.stage(stage)
+        scheduler, stage_state = self.scheduler, self.scheduler.ledger.stage(stage)
         declaration = declaration_of(
-            scheduler.runner, scheduler.job, self.epoch, stage, known.name, known.function
+            scheduler.runner,
+            scheduler.job,
+            self.epoch,
+            stage,
+            stage_state.name,
+            stage_state.function,
         )
         return sign(declaration, DECLARATION_DOMAIN, identity)
 
@@ -266,12 +271,12 @@ class Helpers:
         }
         is_full = min(room.values(), default=1) <= 0
         by_stealing = partial(self._share, thief, steal, room, is_full)
-        found = None
+        grant = None
         # A request for no slots only makes a busy machine known.
         if steal.slots > 0:
-            found = await self.scheduler.gate.assign(self.granter, thief, steal, by_stealing)
-        if found is not None:
-            give, works = found
+            grant = await self.scheduler.gate.assign(self.granter, thief, steal, by_stealing)
+        if grant is not None:
+            give, works = grant
             self.scheduler.granted.add(thief, works)
             self.scheduler.claims.grant(thief, works, trio.current_time())
             self._referrals.heard(thief)
@@ -303,11 +308,11 @@ class Helpers:
     ) -> tuple[Give, list[TaskRange]] | None:
         """Grant a peer its share of the queue, or duplicates of late tasks if it gets no share."""
         thieves = self._idle.competitors(thief)
-        found = await self.granter.give(thief, steal, thieves=thieves, room=room)
-        if found is not None or is_full:
-            return found
+        grant = await self.granter.give(thief, steal, thieves=thieves, room=room)
+        if grant is not None or is_full:
+            return grant
         # A duplicate would waste a slot while the helpers have plenty of tasks that haven't begun.
-        has_plenty = self._spare > len(self._known)
+        has_plenty = self._spare_task_count > len(self._known)
         copies = [] if has_plenty else self._speculator.copies(thief, steal.offer)
         return await self.granter.give(thief, steal, copies) if copies else None
 
@@ -384,7 +389,7 @@ class Helpers:
             return self.scheduler.runner.width
         return self._slots_of(peer) if peer in self._placement.asked else 0
 
-    def _timed(self, peer: PeerId, stage: int, task_s: float, size: float) -> None:
+    def _record_task_time(self, peer: PeerId, stage: int, task_s: float, size: float) -> None:
         if stage in self.scheduler.ledger:
             self._forecast(stage).record(peer, task_s, size, trio.current_time())
 
@@ -484,8 +489,8 @@ class Helpers:
         scheduler = self.scheduler
         scheduler.reruns.running(message.running)
         scheduler.claims.claim(scheduler.me, dict(message.held), trio.current_time())
-        if over := tuple(self._over(message)):
-            self._outgoing.post(scheduler.me, Drop(scheduler.job, self.epoch, over))
+        if tasks_to_drop := tuple(self._over(message)):
+            self._outgoing.post(scheduler.me, Drop(scheduler.job, self.epoch, tasks_to_drop))
 
     def _claims(self, peer: PeerId, message: Claims) -> None:
         """Handle a helper's heartbeat.
@@ -502,15 +507,15 @@ class Helpers:
             return
         self.installing.pop(peer, None)
         held, unproven = self.scheduler.granted.sift(peer, message.held)
-        before = self.scheduler.claims.table(peer)
+        previous_claims = self.scheduler.claims.table(peer)
         allows = partial(self.scheduler.granted.allows, peer)
         running = [run for run in message.running[:NOTED_MAX] if allows(*run[:2], run[1] + 1)]
         self.scheduler.reruns.running(running)
         self._speculator.heard(peer, running)
         self.scheduler.claims.claim(peer, dict(held), trio.current_time())
         if message.returned:
-            self._requeue(before, message.returned)
-        _, before_ms = self._known.get(peer, (1, BEAT_MS))
+            self._requeue(previous_claims, message.returned)
+        _, previous_interval_ms = self._known.get(peer, (1, BEAT_MS))
         interval_ms = round(self.scheduler.claims.pace() * 1e3)
         self._known[peer] = (message.slots, interval_ms)
         self._referrals.heard(peer)
@@ -518,7 +523,7 @@ class Helpers:
             self._idle.mark_busy(peer)
         elif self._sends_away:
             self._idle.add(peer)
-        if interval_ms != before_ms:
+        if interval_ms != previous_interval_ms:
             self._outgoing.post(peer, Beat(self.scheduler.job, interval_ms))
         if message.blocked:
             self._placement.asked.pop(peer, None)
@@ -528,8 +533,8 @@ class Helpers:
         else:
             self.reasons.pop(peer, None)
         self._holds(peer, message.have[: limits.HAVE_MAX])
-        if over := (*self._over(message), *unproven):
-            self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, over))
+        if tasks_to_drop := (*self._over(message), *unproven):
+            self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, tasks_to_drop))
 
     def _requeue(self, claimed: Mapping[int, RangeSet], returned: Iterable[StageRange]) -> None:
         """Queue the tasks that a helper had `claimed` and has `returned`.
@@ -591,13 +596,13 @@ class Helpers:
             # can't be cancelled. They are therefore throttled even before results are delayed,
             # unless the network is known to be fast.
             is_slow = (self._data.bytes_per_s or 0) < SLOW_BYTES_PER_S
-            is_behind = any(each.after_s > limits.HEARTBEAT_S for each in arrivals)
+            is_behind = any(arrival.after_s > limits.HEARTBEAT_S for arrival in arrivals)
             self._copies.set_congested(is_slow or is_behind)
         if not self.scheduler.runner.is_exclusive and self._speculator.sweep(now_s, arrivals):
-            self._copy_here()
+            self._duplicate_here()
             self.wake_idle_peers()
 
-    def _copy_here(self) -> None:
+    def _duplicate_here(self) -> None:
         """Run duplicates of late tasks on this machine, if it has idle slots."""
         runner, slots = self.scheduler.runner, self.scheduler.runner.slots
         if (
@@ -661,16 +666,16 @@ class Helpers:
         self._nursery.start_soon(self._calls.relays.run)
         self._nursery.start_soon(self._placement.run)
         on_free = self.scheduler.runner.slots.on_free
-        looks = [self._copy_here]
+        callbacks = [self._duplicate_here]
         if self._reclaimer is not None:
-            looks.append(self._reclaimer.look)
+            callbacks.append(self._reclaimer.look)
             self._nursery.start_soon(self._reclaimer.run)
-        on_free.extend(looks)
+        on_free.extend(callbacks)
         try:
             await self._sweep()
         finally:
-            for look in looks:
-                on_free.remove(look)
+            for callback in callbacks:
+                on_free.remove(callback)
 
     async def _sweep(self) -> None:
         """Once per heartbeat, requeue lost tasks, duplicate late ones, and wake idle peers."""
@@ -693,6 +698,8 @@ class Helpers:
             if self.scheduler.runner.queue:
                 self.wake_idle_peers()
             # Peers that were sent away may not find the last spare tasks among their neighbours.
-            self._spare = self._referrals.spare(self._speculator.suspect) if self._sends_away else 0
-            for peer in self._idle.recall(self._spare):
+            self._spare_task_count = (
+                self._referrals.spare(self._speculator.suspect) if self._sends_away else 0
+            )
+            for peer in self._idle.recall(self._spare_task_count):
                 self._wake_peer(peer)
