@@ -115,6 +115,7 @@ class Checkpoints(Extension):
         self._place.data.discard(wire.Discard(tuple(blob.hex() for blob in blobs)))
 
     async def _resume(self, request: int) -> wire.Reply:
+        """Begin a loop, and note the stages and blobs that its checkpoints must keep."""
         data = self._place.data
         self._loop += 1
         self._stages = self._scheduler.ledger.opened.copy()
@@ -236,6 +237,7 @@ class LoggedCheckpoints(Checkpoints):
         lengths = recorder.length[1], recorder.length[2]
         scheduler.retire(self._stages, message.calls)
         files = {file.blob: file.size for file in recorder.files if file.blob in blobs}
+        # The tasks' large files must come first (see `Checkpointed.files`).
         sized_blobs = tuple((files | blobs).items())
         await recorder.checkpoint(
             Checkpointed(

@@ -11,7 +11,8 @@ Only a script that this peer starts itself gets all four calls. A script that ru
 process, as with `python job.py` or `grid.connect`, gets only `script_ended`.
 
 No hook is called for each task or result, so that a feature costs nothing in jobs that don't use
-it. A feature that must see tasks has its own place in the scheduler, such as the result gate.
+it. A feature that must see tasks has its own place in the scheduler, such as the
+`ResultGate`, through which `--verify` sees each result.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 A call takes effect once because a caller that runs again is recognised. The job's stage numbers
 can't serve for that, since a task that runs again opens new stages. A caller's identity is instead
 the hash of its path from the script: "task 7 of the second stage of task 3 of the script's first
-stage". A path may also start at an actor: "call 41 of this actor".
+stage". A path may also start at an actor: "call 41 of this actor". A caller's *origin* holds its
+identity and its path. A call's *position* is its index among its caller's calls.
 
 Volumes, the blobs that hold old calls, sort callers by the path itself (`Origin.path`), which is
 written as a series of numbers of `TASK_BYTES` each. Callers that run one after another are then
@@ -57,7 +58,7 @@ class Link:
     ahead: int = 0
     """The position after the last answer that was sent in a `wire.ActorAhead`."""
     held: list[int] = field(default_factory=list)
-    """The positions of the answers that are held back until the next sweep."""
+    """The positions of the answers that are held back until the next `Actors.sweep`."""
     spare: Range = (0, 0)
     """The positions of answers that the caller has read and can spare (`wire.ActorCalls.spare`)."""
     is_superseded: bool = False

@@ -11,6 +11,9 @@ An actor's calls are numbered from 0, and its record (`Actor`) divides them like
     [base, end)      are in memory, and those before `answered` have an answer
 
 A new worker *rebuilds* the actor: it loads the snapshot, and repeats the calls from `start`.
+
+Flow control: a worker may send only as many bytes of answers as it has *credit* for. It gets no
+calls and no new credit while the leader is *backlogged* with earlier answers (see `record.py`).
 """
 
 from __future__ import annotations
@@ -222,6 +225,7 @@ class Hosts(StageOwner):
             ):
                 calls = volume_calls
         host.compacted_calls = calls
+        # Missing calls are fatal only if a worker still waits for call `number`.
         if calls or host.link is None or host.sent != number:
             self._feed(host)
         else:

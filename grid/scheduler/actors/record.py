@@ -1,7 +1,8 @@
 """Logs the events about actors, and keeps their table small.
 
 The table (`ActorTable`) holds the calls to a job's actors and their answers. A caller that runs
-again gets its answers from there, so that no call takes effect twice.
+again gets its answers from there, so that no call takes effect twice. Arguments and answers are
+*parcels*: pickled values, of which the large ones are stored in blobs.
 
 An answer is needed for as long as its caller may run again, and a job may make millions of calls.
 Whenever the table has grown by `VOLUME_BYTES`, the leader therefore moves its answered calls into a
@@ -98,10 +99,9 @@ class ActorRecord:
         """
         self._is_compacting = False
         self._growth_steps = 0.0
+        """The blobs' growth since the last cleanup, in units of `_step_bytes`."""
         self._size = 0
-        """`_growth_steps` is the blobs' growth since the last cleanup, in units of `_step_bytes`. `_size`
-        is the table's size after the last volume.
-        """
+        """The table's smallest size since the last volume. Its growth is measured from there."""
         self._lag_share = 0.0
         """The size of the uncommitted events and their blobs, as a share of the allowed lag."""
         self._is_flushing = False
@@ -145,6 +145,7 @@ class ActorRecord:
             if not isinstance(event, ActorSaved):
                 self._growth_steps += steps
                 self._blobs.update(dict(own_blobs(parcels)))
+        # Flushing begins at half of the allowed lag, so that the actors seldom have to stop.
         if self._lag_share > 0.5 and not self._is_flushing and self._nursery is not None:
             self._is_flushing = True
             self._nursery.start_soon(self._flush)
@@ -159,7 +160,7 @@ class ActorRecord:
             self._scheduler.recorder.handed_over(task, dict(blobs))
 
     def free(self, parcels: Iterable[Parcel | None]) -> None:
-        """Have the blobs deleted that hold these parcels, which the table has dropped."""
+        """Schedule the deletion of the blobs of parcels that the table has dropped."""
         self._free([blob for blob, _ in own_blobs(parcels)])
 
     def _free(self, blobs: list[bytes]) -> None:
@@ -203,6 +204,7 @@ class ActorRecord:
             for volume_hash in table.obsolete_volumes()
             for blob in (volume_hash, *table.volumes[volume_hash].arguments)
         ]
+        # `keeps` is False if the job has no log. Its script then never runs again.
         unneeded_answers = () if self._scheduler.recorder.keeps else self._open_work().spare(table)
         # Even an empty event drops those volumes, and the calls of methods that no rebuild repeats.
         self.add(ActorsTrimmed((), unneeded_answers))

@@ -73,6 +73,7 @@ class ScriptReplay:
                 self._add(turns)
 
     def _add(self, turns: list[tuple[int, int, int]]) -> None:
+        """Register ranges (lo, hi, turn of lo) with the order, except for skipped calls."""
         for first, end, turn in turns:
             for lo, hi in self._skipped.gaps(first, end):
                 self._order.place(wire.ACTOR_CALLS, lo, hi, turn + lo - first)
@@ -84,6 +85,8 @@ class ScriptReplay:
         The script has reported all calls before position `first`.
         """
         start = max(first, link.ahead)
+        # Send nothing if the script still waits for an answer, repeats no recorded calls, or has
+        # enough answers left.
         if link.wanted or link.recorded is None or start - first >= AHEAD_CALLS_MIN:
             return
         if start not in link.page and start in (next_page := link.recorded.page(start)):
@@ -93,6 +96,8 @@ class ScriptReplay:
         calls: list[tuple[bytes, wire.Parcel]] = []
         turn, size = self._order.next_turn, 0
         while size < AHEAD_BYTES_MAX and (call := link.page.get(position := start + len(calls))):
+            # Stop at an unanswered call, or where another result must come first. `turn` is -1 if
+            # the order expects nothing more.
             if call.answer is None or (turn >= 0 and call.turn != turn + position - first):
                 break
             calls.append((call.digest, call.answer))

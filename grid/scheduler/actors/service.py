@@ -8,6 +8,9 @@ again, without reaching the actor. A retry that called `counter.add(2)` would fa
 A call's *position* is its index among its caller's calls. A `Link` is the connection to the process
 in which a caller runs. *Volumes* are the blobs into which old calls are moved.
 
+Messages name a caller by a `wire.Caller`: the tuple (stage, task, call), in which `call` is the
+number of the call that the task is running if it is itself an actor. The script is (-1, -1, -1).
+
 Every change is an event. It is applied to the leader's own `ActorTable` and given to the recorder
 before control returns to the event loop. Whatever a process does with an answer therefore enters
 the log after that answer. A rerun's calls may have to wait while their records are read from the
@@ -83,6 +86,7 @@ class Actors:
         """The processes in which each caller runs."""
         self._has_failed = False
         self._queued: dict[int, int] = {}
+        """The result of `Hosts.queued` at the last sweep."""
         self._is_starved = False
         """True if an actor's queued tasks have got no slot between the last two sweeps."""
         self.waits = Waits()
@@ -190,9 +194,11 @@ class Actors:
             if caller is None and self.table.was_trimmed(origin.identity):
                 self._dropped(message)
                 return
+            # The caller may have finished in an earlier run, and moved to a volume.
             if caller is None and self.record.volume_store.may_have((origin.path, HEADER)):
                 self._drain_after(link, partial(self._reload_caller, origin))
                 return
+            # The caller has made these calls before, so their records are needed.
             if caller is not None and message.first < caller.end:
                 if message.first not in link.page:
                     link.page, link.recorded = caller.page(message.first), caller
@@ -238,6 +244,7 @@ class Actors:
                     message.caller, position, self.table.actors[message.actor].created.name
                 )
                 return
+            # Empty `arguments.data` means that the answer was sent ahead (see `script_replay.py`).
             link.wanted[position] = recorded_call.answer if arguments.data else wire.ANSWERED_AHEAD
             if recorded_call.answer is not None:
                 answered.append(position)
@@ -272,6 +279,7 @@ class Actors:
                 origin.path
             ):
                 end = max(end, stored_caller.end)
+        # An event without calls only registers the caller, so it may name any actor.
         self.publish(ActorCalled(next(iter(self.table.actors)), origin, end, ()), ())
         # The table drops a method's call at once if its actor has a later snapshot.
         return self.table.callers.get(origin.identity) or Caller(origin, {})
@@ -291,6 +299,7 @@ class Actors:
             self._dropped(message)
 
     def _dropped(self, message: wire.ActorCalls) -> None:
+        """Fail the job, because a repeated call has no recorded answer."""
         self.fail(
             f"{self._name(message.caller)} ran again, but the answer to its call number "
             f"{message.first + 1} to an actor was dropped, as earlier releases do when they lack "
@@ -522,6 +531,7 @@ class Actors:
                     link.post(wire.ActorStalled(), b"")
 
     def _leave(self, link: Link) -> None:
+        """Detach a process from its current caller, and drop the answers that it awaits."""
         links = self._links.get(link.origin.identity, [])
         if link in links:
             links.remove(link)

@@ -84,6 +84,7 @@ class VolumeStore:
         volumes = self._volumes()
         if volumes is not self._indexed:
             self._indexed, self._known, self._bounds, self._covers = volumes, set(), [], [()]
+        # New volumes are at the end of the dictionary. They are indexed oldest first.
         new_volumes = itertools.takewhile(lambda blob: blob not in self._known, reversed(volumes))
         for blob in reversed(list(new_volumes)):
             self._known.add(blob)

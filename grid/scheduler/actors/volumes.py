@@ -1,14 +1,17 @@
 """Packs the answered calls of the actors' table into a volume, which is one immutable blob.
 
-The problem. The first call of every task raises the question whether that task has run before. The
-answer is nearly always no, and finding it must take neither a read from the disk nor memory for
-each finished task.
+The problem. A task that runs again must get its earlier answers. At the first call of every task,
+the leader must therefore find out whether that task has run before. It nearly never has, and the
+check must take neither a read from the disk nor memory for each finished task.
 
 The approach. A call's key is its caller's path (see `callers.py`) and its position. The table keeps
 only a few ranges of keys for each volume, its spans, and a key outside all spans is certainly new.
-A span ends wherever new callers can still appear, which is at the unsettled tasks of open stages.
+A span ends wherever new callers can still appear, which is at the unfinished tasks of open stages.
 Suppose that a volume has tasks 0 to 99 and 500 to 599 of a running map, and a thousand finished
 maps before it. It then has three spans, and task 100 lies in none of them.
+
+Calls are stored by caller, for reruns, and in each actor's *list* of the calls since its snapshot,
+from which a lost actor is rebuilt.
 
 A span that is too wide costs a needless read, but never gives a wrong answer. This module does no
 I/O.
@@ -100,6 +103,7 @@ class OpenWork:
         need none once they have finished.
         """
         read = [(SCRIPT.identity, *link.spare) for link in self._links.get(SCRIPT.identity, ())]
+        # A path of two numbers, a stage and a task, belongs to one of the script's own tasks.
         finished = [
             (identity, 0, caller.end)
             for identity, caller in table.callers.items()
@@ -112,6 +116,7 @@ class OpenWork:
 
         It names the innermost open stage on the path, and that stage's next unsettled task.
         """
+        # Outside open stages, callers are grouped by the actor at which their path starts, if any.
         key = path[: len(ACTOR_PATH) + 2 * TASK_BYTES] if path.startswith(ACTOR_PATH) else b"", 0
         for end in range(TASK_BYTES, len(path), TASK_BYTES):
             if (stage := self._stages.get(path[:end])) is not None:
@@ -131,6 +136,7 @@ class Draft:
         """True if some callers had to be left for another volume."""
         self._finished: list[Caller] = []
         self._calls: list[tuple[bytes, int, int]] = []
+        """The calls taken from unfinished callers, as (identity, lo, hi)."""
         self._first_turn: tuple[int, int] | None = None
         self._spans: dict[object, tuple[VolumeKey, VolumeKey]] = {}
         self._listed_bytes = 0
@@ -140,6 +146,7 @@ class Draft:
             if self.lists or self._listed_bytes > LISTED_BYTES_MAX or len(self.callers) >= ROWS_MAX:
                 self.is_full = True
                 break
+            # A task that an earlier release has logged has no path, and so no key in a volume.
             if caller.origin.path or caller.origin.identity == SCRIPT.identity:
                 self._take_caller(caller, work)
 
@@ -159,6 +166,7 @@ class Draft:
                 self._cover(identity, ACTOR_PATH + identity, min(actor_calls), max(actor_calls) + 1)
 
     def _take_caller(self, caller: Caller, work: OpenWork) -> None:
+        """Take a finished caller whole, or only the answered calls of an unfinished one."""
         origin = caller.origin
         answered = {
             position: call for position, call in caller.calls.items() if call.answer is not None

@@ -14,8 +14,9 @@ The estimates may be wrong, because tasks are uneven and machines pause. Three r
   slower than another machine's average. The more uneven the tasks, the more samples this takes.
 - If a slot is left idle and the others take much longer than predicted, all quotas end until the
   job has new tasks. A quota can therefore never hang a job.
-- An idle machine with n samples gets one task after n² of its own rounds, which measures it again.
-  A single long task is thus soon forgiven, while a machine that stays slow is seldom waited for.
+- An idle machine with n samples gets one task after n² rounds, which measures it again. A round is
+  the time in which it delivers one result for each slot. A single long task thus excludes a machine
+  only briefly, while a machine that stays slow is seldom waited for.
 
 This module does no I/O, and takes the time as an argument.
 """
@@ -139,6 +140,7 @@ class Forecast:
         best_speeds: dict[PeerId, tuple[Speed, int]] = {}
         # This is the lower bound on each quota, which lets a machine be measured (again).
         min_quotas: dict[PeerId, int] = {}
+        # This is the largest ratio of any one machine's longest task to its shortest.
         unevenness = 1.0
         for peer, since_s in self._unmeasured.items():
             min_quotas[peer] = max(1, self._slots_of(peer))
@@ -162,6 +164,7 @@ class Forecast:
             if optimistic_speed.round_s > slow_s:
                 end_s = end_s or makespan_s(mean_speeds, tasks)
                 quotas[peer] = max(min_quotas[peer], speed.delivers(end_s))
+        # Quotas need a deadline only if they leave a slot idle.
         if all(quota >= self._slots_of(peer) for peer, quota in quotas.items()):
             self._overdue_s = math.inf
         else:

@@ -12,9 +12,10 @@ passes all these messages to the job's `Helpers` object.
   (`grid.scheduler.tasks.claims`).
 - Results, failures, claims, prints and nested calls (a task's own calls of `grid.map`, for example)
   count only if the task was granted to the sender (`grid.scheduler.tasks.granted`).
-- If the leader has no tasks for a peer, it names busy helpers that the peer can ask instead. It
-  also sends the peer a wake-up (`Poke`) when new tasks arrive.
+- If the leader has no tasks for a peer, it names busy helpers that the peer can ask instead (a
+  *referral*). It also sends the peer a wake-up (`Poke`) when new tasks arrive.
 - A slow helper holds no more tasks than its quota (`forecast.py`), except under `--verify`.
+- Grants and results pass through the scheduler's *gate*, which is where `--verify` checks results.
 """
 
 from __future__ import annotations
@@ -264,6 +265,8 @@ class Helpers:
             return Nothing()
         self.resting.pop(thief, None)
         self._placement.heard(thief, steal)
+        # This is the number of further tasks that the thief may hold, for each stage in which it
+        # has a quota.
         room = {
             stage: quotas[thief] - self.scheduler.claims.held(thief, stage).count
             for stage, quotas in self._quotas()
@@ -482,8 +485,8 @@ class Helpers:
     def _own_claims(self, message: Claims) -> None:
         """Handle a heartbeat that this machine sends to itself.
 
-        It lists the tasks that are still running here from an earlier term, in a *retired*
-        workspace. Unlike a helper's claims, these need no proof of a grant.
+        It lists the tasks that are still running here from an earlier epoch. Unlike a helper's
+        claims, these need no proof of a grant.
         """
         self._check_epoch(message.epoch)
         scheduler = self.scheduler
@@ -509,6 +512,7 @@ class Helpers:
         held, unproven = self.scheduler.granted.sift(peer, message.held)
         previous_claims = self.scheduler.claims.table(peer)
         allows = partial(self.scheduler.granted.allows, peer)
+        # Each item of `message.running` begins with a stage and a task.
         running = [run for run in message.running[:NOTED_MAX] if allows(*run[:2], run[1] + 1)]
         self.scheduler.reruns.running(running)
         self._speculator.heard(peer, running)
