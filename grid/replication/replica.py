@@ -494,7 +494,8 @@ class Replica:
                 nursery.cancel_scope.cancel()
         except* InvariantError as broken:
             log.exception(
-                "job %s: the local replica violated an invariant and was stopped",
+                "job %s: the local replica violated an invariant and was stopped. "
+                "Unless a disk has lost data, this is a bug in peergrid: please report it",
                 short_id(self.job),
                 exc_info=broken,
             )
@@ -605,7 +606,8 @@ class Replica:
         data = encode_state(self.job_state)
         if len(data) > SNAPSHOT_BYTES_MAX // 2:
             log.warning(
-                "job %s: its log can't be shortened, because its state takes %s",
+                "job %s: its log can't be shortened, because its state takes %s. "
+                "The job continues, but its log will take more memory and disk space",
                 short_id(self.job),
                 format_size(len(data)),
             )

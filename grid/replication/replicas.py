@@ -236,7 +236,11 @@ class ReplicaManager:
             new_path = self._store.set_aside(place, reason)
         except OSError as error:
             log.warning(
-                "the replica in %s can't be read (%s) or moved aside (%s)", place, reason, error
+                "the replica in %s can't be read (%s) or moved aside (%s): "
+                "check the disk, and run `grid doctor`",
+                place,
+                reason,
+                error,
             )
             aside.report(self._store.folder.parent, place, reason)
         else:
@@ -263,7 +267,9 @@ class ReplicaManager:
             try:
                 await self._store.destroy(place)
             except OSError as error:
-                log.warning("%s can't be removed: %s", place, error)
+                log.warning(
+                    "%s can't be removed: %s. Check the disk and its permissions", place, error
+                )
 
     @property
     def _supervisor(self) -> Supervisor:
@@ -338,7 +344,11 @@ class ReplicaManager:
                 await replica.run()
                 nursery.cancel_scope.cancel()
         except Exception:
-            log.exception("job %s: this machine's replica failed", short_id(replica.job))
+            log.exception(
+                "job %s: this machine's replica failed. Run `grid doctor`. "
+                "If the disk is healthy, this is a bug in peergrid: please report it",
+                short_id(replica.job),
+            )
             replica.stop_reason = StopReason.FAILED
         finally:
             del self._recoveries[replica]
@@ -657,7 +667,10 @@ class ReplicaManager:
                 )
             except OSError as error:
                 log.warning(
-                    "job %s can't continue on this machine: %s", short_id(parent.job), error
+                    "job %s can't continue on this machine: %s. "
+                    "Free some disk space, or check the disk",
+                    short_id(parent.job),
+                    error,
                 )
                 return None
 

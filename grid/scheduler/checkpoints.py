@@ -104,7 +104,8 @@ class Checkpoints(Extension):
                 post(
                     wire.Reply(
                         message.id,
-                        error=f"the job's checkpoint can't be stored here: {in_one_line(error)}",
+                        error=f"the job's checkpoint can't be stored here: {in_one_line(error)}. "
+                        "Free some disk space on the machine that runs the script",
                     )
                 )
 
@@ -262,18 +263,24 @@ class LoggedCheckpoints(Checkpoints):
         this peer.
         """
         if self._loop >= limits.LOOPS_MAX:
-            return f"the script has called grid.resume more than {limits.LOOPS_MAX} times"
+            return (
+                f"the script has called grid.resume more than {limits.LOOPS_MAX} times; "
+                "call it once before the loop, not inside it"
+            )
         if max(count, sum(1 for _ in self._stages)) > limits.CHECKPOINT_BLOBS_MAX:
             return (
                 f"the checkpoint has more than {limits.CHECKPOINT_BLOBS_MAX} files "
-                "and stored objects"
+                "and stored objects; combine them, or call grid.discard on unneeded ones"
             )
         # The checkpoint may refer to blobs that this peer doesn't know. Such blobs are normally
         # harmless: either the script has discarded them, or they don't belong to this job. But if
         # this peer's table of blobs is full, a needed blob may have been left out of the table.
         # Such a blob can't be copied, so the checkpoint is skipped.
         if len(blobs) < count and len(self._copies.watched()) >= BLOBS_MAX:
-            return f"the job has stored more than {BLOBS_MAX} objects"
+            return (
+                f"the job has stored more than {BLOBS_MAX} objects; "
+                "combine them into fewer, larger ones"
+            )
         for blob, size in blobs.items():
             self._copies.add(blob, size, vital=True)
         began_s = trio.current_time()

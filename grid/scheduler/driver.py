@@ -143,17 +143,24 @@ async def serve_driver(
         is_clean = True
     except (RefusedError, ValueError) as error:
         driver.kill("protocol")
-        return f"the driver broke the protocol: {error}"
+        return (
+            f"the driver broke the protocol: {error}. "
+            "Unless that names a limit or a file, this is a bug in peergrid: please report it"
+        )
     except OSError as error:
         driver.kill("disk")
-        return f"the job's data can't be stored: {error.strerror or error}"
+        return (
+            f"the job's data can't be stored: {error.strerror or error}. "
+            "Run `grid doctor` on the machine that ran the script to check its disk"
+        )
     finally:
         for extension in extensions:
             extension.script_ended(is_clean)
         if not scheduler.recorder.lost:
             producer.close()
     return (
-        "the driver broke the protocol: it sent a malformed frame"
+        "the driver broke the protocol: it sent a malformed frame. Unless the script writes to "
+        "file descriptors that it did not open, this is a bug in peergrid: please report it"
         if driver.why == "protocol"
         else ""
     )

@@ -189,7 +189,8 @@ class Journal:
             except OSError as error:
                 if not self.stuck:
                     log.warning(
-                        "job %s: this machine can't write the job's log, and will retry: %s",
+                        "job %s: this machine can't write the job's log, and will retry: %s. "
+                        "Free some disk space, or check the disk",
                         short_id(self.info.job),
                         error,
                     )

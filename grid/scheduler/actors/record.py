@@ -227,7 +227,9 @@ class ActorRecord:
         except NotLeadingError:
             return
         except (OSError, StoreFull) as error:
-            log.warning("old calls to actors can't be moved to the disk: %s", error)
+            log.warning(
+                "old calls to actors can't be moved to the disk: %s. Free some disk space", error
+            )
             if self.table.size > TABLE_BYTES_MAX:
                 why = (
                     f"old calls to actors can't be stored: {error}. Free some disk space, or call "

@@ -118,7 +118,11 @@ class VolumeStore:
             except (OSError, StoreFull, BlobLostError, ValueError) as error:
                 if blob in self._volumes():
                     self.disk_failed(
-                        OSError(errno.EIO, f"old calls to actors can't be read: {error}")
+                        OSError(
+                            errno.EIO,
+                            f"old calls to actors can't be read: {error}. "
+                            "Run `grid doctor` on the job's machines to check their disks",
+                        )
                     )
                     await trio.sleep_forever()
         return self._cache.renew(blob, self._cache[blob])

@@ -460,7 +460,7 @@ class Helpers:
                     stage, index, _, _ = lines[-1]
                     text = (
                         f"({dropped} bytes of output on {self._policy.name_of(peer)} were left "
-                        "out: its tasks print too fast)\n"
+                        "out: its tasks print too fast; print less, or write to a file)\n"
                     )
                     self.scheduler.print_from(peer, stage, index, 2, text.encode())
             case Have(blobs=blobs, sizes=sizes, tasks=tasks):
