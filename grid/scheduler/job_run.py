@@ -348,13 +348,15 @@ class JobRun:
                 raise
             place.runner.closed = True
             files: tuple[OutputFile, ...] = ()
-            lost = f"the script's output files are lost: storing them stalled for {LEFT_S:g} s"
+            loss_message = (
+                f"the script's output files are lost: storing them stalled for {LEFT_S:g} s"
+            )
             with trio.CancelScope(
                 deadline=trio.current_time() + LEFT_S, shield=True
             ) as self._final_scope:
-                files, lost, *_ = await self._keep_files(place)
-            if lost and self._recorder is not None:
-                self._recorder.tell("output-lost", lost)
+                files, loss_message, *_ = await self._keep_files(place)
+            if loss_message and self._recorder is not None:
+                self._recorder.tell("output-lost", loss_message)
             outcome = Outcome(FAILED, None, files=files)
             await self._settle(outcome)
             raise
@@ -690,11 +692,11 @@ class JobRun:
 
     async def find(self, blob: bytes) -> list[PeerId]:
         """Return the other peers that may have a blob of the job, the most likely ones first."""
-        found = [*self.helpers.holders(blob)] if self.helpers is not None else []
-        found += self.copies.sources(blob)
+        peers = [*self.helpers.holders(blob)] if self.helpers is not None else []
+        peers += self.copies.sources(blob)
         if self.replica is not None:
-            found += self.replica.voters
-        return [peer for peer in dict.fromkeys(found) if peer != self._services.me]
+            peers += self.replica.voters
+        return [peer for peer in dict.fromkeys(peers) if peer != self._services.me]
 
     def finished_files(self, first: int, count: int) -> list[tuple[bytes, int, list[PeerId]]]:
         """Return a part of the list of the finished tasks' large files, as (blob, size, holders).
@@ -742,8 +744,8 @@ class JobRun:
         """Start the script, serve it until it exits, store its files, and return its outcome."""
         spec = self.spec
         if spec.options.timeout_s:
-            gone_s = max(0.0, time.time() - self.began_s) if self.epoch > 1 else 0.0
-            nursery.start_soon(self._time_out, spec.options.timeout_s, gone_s)
+            elapsed_s = max(0.0, time.time() - self.began_s) if self.epoch > 1 else 0.0
+            nursery.start_soon(self._time_out, spec.options.timeout_s, elapsed_s)
         slots = self._services.slots
         free_slots = slots.free + slots.reservations.held_by(self.job).cpus
         for _ in range(min(2, free_slots) - len(place.runner.workers)):
@@ -757,22 +759,24 @@ class JobRun:
             assert execution.tenancy is not None
             driver, pipes = await start_driver(place, spec.stdin)
             script = execution.script = Script(execution.tenancy, driver, pipes)
-        driver, recorder, written = script.driver, self._recorder, execution.written
+        driver, recorder, driver_output = script.driver, self._recorder, execution.written
         assert recorder is not None
-        assert written is not None
-        script.write_to(written)
+        assert driver_output is not None
+        script.write_to(driver_output)
         nursery.start_soon(warn_of_limits, place, self._root(place), driver.exited, recorder.tell)
-        async with trio.open_nursery() as output:
+        async with trio.open_nursery() as output_nursery:
             for fd in (1, 2):
-                output.start_soon(written.copy, fd)
+                output_nursery.start_soon(driver_output.copy, fd)
             for extension in self.extensions:
                 extension.script_started()
-            broken = await serve_driver(driver, scheduler, place, nursery, self.extensions, script)
+            driver_error = await serve_driver(
+                driver, scheduler, place, nursery, self.extensions, script
+            )
             await driver.exited.wait()
             self.output.advance(Event.SCRIPT_EXITED)
-            if scheduler.replayer is not None and not broken:
+            if scheduler.replayer is not None and not driver_error:
                 scheduler.replayer.end()
-            output.cancel_scope.deadline = trio.current_time() + OUTPUT_LINGER_S
+            output_nursery.cancel_scope.deadline = trio.current_time() + OUTPUT_LINGER_S
         if how := killed(driver, self._services.name):
             return await self._killed(how)
         objections = [why for extension in self.extensions if (why := extension.conclude())]
@@ -780,8 +784,8 @@ class JobRun:
         exit_code = status if status >= 0 else 128 - status
         files, error, *_ = await self._keep_files(place)
         error = await self._find_files() or error
-        if broken:
-            return Outcome(FAILED, exit_code, broken, files=files)
+        if driver_error:
+            return Outcome(FAILED, exit_code, driver_error, files=files)
         if error := error or ("" if exit_code else "; ".join(objections)):
             return Outcome(FAILED, exit_code or 1, error, files=files)
         return Outcome(
@@ -831,15 +835,15 @@ class JobRun:
         kept = execution.kept = await script.store_once(
             partial(keep_output, place, root, self._services, self._output_owner, postpone)
         )
-        written = {file.blob for file in recorder.files}
-        own = {
+        task_blobs = {file.blob for file in recorder.files}
+        script_blob_sizes = {
             ref.id: ref.size
             for ref in kept.contents
-            if ref.id not in written and store.has(BlobId(ref.id))
+            if ref.id not in task_blobs and store.has(BlobId(ref.id))
         }
-        is_replicated = sum(own.values()) <= REPLICATED_BYTES_MAX
+        is_replicated = sum(script_blob_sizes.values()) <= REPLICATED_BYTES_MAX
         for ref in kept.contents:
-            if is_replicated and ref.id in own:
+            if is_replicated and ref.id in script_blob_sizes:
                 continue
             self.record_need(features.OUTPUTS)
             execution.spread[ref.id] = None
@@ -892,19 +896,21 @@ class JobRun:
 
     def describe(self, stages_max: int | None = None) -> Description:
         """Return the job's description. `stages_max` limits it to that many latest stages."""
-        known = Description(epoch=self.epoch, leader=self._services.me.hex(), needs=[*self.needs])
-        known.phase = self.output.life.phase.value
+        description = Description(
+            epoch=self.epoch, leader=self._services.me.hex(), needs=[*self.needs]
+        )
+        description.phase = self.output.life.phase.value
         if self.replica is not None:
-            known.needs += self.replica.job_state.needs
-            known.replicas = [peer.hex() for peer in self.replica.voters]
-            known.branch = self.replica.branch.name.hex()
-            known.uncopied_bytes = self.copies.uncopied_bytes
+            description.needs += self.replica.job_state.needs
+            description.replicas = [peer.hex() for peer in self.replica.voters]
+            description.branch = self.replica.branch.name.hex()
+            description.uncopied_bytes = self.copies.uncopied_bytes
         if self.scheduler is not None:
-            last = self._last_progress if stages_max is None else None
-            progress = last or progress_of(self.scheduler, stages_max)
-            known.stages, known.peers = progress.stages, progress.peers
+            final_progress = self._last_progress if stages_max is None else None
+            progress = final_progress or progress_of(self.scheduler, stages_max)
+            description.stages, description.peers = progress.stages, progress.peers
             if self._last_progress is None and self.output.outcome is None:
-                add_time_left(known, self.scheduler)
+                add_time_left(description, self.scheduler)
         for extension in self.extensions:
-            extension.describe(known)
-        return describe(self.job, self.spec, self.output.state, self.output.outcome, known)
+            extension.describe(description)
+        return describe(self.job, self.spec, self.output.state, self.output.outcome, description)

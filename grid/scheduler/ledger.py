@@ -116,24 +116,24 @@ class Ledger:
         self.has_cancelled = False
         """True if one of the script's own stages was cancelled as a whole."""
         self._stages: dict[int, StageState] = {}
-        # `_live` may still contain complete stages. `_sort` moves them to `_finished`.
+        # `_live` may still contain complete stages. `_move_finished` moves them to `_finished`.
         self._live: dict[int, StageState] = {}
         self._finished: dict[int, StageState] = {}
 
-    def _sort(self) -> None:
+    def _move_finished(self) -> None:
         for index in [index for index, stage in self._live.items() if stage.complete]:
             self._finished[index] = self._live.pop(index)
 
     @property
     def live(self) -> Collection[StageState]:
         """The stages that are not complete."""
-        self._sort()
+        self._move_finished()
         return self._live.values()
 
     @property
     def finished(self) -> Collection[StageState]:
         """The complete stages that have not been removed, roughly in the order of completion."""
-        self._sort()
+        self._move_finished()
         return self._finished.values()
 
     @property
@@ -216,15 +216,15 @@ class Ledger:
             raise RefusedError(
                 f"too many tasks in one stage: {end} (the limit is {limits.TASKS_MAX})"
             )
-        known = stage.declared
-        if stage.total is not None and not stage.cancelled and not first < end <= known:
+        next_task = stage.declared
+        if stage.total is not None and not stage.cancelled and not first < end <= next_task:
             raise RefusedError(f"stage {index} is closed")
-        if first != known:
+        if first != next_task:
             _skip_to(stage, first, end)
-        stage.declared = max(known, end)
+        stage.declared = max(next_task, end)
         if stage.cancelled:
             stage.reserved.clear()
-            stage.settled.add(min(first, known), end)
+            stage.settled.add(min(first, next_task), end)
         return first, end
 
     def close_stage(self, index: int, total: int) -> None:
@@ -275,11 +275,11 @@ class Ledger:
             )
         if task in stage.settled:
             return None
-        table, allowed = stage.attempts, stage.options.retries
+        failure_counts, retries_max = stage.attempts, stage.options.retries
         if kind == wire.DIED:
-            table, allowed = stage.lost, limits.RETRIES_LOST_MAX
-        table[task] = table.get(task, 0) + 1
-        if table[task] <= allowed:
+            failure_counts, retries_max = stage.lost, limits.RETRIES_LOST_MAX
+        failure_counts[task] = failure_counts.get(task, 0) + 1
+        if failure_counts[task] <= retries_max:
             return True
         stage.settled.add(task, task + 1)
         stage.failed += 1
@@ -321,18 +321,18 @@ def _skip_to(stage: StageState, first: int, end: int) -> None:
     """Update the reservations for the tasks [first, end), which don't begin at the stage's next
     task. Raises RefusedError if the stage is ordered, or if one of them has arguments already.
     """
-    known = stage.declared
-    if not stage.ordered and first > known:
-        stage.reserved.add(known, first)
+    next_task = stage.declared
+    if not stage.ordered and first > next_task:
+        stage.reserved.add(next_task, first)
     elif (
         not stage.ordered
         and 0 <= first < end
-        and (stage.cancelled or stage.reserved.covers(first, min(end, known)))
+        and (stage.cancelled or stage.reserved.covers(first, min(end, next_task)))
     ):
         stage.reserved.remove(first, end)
     else:
         raise RefusedError(
-            f"the next task of stage {stage.index} must be number {known}, not {first}"
+            f"the next task of stage {stage.index} must be number {next_task}, not {first}"
         )
 
 

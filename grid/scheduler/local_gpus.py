@@ -28,8 +28,8 @@ async def offer_local_gpus(scheduler: Scheduler, slots: Slots, tell: Callable[[s
     From then on, a task that asks for more gets all of them, because it would wait forever. If
     there are none, `tell` gets a note for the user.
     """
-    found = await trio.to_thread.run_sync(gpu_devices.available, abandon_on_cancel=True)
-    slots.gpus.devices = (found or ())[:GPUS_MAX]
-    if not found and scheduler.gpus_max:
+    devices = await trio.to_thread.run_sync(gpu_devices.available, abandon_on_cancel=True)
+    slots.gpus.devices = (devices or ())[:GPUS_MAX]
+    if not devices and scheduler.gpus_max:
         tell(NO_GPUS)
     scheduler.gpus_max = len(slots.gpus.devices)

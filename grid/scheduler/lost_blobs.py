@@ -77,10 +77,10 @@ class LostBlobs:
         # task is asking for it, or the script has a bug.
         if blob in self._counts.freed:
             return None
-        found = (stored for stored in self._job_state.blobs() if stored.blob == blob)
+        records = (stored for stored in self._job_state.blobs() if stored.blob == blob)
         # The log marks a discarded blob with a record whose `size` is 0. Taking the smallest record
         # finds that mark if there is one.
-        return min(found, key=lambda stored: stored.size, default=None)
+        return min(records, key=lambda stored: stored.size, default=None)
 
     async def recover(self, task: Task | None, blob: bytes) -> None:
         """Try to fetch a missing blob from any of its copies, and restart the script if that fails.

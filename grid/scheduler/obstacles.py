@@ -52,7 +52,7 @@ class Machines:
 
     def suitable(self, needs: Resources) -> list[PeerId]:
         """Return the machines that can run a task with these needs, now or once they are free."""
-        return [peer for peer in self._having(needs) if self.may_run(peer)]
+        return [peer for peer in self._peers_offering(needs) if self.may_run(peer)]
 
     def queuing(self) -> list[PeerId]:
         """Return the machines on which tasks of this job are queued."""
@@ -77,11 +77,11 @@ class Machines:
         parts = _parts(needs)
         if not parts or self.suitable(needs):
             return []
-        if having := self._having(needs):
-            has = "has" if len(having) == 1 else "have"
-            text = f"{self.names(having)} {has} {in_words(needs)}, but can't run this job"
+        if equipped_peers := self._peers_offering(needs):
+            has = "has" if len(equipped_peers) == 1 else "have"
+            text = f"{self.names(equipped_peers)} {has} {in_words(needs)}, but can't run this job"
             return [Reason("no-machine", text)]
-        missing = [part for part in parts if not self._having(part)]
+        missing = [part for part in parts if not self._peers_offering(part)]
         what = (
             series(map(in_words, missing), conjunction="or")
             if missing
@@ -96,7 +96,7 @@ class Machines:
             return [Reason("unknown-offer", text)]
         return [Reason("no-machine", f"no machine that runs tasks has {what}. {remedy}")]
 
-    def _having(self, needs: Resources) -> list[PeerId]:
+    def _peers_offering(self, needs: Resources) -> list[PeerId]:
         return [
             peer
             for peer, occupancy in self.occupancies.items()
@@ -118,23 +118,23 @@ class Machines:
     def why_taken(self, peers: Iterable[PeerId]) -> list[Reason]:
         """Return the reasons why these machines start no more of the job's tasks."""
         resting: dict[str, list[PeerId]] = {}
-        working, untold = [], []
+        working, outdated = [], []
         for peer in dict.fromkeys(peers):
             occupancy = self.occupancies[peer]
             assert occupancy is not None, f"peer {short_id(peer)} has not reported its occupancy"
             if occupancy.rests_because:
                 resting.setdefault(occupancy.rests_because, []).append(peer)
             elif occupancy.busy >= occupancy.slots and not occupancy.holders:
-                untold.append(peer)
+                outdated.append(peer)
             else:
                 working.append(peer)
         jobs: dict[bytes, dict[PeerId, Holder]] = {}
         for peer, holder in self._holders(working):
             jobs.setdefault(holder.job, {})[peer] = holder
-        reasons = [*self._held(jobs), *self._held_back(jobs), *self._outranked(jobs)]
-        if untold:
+        reasons = [*self._held(jobs), *self._held_back_reasons(jobs), *self._priority_reasons(jobs)]
+        if outdated:
             text = (
-                f"all slots are in use on {self.names(untold)}, where peergrid is too old to tell "
+                f"all slots are in use on {self.names(outdated)}, where peergrid is too old to tell "
                 "by whom"
             )
             reasons.append(Reason("busy", text))
@@ -153,9 +153,9 @@ class Machines:
 
     def _held(self, jobs: _Holders) -> list[Reason]:
         """Return a reason for each other job that holds resources, with the largest first."""
-        found: list[tuple[Holding, str]] = []
-        for job, places in jobs.items():
-            held = {peer: each for peer, each in places.items() if each.slots or each.gpus}
+        holdings: list[tuple[Holding, str]] = []
+        for job, use_by_peer in jobs.items():
+            held = {peer: each for peer, each in use_by_peer.items() if each.slots or each.gpus}
             if job == self.job or not held:
                 continue
             slots = sum(each.slots for each in held.values())
@@ -171,19 +171,19 @@ class Machines:
             )
             owner = next(iter(held.values())).owner.hex()
             holding = Holding(job.hex(), owner, slots, gpus, memory_bytes, self.now_s - held_s)
-            found.append((holding, text))
-        found.sort(key=lambda each: (-each[0].gpus, -each[0].slots))
-        reasons = [Reason("busy", text, holder=holding) for holding, text in found]
+            holdings.append((holding, text))
+        holdings.sort(key=lambda each: (-each[0].gpus, -each[0].slots))
+        reasons = [Reason("busy", text, holder=holding) for holding, text in holdings]
         if (more := len(reasons) - LINES_MAX) > 0:
             text = f"the rest is held by {plural(more, 'more job')}. See: grid jobs"
             reasons[LINES_MAX:] = [Reason("busy", text)]
         return reasons
 
-    def _held_back(self, jobs: _Holders) -> list[Reason]:
+    def _held_back_reasons(self, jobs: _Holders) -> list[Reason]:
         reasons = []
-        for job, places in jobs.items():
-            if peers := [peer for peer, each in places.items() if each.awaited_slots]:
-                slots = max(each.awaited_slots for each in places.values())
+        for job, use_by_peer in jobs.items():
+            if peers := [peer for peer, use in use_by_peer.items() if use.awaited_slots]:
+                slots = max(use.awaited_slots for use in use_by_peer.values())
                 text = (
                     f"the free slots on {self.names(peers)} are held back for a task of "
                     f"{self._title(job)}, which needs {slots} at once"
@@ -191,10 +191,10 @@ class Machines:
                 reasons.append(Reason("held-back", text))
         return reasons[:LINES_MAX]
 
-    def _outranked(self, jobs: _Holders) -> list[Reason]:
+    def _priority_reasons(self, jobs: _Holders) -> list[Reason]:
         reasons = []
-        for job, places in jobs.items():
-            holder = next(iter(places.values()))
+        for job, use_by_peer in jobs.items():
+            holder = next(iter(use_by_peer.values()))
             if holder.owner == self.spec.owner and holder.priority > self.spec.priority:
                 text = (
                     f"{self._title(job)} goes first, because it has the same owner and priority "

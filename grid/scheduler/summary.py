@@ -96,10 +96,10 @@ def _earlier(step: Step) -> EarlierJob:
 def machines_in(shown: Description) -> list[PeerId]:
     """Return the machines that a description refers to."""
     verify = shown.verify or Verification()
-    found = {shown.leader, *shown.replicas, *shown.peers, *(verify.quarantined or ())}
-    found.update(each.peer for each in verify.failing or ())
-    found.update(shown.kept_on or (), shown.left_out or ())
-    return [peer_from_hex(peer) for peer in sorted(found) if peer]
+    peers = {shown.leader, *shown.replicas, *shown.peers, *(verify.quarantined or ())}
+    peers.update(each.peer for each in verify.failing or ())
+    peers.update(shown.kept_on or (), shown.left_out or ())
+    return [peer_from_hex(peer) for peer in sorted(peers) if peer]
 
 
 def pack_shown(shown: Description) -> bytes:
@@ -116,12 +116,12 @@ def pack_shown(shown: Description) -> bytes:
 def unpack_shown(data: bytes) -> Description | None:
     """Return the description that `pack_shown` has compressed, or None if the data is invalid."""
     try:
-        found: Description = answers.read(
+        description: Description = answers.read(
             "show", zlib.decompressobj().decompress(data, SHOWN_BYTES_MAX)
         )
     except (CodecError, zlib.error):
         return None
-    return found
+    return description
 
 
 def pack_outcome(outcome: Outcome) -> bytes:
@@ -164,10 +164,10 @@ def _with_commands(stages: list[Stage], counts: CommandCounts | None) -> list[St
     if counts and stages and min(counts.failed, counts.done_max) >= 0:
         failed, done = counts.failed, counts.done_max
         for stage in stages:
-            moved = min(failed, stage.done)
-            stage.failed += moved
-            stage.done = min(done, stage.done - moved)
-            failed, done = failed - moved, done - stage.done
+            failed_commands = min(failed, stage.done)
+            stage.failed += failed_commands
+            stage.done = min(done, stage.done - failed_commands)
+            failed, done = failed - failed_commands, done - stage.done
         stages[-1].total += max(0, counts.total - sum(stage.total for stage in stages))
         stages[-1].open = False
     return stages

@@ -163,8 +163,8 @@ class TaskCheckpoints(Extension):
     def _resume(self, peer: PeerId, request: TaskResume, post: Post) -> None:
         """Tell a task the digest for its key, and where its latest checkpoint is if it has one."""
         scheduler, stage = self._scheduler, request.stage
-        known = scheduler.runner.store.stages.get(stage)
-        if known is None or known.segments.at(request.index) is None:
+        stored_stage = scheduler.runner.store.stages.get(stage)
+        if stored_stage is None or stored_stage.segments.at(request.index) is None:
             # Either the task is settled, or a replayed script has not made this call again yet.
             return
         answer = TaskSaved(request.job, request.id, self._call(request))
@@ -185,25 +185,27 @@ class TaskCheckpoints(Extension):
     def _call(self, request: TaskResume) -> bytes:
         """Return a digest of the task's function and arguments, which a replay doesn't change."""
         stage = self._scheduler.ledger.stage(request.stage)
-        function, known = stage.function, self._scheduler.runner.store.stages[request.stage]
-        segment = known.segments.at(request.index)
+        function, stored_stage = stage.function, self._scheduler.runner.store.stages[request.stage]
+        segment = stored_stage.segments.at(request.index)
         assert segment is not None, f"task {request.stage}:{request.index} has no segment"
-        held = known.held[segment.first]
-        assert held.body is not None, f"the leader lacks the arguments of {segment}"
+        segment_data = stored_stage.held[segment.first]
+        assert segment_data.body is not None, f"the leader lacks the arguments of {segment}"
         # Only a replay or the rerun of a parent can put other arguments into a task's place.
         may_differ = self._scheduler.recorder.keeps or stage.parent is not None
-        if not held.digest and may_differ:
-            held.digest = payloads.hash_of(held.body)
-        arguments = segment_name(segment.first, held.digest)
-        if held.digest and request.runs not in (b"", function + arguments):
+        if not segment_data.digest and may_differ:
+            segment_data.digest = payloads.hash_of(segment_data.body)
+        arguments = segment_name(segment.first, segment_data.digest)
+        if segment_data.digest and request.runs not in (b"", function + arguments):
             # The sender got the task from an earlier leader, perhaps with other arguments.
             return blake3(request.runs).digest()
         if segment.count == 1:
-            arguments = held.digest[:DIGEST_BYTES]
+            arguments = segment_data.digest[:DIGEST_BYTES]
         elif segment.size <= limits.SEGMENT_INLINE_BYTES:
             # A replay may group submitted calls into other segments.
             with contextlib.suppress(items.NotItemsError, IndexError):
-                arguments = items.split(payloads.read(held.body))[request.index - segment.first][0]
+                arguments = items.split(payloads.read(segment_data.body))[
+                    request.index - segment.first
+                ][0]
         return blake3(function + arguments if may_differ else function).digest()
 
     def _lineage(self, key: Key) -> Lineage | None:
@@ -219,9 +221,13 @@ class TaskCheckpoints(Extension):
         """Give a nested call the checkpoint that an earlier run of its parent has left behind."""
         if key in self._entries or (lineage := self._lineage(key)) is None:
             return
-        for old, entry in self._entries.items():
-            if entry.saved is not None and entry.saved.lineage == lineage and self._is_orphan(old):
-                self._entries[key] = self._entries.pop(old)
+        for old_key, entry in self._entries.items():
+            if (
+                entry.saved is not None
+                and entry.saved.lineage == lineage
+                and self._is_orphan(old_key)
+            ):
+                self._entries[key] = self._entries.pop(old_key)
                 return
 
     def _is_orphan(self, key: Key) -> bool:
@@ -364,21 +370,21 @@ class TaskCheckpoints(Extension):
             self._sweep()
 
     def _sweep(self) -> None:
-        over = []
+        checkpoints = []
         for key in [key for key in self._entries if self._is_obsolete(key)]:
             entry = self._entries.pop(key)
             entry.stop_copying()
             if entry.saved is not None:
                 self._scheduler.recorder.note(entry.note, b"")
-                over.append(entry.saved)
-        if over:
-            self._nursery.start_soon(self._delete_later, over)
+                checkpoints.append(entry.saved)
+        if checkpoints:
+            self._nursery.start_soon(self._delete_later, checkpoints)
 
-    async def _delete_later(self, over: list[Saved]) -> None:
+    async def _delete_later(self, checkpoints: list[Saved]) -> None:
         """Delete checkpoints once their tasks' results are safely in the log."""
         with contextlib.suppress(NotLeadingError):
             await self._scheduler.recorder.flushed()
-            for saved in over:
+            for saved in checkpoints:
                 self._delete(saved)
 
     def _delete(self, saved: Saved) -> None:

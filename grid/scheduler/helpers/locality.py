@@ -108,7 +108,7 @@ class Locality:
         self._holders = holders
         self._bytes_per_s = bytes_per_s
         self._stages: dict[int, _Stage] = {}
-        self._reads = 0
+        self._read_count = 0
 
     def __contains__(self, stage: int) -> bool:
         return stage in self._stages
@@ -124,25 +124,30 @@ class Locality:
         charged an equal share of its size.
         """
         readers = Counter(read.blob for read in reads if read.whole)
-        by_task: dict[int, list[SizedBlob]] = {}
+        reads_by_task: dict[int, list[SizedBlob]] = {}
         for task, blob, size, whole, _ in reads:
-            by_task.setdefault(task, []).append((blob, size // readers[blob] if whole else size))
-        of_inputs = {
+            reads_by_task.setdefault(task, []).append(
+                (blob, size // readers[blob] if whole else size)
+            )
+        input_file_tasks = {
             read.task for read in reads if read.is_input and readers[read.blob] <= SHARERS_MAX
         }
         holders = functools.cache(self._holders)
-        for task, own in by_task.items():
-            is_small = sum(size for _, size in own) < MOVE_BYTES_MIN and task not in of_inputs
-            if is_small or self._reads + len(own) > READS_MAX:
+        for task, task_reads in reads_by_task.items():
+            is_small = (
+                sum(size for _, size in task_reads) < MOVE_BYTES_MIN
+                and task not in input_file_tasks
+            )
+            if is_small or self._read_count + len(task_reads) > READS_MAX:
                 continue
-            self._reads += len(own)
+            self._read_count += len(task_reads)
             stage = self._stages.setdefault(index, _Stage())
-            stage.tasks[task] = _Task(own, now_s)
+            stage.tasks[task] = _Task(task_reads, now_s)
             stage.bound.add(task, task + 1)
-            held = self._held(stage.tasks[task], holders)
-            most = max(held.values(), default=0)
-            for peer, size in held.items():
-                if most - size < MOVE_BYTES_MIN:
+            bytes_by_peer = self._held(stage.tasks[task], holders)
+            most_bytes = max(bytes_by_peer.values(), default=0)
+            for peer, size in bytes_by_peer.items():
+                if most_bytes - size < MOVE_BYTES_MIN:
                     stage.near.setdefault(peer, RangeSet()).add(task, task + 1)
 
     def wants(self, peer: PeerId) -> bool:
@@ -168,16 +173,18 @@ class Locality:
         that the peer could steal tasks of another stage, which need no data.
         """
         stage = self._stages[index]
-        near = (part for each in stage.near.get(peer, ()) for part in queued.intersect(*each))
-        free = (part for each in queued for part in stage.bound.gaps(*each))
-        found = (
-            next(near, None)
-            or next(free, None)
+        near_ranges = (
+            part for tasks in stage.near.get(peer, ()) for part in queued.intersect(*tasks)
+        )
+        unbound_ranges = (part for tasks in queued for part in stage.bound.gaps(*tasks))
+        chosen_range = (
+            next(near_ranges, None)
+            or next(unbound_ranges, None)
             or self._far(peer, stage, queued, able, wait_s, now_s, has_other_work)
         )
-        if found is None:
+        if chosen_range is None:
             return None
-        lo, hi = found[0], min(found[1], found[0] + count)
+        lo, hi = chosen_range[0], min(chosen_range[1], chosen_range[0] + count)
         move_s = self._move_s(self._held(stage.tasks[lo])[peer]) if lo in stage.tasks else 0.0
         stage.refused_s.pop(peer, None)
         self.forget(index, lo, hi)
@@ -201,26 +208,29 @@ class Locality:
         """
 
         def lacking_bytes(number: int) -> int:
-            held = self._held(stage.tasks[number])
+            bytes_by_peer = self._held(stage.tasks[number])
             return (
-                max((size for each, size in held.items() if each in able), default=0) - held[peer]
+                max((size for holder, size in bytes_by_peer.items() if holder in able), default=0)
+                - bytes_by_peer[peer]
             )
 
-        last = (number for lo, hi in reversed(queued) for number in reversed(range(lo, hi)))
-        best = min(islice(last, COMPARED_MAX), key=lacking_bytes)
-        for number, ahead_s in (best, wait_s), (next(iter(queued))[0], 0.0):
-            task, lacking = stage.tasks[number], lacking_bytes(number)
+        from_queue_end = (
+            number for lo, hi in reversed(queued) for number in reversed(range(lo, hi))
+        )
+        cheapest_task = min(islice(from_queue_end, COMPARED_MAX), key=lacking_bytes)
+        for number, ahead_s in (cheapest_task, wait_s), (next(iter(queued))[0], 0.0):
+            task, move_bytes = stage.tasks[number], lacking_bytes(number)
             if (
-                lacking >= MOVE_BYTES_MIN
+                move_bytes >= MOVE_BYTES_MIN
                 and has_other_work
                 and now_s < task.declared_s + DELAY_S_MAX
             ):
                 self.retry_s = min(self.retry_s, now_s + RECHECK_S)
                 continue
             due_s = max(stage.refused_s.setdefault(peer, now_s), task.declared_s) + self._move_s(
-                lacking
+                move_bytes
             )
-            if lacking < MOVE_BYTES_MIN or self._move_s(lacking) <= ahead_s or due_s <= now_s:
+            if move_bytes < MOVE_BYTES_MIN or self._move_s(move_bytes) <= ahead_s or due_s <= now_s:
                 return number, number + 1
             self.retry_s = min(self.retry_s, due_s)
         return None
@@ -231,7 +241,7 @@ class Locality:
         if stage is None:
             return
         for part in stage.bound.remove(lo, hi):
-            self._reads -= sum(len(stage.tasks.pop(task).reads) for task in range(*part))
+            self._read_count -= sum(len(stage.tasks.pop(task).reads) for task in range(*part))
             for ranges in stage.near.values():
                 ranges.remove(*part)
         if not stage.tasks:

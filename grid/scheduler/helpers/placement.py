@@ -83,9 +83,13 @@ class Placement:
         Asking a disconnected peer may take a whole timeout. Disconnected peers are therefore
         returned only if neither this peer nor any connected peer has the blob.
         """
-        said = self._holders.get(blob, [])
-        left = [peer for peer in said if peer not in self._lost]
-        return left if left or not said or self._data.store.has(BlobId(blob)) else list(said)
+        reported_peers = self._holders.get(blob, [])
+        connected_peers = [peer for peer in reported_peers if peer not in self._lost]
+        return (
+            connected_peers
+            if connected_peers or not reported_peers or self._data.store.has(BlobId(blob))
+            else list(reported_peers)
+        )
 
     def heard(self, peer: PeerId, steal: Steal) -> None:
         """Note a peer's request for tasks."""
@@ -107,11 +111,11 @@ class Placement:
         Tasks begin while blobs are being copied, so their future holders count too.
         """
         me = self._scheduler.me
-        found = [me] if self._data.store.has(BlobId(blob)) else []
-        found += (peer for peer in self.holders(blob) if peer != me)
+        peers = [me] if self._data.store.has(BlobId(blob)) else []
+        peers += (peer for peer in self.holders(blob) if peer != me)
         if self._copies is not None and blob in self._copies:
-            found += (*self._copies.holders(blob), *self._copies.expected(blob))
-        return list(dict.fromkeys(found))
+            peers += (*self._copies.holders(blob), *self._copies.expected(blob))
+        return list(dict.fromkeys(peers))
 
     # ---- tasks ----
 
@@ -120,23 +124,23 @@ class Placement:
 
         Raises RefusedError if `reads` is malformed.
         """
-        found: list[Read] = []
+        parsed_reads: list[Read] = []
         inputs = self._copies.inputs if self._copies is not None else {}
         try:
             for task, blob, size, whole, holders in reads:
                 if not 0 <= task < limits.TASKS_MAX:
                     raise ValueError(f"there is no task {task}")
-                name = bytes.fromhex(blob)
-                found.append(Read(task, name, size, whole, name in inputs))
+                blob_id = bytes.fromhex(blob)
+                parsed_reads.append(Read(task, blob_id, size, whole, blob_id in inputs))
                 for peer in filter(None, holders):
-                    self.holds(peer_from_hex(peer), name)
+                    self.holds(peer_from_hex(peer), blob_id)
         except ValueError as error:
             raise RefusedError(
                 f"the list of blobs that the tasks read is invalid: {error}"
             ) from None
         if self._copies is not None:
-            self._copies.hurry(dict.fromkeys(read.blob for read in found if read.is_input))
-        self.locality.declare(stage, found, trio.current_time())
+            self._copies.hurry(dict.fromkeys(read.blob for read in parsed_reads if read.is_input))
+        self.locality.declare(stage, parsed_reads, trio.current_time())
         if stage in self.locality:
             self._runner.queue.placed[stage] = self._choose_here
 
@@ -152,47 +156,53 @@ class Placement:
         number estimates how long it would take to move a task's input from `thief` to another peer.
         """
         queue = self._runner.queue
-        works: list[TaskRange] = []
+        ranges: list[TaskRange] = []
         stay_s = 0.0
         for stage in filter(queue.count, self.locality.stages()):
-            known = self._runner.store.stages[stage]
-            if works or not steal.offer.covers(known.needs) or queue.room(stage) < math.inf:
+            stored_stage = self._runner.store.stages[stage]
+            if ranges or not steal.offer.covers(stored_stage.needs) or queue.room(stage) < math.inf:
                 continue
-            each = limits.STEAL_LOW_WATER_S / (self._task_s(stage) or math.inf)
-            count = max(1, int(min(steal.slots * max(1.0, each), queue.count(stage) / 2)))
+            tasks_per_slot = limits.STEAL_LOW_WATER_S / (self._task_s(stage) or math.inf)
+            count = max(1, int(min(steal.slots * max(1.0, tasks_per_slot), queue.count(stage) / 2)))
             count = min(count, room.get(stage, count))
             while count > 0 and stage in self.locality and queue.count(stage):
                 choice = self._choose(thief, stage, queue.of(stage), count)
                 if choice is None:
                     break
-                works.append(TaskRange(stage, choice.lo, choice.hi))
-                queue.remove(*works[-1])
-                count -= works[-1].size
+                ranges.append(TaskRange(stage, choice.lo, choice.hi))
+                queue.remove(*ranges[-1])
+                count -= ranges[-1].size
                 stay_s = max(stay_s, choice.move_s)
-        return sorted(works), stay_s
+        return sorted(ranges), stay_s
 
     def _choose(self, peer: PeerId, stage: int, queued: RangeSet, count: int) -> Choice | None:
-        known, own = self._runner.store.stages[stage], self._runner.slots
-        able = {
-            each: steal.slots
-            for each, steal in self.asked.items()
-            if steal.offer.covers(known.needs)
+        stored_stage, local_slots = self._runner.store.stages[stage], self._runner.slots
+        slots_by_able_peer = {
+            helper: steal.slots
+            for helper, steal in self.asked.items()
+            if steal.offer.covers(stored_stage.needs)
         }
-        if own.total and not own.draining and own.offer.covers(known.needs):
-            able[self._scheduler.me] = own.total
-        rounds = (queued.count - 1) // max(1, sum(able.values()) - able.get(peer, 0))
+        if (
+            local_slots.total
+            and not local_slots.draining
+            and local_slots.offer.covers(stored_stage.needs)
+        ):
+            slots_by_able_peer[self._scheduler.me] = local_slots.total
+        rounds = (queued.count - 1) // max(
+            1, sum(slots_by_able_peer.values()) - slots_by_able_peer.get(peer, 0)
+        )
         wait_s = rounds * self._task_s(stage)
         # Those tasks may be queued on any peer, so they are counted in the ledger.
         has_other_work = any(
-            other.unsettled > sum(able.values())
+            other.unsettled > sum(slots_by_able_peer.values())
             and other.index not in self.locality
-            and (kind := self._runner.store.stages.get(other.index)) is not None
-            and kind.needs == known.needs
+            and (other_stored := self._runner.store.stages.get(other.index)) is not None
+            and other_stored.needs == stored_stage.needs
             for other in self._scheduler.ledger.live
         )
         now_s = trio.current_time()
         choice = self.locality.choose(
-            peer, stage, queued, count, able, wait_s, now_s, has_other_work
+            peer, stage, queued, count, slots_by_able_peer, wait_s, now_s, has_other_work
         )
         self._timer.deadline = self.locality.retry_s
         self._release(stage)

@@ -59,7 +59,9 @@ class Reclaimer:
         self._request = request
         self._wake = trio.lowlevel.ParkingLot()
         self._is_pausing = False
-        self._bid = Bid(scheduler.runner.party, lambda: not self._is_pausing and self._is_short())
+        self._bid = Bid(
+            scheduler.runner.party, lambda: not self._is_pausing and self._is_short_of_tasks()
+        )
         """The job's claim to its share of this machine while other jobs keep all slots busy."""
 
     def look(self) -> None:
@@ -67,13 +69,15 @@ class Reclaimer:
         if self._wanting():
             self._wake.unpark_all()
 
-    def _is_short(self) -> bool:
+    def _is_short_of_tasks(self) -> bool:
         """Return True if no task waits here, although other peers have unfinished ones."""
         runner = self._scheduler.runner
         return runner.has_no_backlog and self._scheduler.unsettled > runner.assigned_tasks
 
     def _wanting(self) -> bool:
-        return self._is_short() and self._scheduler.runner.slots.open_to(self._bid.party) > 0
+        return (
+            self._is_short_of_tasks() and self._scheduler.runner.slots.open_to(self._bid.party) > 0
+        )
 
     async def run(self) -> None:
         """Ask helpers for tasks whenever the leader has slots for them, until cancelled."""

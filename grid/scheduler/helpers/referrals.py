@@ -76,23 +76,26 @@ class Referrals:
         self, thief: PeerId, now_s: float, allowed: PeerPredicate = lambda peer: True
     ) -> tuple[PeerId, ...]:
         """Return the holders that the idle peer `thief` should ask, best first, then fallbacks."""
-        own = int.from_bytes(thief[-8:], "big")
-        found: list[tuple[float, PeerId]] = []
+        thief_bits = int.from_bytes(thief[-8:], "big")
+        scored_holders: list[tuple[float, PeerId]] = []
         ring = sorted(self._holders)
-        at = bisect(ring, thief)
+        start = bisect(ring, thief)
         richest = heapq.nlargest(limits.HINTS_MAX, ring, key=self._holders.__getitem__)
-        for peer in dict.fromkeys((ring[at:] + ring[:at])[:CANDIDATES_MAX] + richest):
-            place, left = int.from_bytes(peer[-8:], "big"), self._left(peer, now_s)
-            if left > 0 and peer != thief and allowed(peer):
-                found.append((left * _favour(own ^ place), peer))
-        best = heapq.nlargest(limits.HINTS_MAX, found)
+        for peer in dict.fromkeys((ring[start:] + ring[:start])[:CANDIDATES_MAX] + richest):
+            holder_bits, spare_tasks = (
+                int.from_bytes(peer[-8:], "big"),
+                self._estimate_spare(peer, now_s),
+            )
+            if spare_tasks > 0 and peer != thief and allowed(peer):
+                scored_holders.append((spare_tasks * _favour(thief_bits ^ holder_bits), peer))
+        best = heapq.nlargest(limits.HINTS_MAX, scored_holders)
         if best:
             first = best[0][1]
             since_s, times = self._named.get(first, (now_s, 0))
             self._named[first] = since_s, times + 1
         return tuple(peer for _, peer in best)
 
-    def _left(self, peer: PeerId, now_s: float) -> int:
+    def _estimate_spare(self, peer: PeerId, now_s: float) -> int:
         """Estimate how many spare tasks the holder has left after the recent referrals."""
         tasks = self._surplus(peer)
         if tasks <= 0:

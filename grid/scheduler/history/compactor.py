@@ -148,9 +148,9 @@ class Compactor(Extension):
         )
         if sum(volume.size for volume in latest) > MERGED_BYTES_MAX:
             return {}
-        found = {}
+        contents = {}
         for volume in latest:
             if (data := await read_volume(self._copies, volume)) is None:
                 return {}
-            found[volume.blob] = data
-        return found
+            contents[volume.blob] = data
+        return contents

@@ -116,29 +116,34 @@ class Draft:
         """`parts` and `finished` are the fields of the event `Sealed`."""
         self._rows = 0
         # A task whose result was replayed doesn't open its stages again. They are finished with it.
-        over: set[int] = set()
+        ended_stages: set[int] = set()
         for index, stage in sorted(state.stages.items()):
             if index in opened:
-                is_over = index not in settled
+                has_ended = index not in settled
             else:
                 parent, task = stage.parent or (-1, -1)
-                is_over = parent in over or task in settled.get(parent, ())
-            if is_over:
-                over.add(index)
+                has_ended = parent in ended_stages or task in settled.get(parent, ())
+            if has_ended:
+                ended_stages.add(index)
         # A checkpoint finds a stage's root through its parents, so a parent must outlast its
         # children. They have higher indices and come first in this loop.
-        parents: set[int] = set()
+        needed_parents: set[int] = set()
         for index, stage in sorted(state.stages.items(), reverse=True):
-            root, start = state.root_of(stage), len(self.fragments)
-            if index in over or index in settled:
+            root, first_fragment = state.root_of(stage), len(self.fragments)
+            if index in ended_stages or index in settled:
                 self._take(stage, root, settled.get(index))
-            if index in over and not (self.is_full or index in parents or stage.has_remains):
+            if index in ended_stages and not (
+                self.is_full or index in needed_parents or stage.has_remains
+            ):
                 self.finished.append(index)
-                if len(self.fragments) == start:
+                if len(self.fragments) == first_fragment:
                     self._add(stage, root, [])
             else:
-                self.parts += [(index, each.lo, each.hi) for each in self.fragments[start:]]
-                parents.add(stage.parent[0] if stage.parent is not None else -1)
+                self.parts += [
+                    (index, fragment.lo, fragment.hi)
+                    for fragment in self.fragments[first_fragment:]
+                ]
+                needed_parents.add(stage.parent[0] if stage.parent is not None else -1)
 
     @property
     def is_full(self) -> bool:
@@ -147,7 +152,7 @@ class Draft:
 
     def _take(self, stage: StageRecord, root: int, settled: RangeSet | None) -> None:
         """Take the stage's segments that lie within `settled`, or all if that is None."""
-        run: list[Piece] = []
+        pieces: list[Piece] = []
         for piece in stage.segments.all():
             if self.is_full:
                 break
@@ -155,12 +160,12 @@ class Draft:
                 stage.lost is not None and not stage.lost.is_free(piece.lo, piece.hi)
             ):
                 continue
-            if run and (run[-1].hi != piece.lo or piece.lo - run[0].lo >= FRAGMENT_TASKS):
-                self._add(stage, root, run)
-                run = []
-            run.append(piece)
-        if run:
-            self._add(stage, root, run)
+            if pieces and (pieces[-1].hi != piece.lo or piece.lo - pieces[0].lo >= FRAGMENT_TASKS):
+                self._add(stage, root, pieces)
+                pieces = []
+            pieces.append(piece)
+        if pieces:
+            self._add(stage, root, pieces)
 
     def _add(self, stage: StageRecord, root: int, run: list[Piece]) -> None:
         lo, hi = (run[0].lo, run[-1].hi) if run else (0, 0)

@@ -69,7 +69,7 @@ class _Tail:
         self.first += count
 
 
-def _own_length(job_state: JobState, fd: int) -> int:
+def _script_length(job_state: JobState, fd: int) -> int:
     """Return the committed length of a stream, without the grid's notices."""
     notices = job_state.told.values() if fd == 2 else ()
     return job_state.output_length[fd] - sum(hi - lo for lo, hi in notices)
@@ -114,11 +114,11 @@ class DriverOutput(Extension):
 
     async def prepare(self) -> None:
         """Wait while this peer is fetching earlier output, which the comparison needs."""
-        shown, lacking = self._shown, math.inf
-        with trio.move_on_after(FETCH_STALLED_S) as patience:
+        shown, least_missing = self._shown, math.inf
+        with trio.move_on_after(FETCH_STALLED_S) as timeout:
             while shown.filling is not None and (missing := self._missing_bytes()):
-                if missing < lacking:
-                    lacking, patience.deadline = missing, trio.current_time() + FETCH_STALLED_S
+                if missing < least_missing:
+                    least_missing, timeout.deadline = missing, trio.current_time() + FETCH_STALLED_S
                 await shown.updated.park()
 
     def open(self, pipes: list[int], earlier: DriverOutput | None = None) -> None:
@@ -131,18 +131,18 @@ class DriverOutput(Extension):
             notices = self._job_state.told.values() if fd == 2 else ()
             length, read = self._job_state.output_length[fd], partial(self._read_shown, fd)
             self._replayed[fd] = ReplayedOutput(length, read, notices)
-            self._tails[fd] = _Tail(_own_length(self._job_state, fd))
+            self._tails[fd] = _Tail(_script_length(self._job_state, fd))
         if earlier is not None:
             self._replayed, self._tails = earlier._replayed, earlier._tails
             self.last_stderr = earlier.last_stderr
             for fd, tail in self._tails.items():
-                lacking = tail.data[_own_length(self._job_state, fd) - tail.first :]
-                self._recorder.add_output(fd, bytes(lacking))
+                unlogged_bytes = tail.data[_script_length(self._job_state, fd) - tail.first :]
+                self._recorder.add_output(fd, bytes(unlogged_bytes))
 
     def can_continue(self, job_state: JobState) -> bool:
         """Return True if all that this log lacks of the output so far is still at hand."""
         return not self._has_failed and all(
-            0 <= _own_length(job_state, fd) - tail.first <= len(tail.data)
+            0 <= _script_length(job_state, fd) - tail.first <= len(tail.data)
             for fd, tail in self._tails.items()
         )
 
@@ -220,9 +220,9 @@ class DriverOutput(Extension):
         except OSError:  # The pipe is empty or closed.
             return b""
 
-    def _read_shown(self, fd: int, at: int, size: int) -> bytes:
+    def _read_shown(self, fd: int, offset: int, size: int) -> bytes:
         try:
-            return self._shown.log(fd).read(at, size)
+            return self._shown.log(fd).read(offset, size)
         except OSError as error:
             self._has_failed = True
             self._disk_failed(error)
@@ -248,7 +248,7 @@ class DriverOutput(Extension):
         tail, state = self._tails[fd], self._job_state
         tail.data += data
         # A provisional branch may yet lose even what it has committed.
-        tail.forget_before(0 if state.provisional else _own_length(state, fd))
+        tail.forget_before(0 if state.provisional else _script_length(state, fd))
         try:
             await self._recorder.output(fd, data)
         except OSError as error:

@@ -73,11 +73,11 @@ class Origins:
 
     async def _is_as_submitted(self, top: int, name: str) -> bool:
         """Return True if a file certainly has the contents with which it was submitted."""
-        data, table = self._place.data, self._place.stubs
+        data, stubs = self._place.data, self._place.stubs
         source = os.path.join(self._place.setup.code, name)
         with suppress(OSError, PeerError), open_below(top, name) as file:
-            if table is not None and (content := table.content_of(file.fileno())):
-                return content == table.content_of(source)
+            if stubs is not None and (content := stubs.content_of(file.fileno())):
+                return content == stubs.content_of(source)
             if data.inputs is None or (submitted := data.inputs.placed.get(source)) is None:
                 return await trio.to_thread.run_sync(_are_equal, file, Path(source), 0)
             # The extracted input may be the very file that was edited, so its pack is read.

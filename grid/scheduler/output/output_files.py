@@ -112,48 +112,52 @@ async def _keep(
     progress: Callable[[], object],
 ) -> KeptOutput:
     """Do the work of `keep_output`. `top` is an open file descriptor of `root`."""
-    home = place.setup.workdir.removeprefix(place.setup.code).strip("/") or "."
-    tally, kept, why = Tally(), _FileList(services.store, owner), ""
+    workdir = place.setup.workdir.removeprefix(place.setup.code).strip("/") or "."
+    tally, file_list, why = Tally(), _FileList(services.store, owner), ""
     origins = await trio.to_thread.run_sync(Origins, place, root)
-    before = await trio.to_thread.run_sync(submitted, place)
-    edited = await origins.edited(top, before)
-    found, gone = await trio.to_thread.run_sync(
+    base_states = await trio.to_thread.run_sync(submitted, place)
+    edited = await origins.edited(top, base_states)
+    changed_files, removed_names = await trio.to_thread.run_sync(
         lambda: (
-            left_in(top, root, before, umask_of(place), tally, edited),
-            removed_from(top, before),
+            left_in(top, root, base_states, umask_of(place), tally, edited),
+            removed_from(top, base_states),
         )
     )
-    if passed := tally.passed():
-        why = f"a job can return at most {passed}. Write fewer files, or write to grid://"
-        found = await trio.to_thread.run_sync(within_limits, found)
+    if exceeded_limit := tally.passed():
+        why = f"a job can return at most {exceeded_limit}. Write fewer files, or write to grid://"
+        changed_files = await trio.to_thread.run_sync(within_limits, changed_files)
     try:
-        elsewhere = await trio.to_thread.run_sync(_stubs, place, top, found)
-        for batch in batches(found, elsewhere):
+        stub_contents = await trio.to_thread.run_sync(_stub_contents, place, top, changed_files)
+        for batch in batches(changed_files, stub_contents):
             progress()
-            if content := elsewhere.get(batch[0][0]):
+            if content := stub_contents.get(batch[0][0]):
                 blob, start = BlobRef(content.blob, content.blob_size), content.offset
             else:
                 blob, start = await _store(batch, place, top, root, services.store, owner), 0
             for name, mode, length, time_ns in batch:
                 relative = (
-                    name[len(home) + 1 :]
-                    if name.startswith(f"{home}/")
-                    else posixpath.relpath(name, home)
+                    name[len(workdir) + 1 :]
+                    if name.startswith(f"{workdir}/")
+                    else posixpath.relpath(name, workdir)
                 )
-                marked = origins.mode_of(name, mode)
-                await kept.add(OutputFile(relative, blob, marked, start, length, time_ns))
+                marked_mode = origins.mode_of(name, mode)
+                await file_list.add(OutputFile(relative, blob, marked_mode, start, length, time_ns))
                 start += length
     except _TROUBLES as error:
         why = str(error)
     try:
-        await kept.close()
+        await file_list.close()
     except _TROUBLES as error:
         why = str(error)
-    files = kept.entries()
-    missing = tally.files - listing.count(files)
-    lost = f"{missing:,} of {tally.files:,} files that the script left on {services.name} are lost"
-    removed = _removed([posixpath.relpath(f"/{name}", f"/{home}") for name in gone], files)
-    return KeptOutput(files, why and f"{lost}: {why}", tuple(kept.contents), removed)
+    files = file_list.entries()
+    lost_count = tally.files - listing.count(files)
+    loss_message = (
+        f"{lost_count:,} of {tally.files:,} files that the script left on {services.name} are lost"
+    )
+    removed = _removed(
+        [posixpath.relpath(f"/{name}", f"/{workdir}") for name in removed_names], files
+    )
+    return KeptOutput(files, why and f"{loss_message}: {why}", tuple(file_list.contents), removed)
 
 
 def _removed(names: list[str], files: Sequence[OutputFile]) -> bytes:
@@ -171,12 +175,12 @@ def blobs_by_name(place: Workspace, root: Path) -> dict[str, bytes]:
     Raises OSError, PeerError or `trees.TooDeepError`.
     """
     with trees.announced_walk(place.folder, COUNTING), open_root(place, root) as top:
-        found = left_in(top, root, submitted(place), umask_of(place), Tally())
-        blobs = {name: content.blob for name, content in _stubs(place, top, found).items()}
-    return {name: blobs.get(name, b"") for name, *_ in found}
+        files = left_in(top, root, submitted(place), umask_of(place), Tally())
+        blobs = {name: content.blob for name, content in _stub_contents(place, top, files).items()}
+    return {name: blobs.get(name, b"") for name, *_ in files}
 
 
-def _stubs(place: Workspace, top: int, found: list[Found]) -> dict[str, Content]:
+def _stub_contents(place: Workspace, top: int, found: list[Found]) -> dict[str, Content]:
     """Return the content for which each stub among the files stands, by name."""
     contents: dict[str, Content] = {}
     if place.stubs is None:
@@ -201,20 +205,20 @@ async def _store(
     batch: list[Found], place: Workspace, top: int, root: Path, store: BlobStore, owner: str
 ) -> BlobRef:
     """Store the files of a batch in one durable blob. Raises one of `_TROUBLES`."""
-    exchange, first = place.spool.exchange, batch[0][0]
-    if alone := _alone(batch[0]):
-        folder, name = os.path.split(first)
-        with trees.opened(top, folder, stat.S_IRWXU) as inner:
-            path = exchange.take_from(inner, name)
+    exchange, first_name = place.spool.exchange, batch[0][0]
+    if has_own_blob := _alone(batch[0]):
+        folder, name = os.path.split(first_name)
+        with trees.opened(top, folder, stat.S_IRWXU) as folder_fd:
+            path = exchange.take_from(folder_fd, name)
     else:
         path = exchange.private_path()
         await trio.to_thread.run_sync(_pack, top, root, batch, path)
-    stored = await store.adopt_file(
-        path, durable=True, owner=owner, guard=alone and exchange.hostile
+    blob_id = await store.adopt_file(
+        path, durable=True, owner=owner, guard=has_own_blob and exchange.hostile
     )
-    blob = BlobRef(bytes(stored), sum(file[2] for file in batch))
-    if store.size(stored) != blob.size:
-        raise PeerError(f"{first} was still being written after the script had ended")
+    blob = BlobRef(bytes(blob_id), sum(file[2] for file in batch))
+    if store.size(blob_id) != blob.size:
+        raise PeerError(f"{first_name} was still being written after the script had ended")
     return blob
 
 
@@ -251,11 +255,14 @@ class _FileList:
     def entries(self) -> tuple[OutputFile, ...]:
         """Return the outcome's entries. Files whose page could not be stored may be left out."""
         if self._pages:
-            named = islice(self.contents, NAMED_FILES_MAX)
-            whole = [*self._pages, *(OutputFile(listing.PLACEHOLDER, blob) for blob in named)]
+            listed_blobs = islice(self.contents, NAMED_FILES_MAX)
+            entries = [
+                *self._pages,
+                *(OutputFile(listing.PLACEHOLDER, blob) for blob in listed_blobs),
+            ]
             # A job counts as fetched once all blobs here have been read, and its files may then be
             # evicted. One blob of files therefore stays, so that reading the list is not enough.
-            return tuple(whole if _fit_outcome(whole) else whole[: len(self._pages) + 1])
+            return tuple(entries if _fit_outcome(entries) else entries[: len(self._pages) + 1])
         files = self._pending
         while not _fit_outcome(files):
             files = files[: len(files) // 2]
@@ -294,11 +301,15 @@ def batches(found: list[Found], elsewhere: Container[str]) -> Iterator[list[Foun
     size, has_folder = 0, False
     for file in found:
         name, mode, length, _ = file
-        alone = _alone(file) or name in elsewhere
-        if has_folder if alone else len(batch) == PACKED_FILES_MAX or size + length > PACK_BYTES:
+        has_own_blob = _alone(file) or name in elsewhere
+        if (
+            has_folder
+            if has_own_blob
+            else len(batch) == PACKED_FILES_MAX or size + length > PACK_BYTES
+        ):
             yield batch
             batch, size, has_folder = [], 0, False
-        if alone:
+        if has_own_blob:
             yield [file]
         else:
             batch.append(file)

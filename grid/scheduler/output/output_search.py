@@ -111,7 +111,7 @@ def left_in(
     """
     runs: list[list[Found]] = [[]]
     listed = Tally()
-    in_folder: Counter[str] = Counter()
+    count_by_folder: Counter[str] = Counter()
     for file in _changed(top, root, before, mask, edited):
         tally.add(file)
         folder = folder_of(file)
@@ -119,8 +119,8 @@ def left_in(
             listed.files < 2 * limits.OUTPUT_FILES_MAX
             and listed.name_chars < 2 * limits.OUTPUT_NAME_CHARS_MAX
         )
-        if has_room and in_folder[folder] < limits.OUTPUT_FILES_MAX:
-            in_folder[folder] += 1
+        if has_room and count_by_folder[folder] < limits.OUTPUT_FILES_MAX:
+            count_by_folder[folder] += 1
             listed.add(file)
             if len(runs[-1]) == SORTED_AT_ONCE:
                 runs.append([])
@@ -134,12 +134,12 @@ def within_limits(found: list[Found]) -> list[Found]:
     If there are too many files, those in the fullest folder are dropped first. A small report thus
     survives next to a mass of data files.
     """
-    in_folder = Counter(map(folder_of, found))
+    count_by_folder = Counter(map(folder_of, found))
     found = _cut(
         found,
         limits.OUTPUT_FILES_MAX,
         cost=lambda _: 1,
-        rank=lambda file: in_folder[folder_of(file)],
+        rank=lambda file: count_by_folder[folder_of(file)],
     )
     return _cut(
         found,
@@ -153,16 +153,18 @@ def _cut(
     found: list[Found], budget: int, cost: Callable[[Found], int], rank: Callable[[Found], int]
 ) -> list[Found]:
     """Keep files in order of increasing `rank` while their total `cost` fits the budget."""
-    spent: Counter[int] = Counter()
+    cost_by_rank: Counter[int] = Counter()
     for file in found:
-        spent[rank(file)] += cost(file)
-    ranks = sorted(spent)
-    for last, total in zip(ranks, accumulate(spent[each] for each in ranks), strict=True):
+        cost_by_rank[rank(file)] += cost(file)
+    ranks = sorted(cost_by_rank)
+    for cutoff_rank, total in zip(
+        ranks, accumulate(cost_by_rank[each] for each in ranks), strict=True
+    ):
         if total > budget:
-            room, kept = budget - total + spent[last], []
+            room, kept = budget - total + cost_by_rank[cutoff_rank], []
             for file in found:
-                room -= cost(file) if rank(file) == last else 0
-                if rank(file) < last or (rank(file) == last and room >= 0):
+                room -= cost(file) if rank(file) == cutoff_rank else 0
+                if rank(file) < cutoff_rank or (rank(file) == cutoff_rank and room >= 0):
                     kept.append(file)
             return kept
     return found
@@ -173,14 +175,14 @@ def touched_in(top: int, before: Submitted, since_ns: int) -> list[str]:
 
     Their inodes have changed since `since_ns`, at which the script's copy was complete.
     """
-    found = []
+    names = []
     for name, old in before.items():
         with suppress(OSError), trees.opened(top, os.path.dirname(name)) as folder:
             status = os.stat(os.path.basename(name), dir_fd=folder, follow_symlinks=False)
             is_alike = (status.st_size, status.st_mtime_ns) == (old.size, old.changed_ns)
             if stat.S_ISREG(status.st_mode) and is_alike and status.st_ctime_ns >= since_ns:
-                found.append(name)
-    return found
+                names.append(name)
+    return names
 
 
 def removed_from(top: int, before: Submitted) -> list[str]:
@@ -234,20 +236,20 @@ def _changed(
         maybe_empty = None
         # If the script has changed the mode of an existing file, it meant exactly that mode, so the
         # umask is not taken into account.
-        requested = (
+        requested_mode = (
             mode if old is not None and old.mode != mode else umask.requested_mode(mode, mask)
         )
         if stat.S_ISDIR(mode):
-            if old is None and requested & 0o077 == 0o077:
-                maybe_empty = name, requested, 0, 0
+            if old is None and requested_mode & 0o077 == 0o077:
+                maybe_empty = name, requested_mode, 0, 0
             elif old is None:
-                yield name, requested, 0, 0
+                yield name, requested_mode, 0, 0
         elif old is None or name in edited or old[:3] != (mode, status.st_size, status.st_mtime_ns):
             size = status.st_size
             if stat.S_ISLNK(mode):
                 with trees.opened(top, os.path.dirname(name)) as folder:
                     size = len(link_target(folder, root, name))
-            yield name, requested, size, min(max(status.st_mtime_ns, 0), sys.maxsize)
+            yield name, requested_mode, size, min(max(status.st_mtime_ns, 0), sys.maxsize)
     if maybe_empty is not None:
         yield maybe_empty
 
@@ -275,27 +277,27 @@ async def warn_of_limits(
     counts are rare until the job is near a limit. Between counts, we estimate the output from the
     disk's loss of free inodes.
     """
-    estimate, free = Tally(), 0
-    counted_s = spent_s = 0.0
+    estimate, free_inodes = Tally(), 0
+    count_ended_s = count_duration_s = 0.0
     while not exited.is_set():
         await next_tick(LOOK_S)
         # These errors are expected, because the script is changing the folder during the count.
         with suppress(OSError, trees.TooDeepError):
-            before, free = free, os.statvfs(place.folder).f_ffree
-            estimate.files += max(0, before - free)
+            previous_free_inodes, free_inodes = free_inodes, os.statvfs(place.folder).f_ffree
+            estimate.files += max(0, previous_free_inodes - free_inodes)
             is_near = estimate.files > NEAR_SHARE * limits.OUTPUT_FILES_MAX
             began_s = trio.current_time()
-            if spent_s and began_s < counted_s + spent_s * (
+            if count_duration_s and began_s < count_ended_s + count_duration_s * (
                 PAUSE_PER_COUNT_NEAR if is_near else PAUSE_PER_COUNT
             ):
                 continue
             estimate = await trio.to_thread.run_sync(_count, place, root, abandon_on_cancel=True)
-            counted_s = trio.current_time()
-            spent_s = counted_s - began_s
-            if (passed := estimate.passed()) and not exited.is_set():
+            count_ended_s = trio.current_time()
+            count_duration_s = count_ended_s - began_s
+            if (limit := estimate.passed()) and not exited.is_set():
                 tell(
                     "output-limit",
-                    f"the job has written more than {passed}, which is the limit on its output. "
+                    f"the job has written more than {limit}, which is the limit on its output. "
                     "Unless the job deletes some files before it ends, the files over the limit "
                     "are lost and the job fails. "
                     "Write fewer files, or write to grid://",

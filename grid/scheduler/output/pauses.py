@@ -84,38 +84,46 @@ class Pauses(Extension):
     async def _watch(self) -> None:
         """Free removed files while a machine lacks room, and tell the user if the job pauses."""
         helpers, room = self._helpers, self._place.runner.room
-        is_told, quiet_until_s, pause_s = False, 0.0, 0.0
+        is_pause_reported, quiet_until_s, extra_sleep_s = False, 0.0, 0.0
         while True:
-            await trio.sleep(pause_s)
+            await trio.sleep(extra_sleep_s)
             await next_tick(LOOK_S)
             began_s = trio.current_time()
             if self._arrived and (room.is_short or NO_ROOM in helpers.reasons.values()):
                 # These errors are expected, because the script is changing the folder meanwhile.
                 with suppress(OSError, PeerError, trees.TooDeepError):
                     await self._free()
-            pause_s = PAUSE_PER_SEARCH * (trio.current_time() - began_s)
+            extra_sleep_s = PAUSE_PER_SEARCH * (trio.current_time() - began_s)
             room.look()
             if not is_paused(helpers):
-                is_told = False
-            elif not is_told and began_s >= quiet_until_s:
-                is_told, quiet_until_s = True, began_s + NOTICE_S
+                is_pause_reported = False
+            elif not is_pause_reported and began_s >= quiet_until_s:
+                is_pause_reported, quiet_until_s = True, began_s + NOTICE_S
                 helpers.scheduler.recorder.tell(f"paused {helpers.epoch} {began_s:.0f}", PAUSED)
 
     async def _free(self) -> None:
         """Delete the files that have arrived in the script's folder and are not there any more."""
         arrived, data = dict.fromkeys(self._arrived), self._place.data
-        present = await trio.to_thread.run_sync(blobs_by_name, self._place, self._root())
+        blob_by_name = await trio.to_thread.run_sync(blobs_by_name, self._place, self._root())
         replica, copies = self._run.replica, self._run.copies
         if replica is None or copies is None or not self._is_script_running:
             return
         # The tasks that wrote a checkpoint's files have left the log, and can't run again.
-        saved = (blob for each in replica.job_state.checkpoints.values() for blob, _ in each.blobs)
-        needed = {*present.values(), *saved, *copies.inputs}
+        checkpoint_blobs = (
+            blob for each in replica.job_state.checkpoints.values() for blob, _ in each.blobs
+        )
+        needed_blobs = {*blob_by_name.values(), *checkpoint_blobs, *copies.inputs}
         # A task's file arrives as a stub (a placeholder for its blob), and becomes an ordinary
-        # file, b"" in `present`, when the script opens it. Such a file doesn't count as gone.
-        gone = {each for each in arrived if each[1] not in needed and present.get(each[0]) != b""}
-        blobs = [each[1] for each in self._arrived if each in gone]
-        self._arrived = deque((each for each in self._arrived if each not in gone), ARRIVALS_MAX)
+        # file, b"" in `blob_by_name`, when the script opens it. Such a file doesn't count as gone.
+        removed_files = {
+            each
+            for each in arrived
+            if each[1] not in needed_blobs and blob_by_name.get(each[0]) != b""
+        }
+        blobs = [each[1] for each in self._arrived if each in removed_files]
+        self._arrived = deque(
+            (each for each in self._arrived if each not in removed_files), ARRIVALS_MAX
+        )
         # Several tasks may have written the same bytes, so each file drops only one reference.
         freed = {blob: tasks for blob in blobs if (tasks := data.counts.discard(blob)) is not None}
         self._helpers.discard({blob: copies.remove(blob) for blob in freed})

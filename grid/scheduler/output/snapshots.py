@@ -72,19 +72,19 @@ async def _take(
     roots = _running_tasks(place)
     if script_root is not None:
         roots = {script_root: 0, **roots}
-    earlier, place.snapshot = place.snapshot, {}
+    old_snapshot, place.snapshot = place.snapshot, {}
     left_out = 0
     with trees.announced_walk(place.folder, COUNTING):
         for root, since_ns in roots.items():
             # A worker may exit at any time, and its folder is then removed.
             with suppress(FileNotFoundError):
-                left_out += await _add_folder(place, root, since_ns, earlier, store)
-    kept = {file.blob.id for file in place.snapshot.values()}
-    for blob in {file.blob.id for file in earlier.values()} - kept:
+                left_out += await _add_folder(place, root, since_ns, old_snapshot, store)
+    current_blobs = {file.blob.id for file in place.snapshot.values()}
+    for blob in {file.blob.id for file in old_snapshot.values()} - current_blobs:
         store.discard(BlobId(blob))
-    home = place.setup.workdir.removeprefix(place.setup.code).strip("/")
+    workdir = place.setup.workdir.removeprefix(place.setup.code).strip("/")
     files = [
-        replace(file, name=posixpath.relpath(f"/{file.name}", f"/{home}"))
+        replace(file, name=posixpath.relpath(f"/{file.name}", f"/{workdir}"))
         for file in place.snapshot.values()
     ]
     return files, left_out
@@ -92,12 +92,12 @@ async def _take(
 
 def _running_tasks(place: Workspace) -> dict[Path, int]:
     """Return the folder of each busy worker, with the time at which its task began."""
-    booted_ns, found = time.time_ns() - time.monotonic_ns(), {}
+    booted_ns, start_ns_by_folder = time.time_ns() - time.monotonic_ns(), {}
     for worker in place.runner.workers:
         index, started_ns = worker.child.progress()
         if worker.child.root and (bundle := worker.running) and bundle.at <= index < bundle.hi:
-            found[Path(worker.child.root)] = booted_ns + started_ns
-    return found
+            start_ns_by_folder[Path(worker.child.root)] = booted_ns + started_ns
+    return start_ns_by_folder
 
 
 async def _add_folder(
@@ -109,42 +109,46 @@ async def _add_folder(
 ) -> int:
     """Add the files of one process to `place.snapshot`, and return how many were left out."""
     with open_root(place, root) as top:
-        found = await trio.to_thread.run_sync(_written, place, top, root, since_ns)
-        before = len(place.snapshot)
-        newest = sorted(found, key=lambda file: file[3], reverse=True)[: NAMED_FILES_MAX - before]
+        written_files = await trio.to_thread.run_sync(
+            _files_written_since, place, top, root, since_ns
+        )
+        initial_count = len(place.snapshot)
+        newest = sorted(written_files, key=lambda file: file[3], reverse=True)[
+            : NAMED_FILES_MAX - initial_count
+        ]
         changed = []
         for file in sorted(newest):
-            known = earlier.get((root, file))
-            if known is not None and store.has(BlobId(known.blob.id)):
-                place.snapshot[root, file] = known
-            elif stub := _stub(place, root, file):
+            old_entry = earlier.get((root, file))
+            if old_entry is not None and store.has(BlobId(old_entry.blob.id)):
+                place.snapshot[root, file] = old_entry
+            elif stub := _stub_entry(place, root, file):
                 place.snapshot[root, file] = stub
             else:
                 changed.append(file)
         for batch in batches(changed, ()):
-            for file, stored in await _store(place, top, batch, store):
-                place.snapshot[root, file] = stored
-    return len(found) - (len(place.snapshot) - before)
+            for file, entry in await _store(place, top, batch, store):
+                place.snapshot[root, file] = entry
+    return len(written_files) - (len(place.snapshot) - initial_count)
 
 
-def _written(place: Workspace, top: int, root: Path, since_ns: int) -> list[Found]:
+def _files_written_since(place: Workspace, top: int, root: Path, since_ns: int) -> list[Found]:
     """Return the regular files in `root` that were written since `since_ns`."""
-    found = []
+    files = []
     for file in left_in(top, root, submitted(place), umask_of(place), Tally()):
         folder, name = os.path.split(file[0])
-        with suppress(OSError), trees.opened(top, folder) as inner:
-            status = os.stat(name, dir_fd=inner, follow_symlinks=False)
+        with suppress(OSError), trees.opened(top, folder) as folder_fd:
+            status = os.stat(name, dir_fd=folder_fd, follow_symlinks=False)
             # Files that the task received from its caller must not count as written. They may
             # arrive in the clock tick in which it began, but their mtime is set explicitly, and so
             # differs from their ctime. Others are hard links, whose ctime other workers change.
             is_plain_write = status.st_mtime_ns == status.st_ctime_ns
             is_recent = status.st_ctime_ns >= since_ns - (TICK_NS if is_plain_write else 0)
             if stat.S_ISREG(file[1]) and is_recent and status.st_nlink == 1:
-                found.append(file)
-    return found
+                files.append(file)
+    return files
 
 
-def _stub(place: Workspace, root: Path, file: Found) -> OutputFile | None:
+def _stub_entry(place: Workspace, root: Path, file: Found) -> OutputFile | None:
     """Return the entry of a file whose content is a blob already, perhaps on another machine."""
     name, mode, size, time_ns = file
     path = str(root / name)
@@ -168,8 +172,8 @@ async def _store(
     path = place.spool.exchange.private_path()
     with path.open("wb") as pack:
         starts = await trio.to_thread.run_sync(lambda: dict(_pack(top, batch, pack)))
-        whole = pack.tell()
-    blob = BlobRef(bytes(await store.adopt(path)), whole)
+        pack_bytes = pack.tell()
+    blob = BlobRef(bytes(await store.adopt(path)), pack_bytes)
     return [
         (file, OutputFile(file[0], blob, file[1], start, file[2], file[3]))
         for file, start in starts.items()
@@ -194,9 +198,9 @@ def _copy(top: int, file: Found, pack: BinaryIO) -> bool:
     except OSError:
         return False
     with source:
-        missing = size
-        while data := source.read(min(missing, READ_BYTES)):
-            missing -= pack.write(data)
+        remaining_bytes = size
+        while data := source.read(min(remaining_bytes, READ_BYTES)):
+            remaining_bytes -= pack.write(data)
         status = os.fstat(source.fileno())
     # A log that has only grown still begins with those bytes.
-    return not missing and (status.st_mtime_ns == time_ns or status.st_size > size)
+    return not remaining_bytes and (status.st_mtime_ns == time_ns or status.st_size > size)

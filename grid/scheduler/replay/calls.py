@@ -29,8 +29,8 @@ class Arguments:
     """Computes the keys of recorded calls from the arguments that are available."""
 
     def __init__(self) -> None:
-        self._given: dict[bytes, list[tuple[int, bytes]]] = {}
-        self._split: dict[bytes, list[Keys] | None] = {}
+        self._parts_by_blob: dict[bytes, list[tuple[int, bytes]]] = {}
+        self._keys_by_digest: dict[bytes, list[Keys] | None] = {}
         self._kept = 0
 
     def supply(self, stored: Stored, data: bytes) -> None:
@@ -39,7 +39,7 @@ class Arguments:
         Call this before asking for any keys.
         """
         if len(data) == stored.size:
-            self._given.setdefault(stored.blob, []).append((stored.offset, data))
+            self._parts_by_blob.setdefault(stored.blob, []).append((stored.offset, data))
 
     def keys(self, piece: Piece) -> list[Keys] | None:
         """Return the keys of each call in a recorded segment.
@@ -49,17 +49,17 @@ class Arguments:
         """
         if piece.count == 1:
             return [(piece.digest,)]
-        if piece.digest not in self._split:
+        if piece.digest not in self._keys_by_digest:
             data = self._bytes(piece)
             keys = None
             if data is not None and digest(data) == piece.digest:
                 keys = _split_into(piece.count, data)
             if self._kept > KEYS_KEPT_MAX:
-                self._split.clear()
+                self._keys_by_digest.clear()
                 self._kept = 0
-            self._split[piece.digest] = keys
+            self._keys_by_digest[piece.digest] = keys
             self._kept += len(keys or ())
-        return self._split[piece.digest]
+        return self._keys_by_digest[piece.digest]
 
     def keys_of(self, count: int, name: bytes, data: bytes | None) -> list[Keys] | None:
         """Return the keys of each call in a new segment, or None if they can't be computed.
@@ -74,7 +74,7 @@ class Arguments:
         where = piece.arguments
         if not isinstance(where, Stored):
             return where
-        for lo, data in self._given.get(where.blob, ()):
+        for lo, data in self._parts_by_blob.get(where.blob, ()):
             if lo <= where.offset and where.offset + where.size <= lo + len(data):
                 return data[where.offset - lo : where.offset - lo + where.size]
         return None

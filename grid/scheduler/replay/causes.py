@@ -39,10 +39,12 @@ class Causes:
 
     def unmatched(self, function: str, parts: dict[str, int]) -> None:
         """Note a stage that matches no recorded one. `parts` has its function's new checksums."""
-        before = self.first_parts.get(function)
-        if before is not None and parts:
+        recorded_parts = self.first_parts.get(function)
+        if recorded_parts is not None and parts:
             differing = (
-                name for name in {**parts, **before} if parts.get(name) != before.get(name)
+                name
+                for name in {**parts, **recorded_parts}
+                if parts.get(name) != recorded_parts.get(name)
             )
             if name := next(differing, ""):
                 self.differs(f"{name} that {function} uses")

@@ -102,15 +102,17 @@ class ChangedFiles:
         if (checked := self._stages.get(stage)) is None:
             return ""
         if (fingerprint := _fingerprint_of(body)) is None:
-            return _described(checked.files)
-        named = next((names for lo, hi, names in reversed(checked.named) if lo <= task < hi), ())
-        marks = {*fingerprint.marks, *map(file_use.mark, named)}
+            return _describe_first(checked.files)
+        named_files = next(
+            (names for lo, hi, names in reversed(checked.named) if lo <= task < hi), ()
+        )
+        marks = {*fingerprint.marks, *map(file_use.mark, named_files)}
         if FileFingerprint.of(b"", marks, checked.files).digest == fingerprint.digest:
             return ""
         # The result is invalid. The samples, which are shortened hashes, tell which file to blame.
-        used = file_use.used(checked.files, marks)[: file_use.SAMPLES_MAX]
-        return _described(
-            [each for each in used if each[1] & 0xFFFFFFFF not in fingerprint.samples]
+        used_files = file_use.used(checked.files, marks)[: file_use.SAMPLES_MAX]
+        return _describe_first(
+            [file for file in used_files if file[1] & 0xFFFFFFFF not in fingerprint.samples]
         )
 
     def excuses(self, stage: int, task: int, function: bytes, body: Payload) -> bool:
@@ -126,12 +128,12 @@ class ChangedFiles:
 
 def _fingerprint_of(body: Payload) -> FileFingerprint | None:
     size = payloads.size_of(body)
-    end = min(size, file_use.FINGERPRINT_BYTES_MAX)
+    tail_bytes = min(size, file_use.FINGERPRINT_BYTES_MAX)
     head = payloads.read_part(body, 0, min(size, HEAD.size))
-    return FileFingerprint.read(head, payloads.read_part(body, size - end, end))
+    return FileFingerprint.read(head, payloads.read_part(body, size - tail_bytes, tail_bytes))
 
 
-def _described(files: Iterable[tuple[str, int] | OwnFile]) -> str:
+def _describe_first(files: Iterable[tuple[str, int] | OwnFile]) -> str:
     """Name the first of these files. A folder is listed before its contents, and says less."""
     names = [each[0].removeprefix(file_use.EXISTENCE) for each in files if each[0]]
     leaves = (name for name in names if not any(each.startswith(f"{name}/") for each in names))

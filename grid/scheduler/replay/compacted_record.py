@@ -132,11 +132,13 @@ class CompactedRecord(JobRecord):
         """Index a volume that is older than all those so far. Raises ValueError if it's damaged."""
         tallies = Counter(dict(self.compacted_counts.tallies))
         failed = self.compacted_counts.failed
-        for whole in newest_first(volume, data):
-            stage = whole.opened.stage
-            newer = RangeSet(self._overlapping("lo, hi", stage, whole.lo, whole.hi))
-            newer.update(covered(self.live[stage]) if stage in self.live else ())
-            fragment = whole.without(newer)
+        for full_fragment in newest_first(volume, data):
+            stage = full_fragment.opened.stage
+            superseded_tasks = RangeSet(
+                self._overlapping("lo, hi", stage, full_fragment.lo, full_fragment.hi)
+            )
+            superseded_tasks.update(covered(self.live[stage]) if stage in self.live else ())
+            fragment = full_fragment.without(superseded_tasks)
             self._add_fragment(fragment)
             failed += len(fragment.failures)
             for done in fragment.results:
@@ -182,22 +184,22 @@ class CompactedRecord(JobRecord):
         return [decoder.decode(data) for (data,) in self._overlapping("data", stage, lo, hi)]
 
     def take(self, kind: Kind, first: First) -> int | None:
-        free = "SELECT stage FROM stages WHERE is_free AND kind = ? {} ORDER BY stage LIMIT 1"
-        found = self._query(free.format("AND first IS ?"), _key(kind), _first_key(first))
-        if not found and first is not None:
-            found = self._query(free.format(""), _key(kind))
-        for (stage,) in found:
+        query = "SELECT stage FROM stages WHERE is_free AND kind = ? {} ORDER BY stage LIMIT 1"
+        rows = self._query(query.format("AND first IS ?"), _key(kind), _first_key(first))
+        if not rows and first is not None:
+            rows = self._query(query.format(""), _key(kind))
+        for (stage,) in rows:
             self._query("UPDATE stages SET is_free = 0 WHERE stage = ?", stage)
             return int(stage)
         return None
 
     def upcoming(self, kind: Kind, count: int) -> Iterator[Fragment]:
-        free = "SELECT stage, total FROM stages WHERE is_free AND kind = ? ORDER BY stage LIMIT ?"
-        for stage, total in self._query(free, _key(kind), count):
-            found = self.fragments(stage, 0, total or 0) if stage not in self.live else []
-            if len(found) != 1 or (found[0].lo, found[0].hi) != (0, total):
+        query = "SELECT stage, total FROM stages WHERE is_free AND kind = ? ORDER BY stage LIMIT ?"
+        for stage, total in self._query(query, _key(kind), count):
+            fragments = self.fragments(stage, 0, total or 0) if stage not in self.live else []
+            if len(fragments) != 1 or (fragments[0].lo, fragments[0].hi) != (0, total):
                 return
-            yield found[0]
+            yield fragments[0]
 
     def knows(self, stage: int) -> bool:
         return bool(self._query("SELECT 1 FROM stages WHERE stage = ?", stage))
@@ -210,25 +212,25 @@ class CompactedRecord(JobRecord):
             return None
         # The next request most likely concerns the following tasks.
         hi += FRAGMENT_TASKS
-        found = self.fragments(stage, lo, hi)
+        fragments = self.fragments(stage, lo, hi)
         live = self.live.get(stage)
         if live is not None and covered(live).touches(lo, hi):
             record = live.copy(Names())
         else:
-            any_one = "SELECT data FROM fragments WHERE stage = ? LIMIT 1"
+            query = "SELECT data FROM fragments WHERE stage = ? LIMIT 1"
             head = live or (
-                found[0] if found else decoder.decode(self._query(any_one, stage)[0][0])
+                fragments[0] if fragments else decoder.decode(self._query(query, stage)[0][0])
             )
             record = StageRecord(Names(), head.opened)
             record.total = totals[0][0]
-        for fragment in found:
+        for fragment in fragments:
             fragment.add_to(record)
         self._views[stage] = lo, hi, record
         return record
 
     def parts(self, kind: Kind) -> Iterator[StageRange]:
-        unspent = "SELECT stage FROM stages WHERE NOT is_spent AND kind = ? ORDER BY stage"
-        for (stage,) in self._scan(unspent, _key(kind)):
+        query = "SELECT stage FROM stages WHERE NOT is_spent AND kind = ? ORDER BY stage"
+        for (stage,) in self._scan(query, _key(kind)):
             tasks = RangeSet(self._scan("SELECT lo, hi FROM fragments WHERE stage = ?", stage))
             tasks.update(covered(self.live[stage]) if stage in self.live else ())
             yield from ((stage, lo, hi) for lo, hi in tasks)
@@ -250,14 +252,15 @@ class CompactedRecord(JobRecord):
     def cuts(self) -> Iterator[StageCuts]:
         rows = self._scan("SELECT data FROM fragments ORDER BY stage, lo, hi")
         compacted = (
-            (each.opened, each.segments) for each in (decoder.decode(row[0]) for row in rows)
+            (fragment.opened, fragment.segments)
+            for fragment in (decoder.decode(row[0]) for row in rows)
         )
         live = ((stage.opened, list(stage.segments.all())) for stage in self.live.values())
         merged: Iterable[Any] = heapq.merge(compacted, live, key=lambda pair: pair[0].stage)
         for _, group in itertools.groupby(merged, lambda pair: pair[0].stage):
             opened, segments = next(group)
             if opened.parent is None and not opened.submitted:
-                rest = (piece for _, more in group for piece in more)
+                rest = (piece for _, later_segments in group for piece in later_segments)
                 tasks = sorted((piece.lo, piece.hi) for piece in itertools.chain(segments, rest))
                 if tasks:
                     yield StageCuts(opened.name, opened.ordered, tuple(b - a for a, b in tasks))

@@ -74,29 +74,31 @@ def known_count(record: StageRecord) -> int:
 
 def pieces(record: StageRecord, lo: int = 0, hi: int = limits.TASKS_MAX) -> list[Piece]:
     """Return the segments that overlap [lo, hi), including the remains of replaced segments."""
-    found = [*record.segments.of(lo, hi)]
+    segments = [*record.segments.of(lo, hi)]
     if record.left_segments is not None:
-        found += record.left_segments.of(lo, hi)
-    return found
+        segments += record.left_segments.of(lo, hi)
+    return segments
 
 
 def entries(record: StageRecord, lo: int = 0, hi: int = limits.TASKS_MAX) -> list[Entry]:
     """Return the entries for [lo, hi), including those of replaced segments."""
-    dones: list[Done] = record.results.of(lo, hi)
+    results: list[Done] = record.results.of(lo, hi)
     if record.left_results is not None:
-        dones += record.left_results.of(lo, hi)
+        results += record.left_results.of(lo, hi)
     stage = record.index
-    found = [
-        Entry(stage, a, b, turn, (first, result, peer, us))
-        for a, b, first, result, peer, us, turn in dones
+    outcomes = [
+        Entry(stage, a, b, turn, (first, result, peer, elapsed_us))
+        for a, b, first, result, peer, elapsed_us, turn in results
     ]
     if record.lost is not None:
-        found += [
+        outcomes += [
             Entry(stage, done.lo, done.hi, done.turn, None) for done in record.lost.of(lo, hi)
         ]
     for a, b in record.failed.intersect(lo, hi) if record.failed else ():
         events = map(record.failures.__getitem__, range(a, b))
-        found += [Entry(stage, event.index, event.index + 1, event.turn, event) for event in events]
+        outcomes += [
+            Entry(stage, event.index, event.index + 1, event.turn, event) for event in events
+        ]
     if record.lost is not None or record.failed or record.left_results is not None:
-        found.sort(key=lambda entry: entry.lo)
-    return found
+        outcomes.sort(key=lambda entry: entry.lo)
+    return outcomes

@@ -61,7 +61,7 @@ class RecordedFiles:
         self._job_state = job_state
         self._recorder = recorder
         self._data = data
-        self._bytes = sum(map(_size, job_state.answers))
+        self._recorded_bytes = sum(map(_size, job_state.answers))
         self._changed: set[str] = set()
         """The paths that this run has changed in a way that is not in the record. Their recorded
         answers are obsolete.
@@ -73,7 +73,7 @@ class RecordedFiles:
 
     def warn_if_incomplete(self) -> None:
         """Tell the user if an earlier run made more requests than could be recorded."""
-        if self._bytes >= LISTINGS_BYTES_MAX:
+        if self._recorded_bytes >= LISTINGS_BYTES_MAX:
             self._recorder.tell(
                 "files",
                 "the script runs again, but some of its requests to grid:// were not recorded: "
@@ -110,28 +110,28 @@ class RecordedFiles:
                         "files left",
                         f"{text}: check that folder, and use the same file names in each run",
                     )
-        self._bytes = sum(map(_size, self._job_state.answers))
+        self._recorded_bytes = sum(map(_size, self._job_state.answers))
 
     async def _answer(self, body: bytes) -> str:
         """Return the recorded answer to a request, or else carry it out and record the answer."""
-        ask, exchange, request = (
+        execute, exchange, request = (
             self._data.files,
             self._data.exchange,
             file_requests.decoder.decode(body),
         )
-        assert ask is not None
+        assert execute is not None
         assert exchange is not None
         if not (paths := _paths(request)):
-            return await ask(body)
-        digest, staged = blake3(body), []
+            return await execute(body)
+        digest, staged_files = blake3(body), []
         if isinstance(request, file_requests.Write):
             digest = blake3(repr((paths, request.overwrite)).encode())
-            staged = [name for _, name in request.files]
+            staged_files = [name for _, name in request.files]
             # Scripts take a lock by writing a file that must not exist yet. Such a file may contain
             # the machine's name, which differs on a new leader. The hash that identifies the
             # request therefore leaves out the file's contents. That way, the request still matches
             # its record.
-            for path in staged if request.overwrite else ():
+            for path in staged_files if request.overwrite else ():
                 with exchange.open(path) as file:
                     await trio.to_thread.run_sync(
                         hash_into, digest, file, os.fstat(file.fileno()).st_size
@@ -141,18 +141,18 @@ class RecordedFiles:
             event = self._recorded[key].popleft()
             # The script may read back what it has written, although grid:// may have freed those
             # bytes since the first run. So the job keeps its own copy.
-            for path in staged:
+            for path in staged_files:
                 await self._data.take(path)
             return zlib.decompressobj().decompress(event.answer, frames.HEADER_BYTES_MAX).decode()
-        if change := not isinstance(request, file_requests.List):
+        if is_change := not isinstance(request, file_requests.List):
             self._changed |= self._named.intersection(paths)
             await self._recorder.flushed()
-        answer = await ask(body)
-        if self._bytes < (CHANGES_BYTES_MAX if change else LISTINGS_BYTES_MAX):
-            event = FilesAnswered(*key, paths, change, zlib.compress(answer.encode(), 1))
-            self._bytes += _size(event)
+        answer = await execute(body)
+        if self._recorded_bytes < (CHANGES_BYTES_MAX if is_change else LISTINGS_BYTES_MAX):
+            event = FilesAnswered(*key, paths, is_change, zlib.compress(answer.encode(), 1))
+            self._recorded_bytes += _size(event)
             self._recorder.again(event)
-        if change:
+        if is_change:
             await self._recorder.flushed()
         return answer
 

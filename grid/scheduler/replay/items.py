@@ -74,32 +74,43 @@ def _read(data: bytes) -> tuple[list[_Item], int, bytes]:
     if kind_of(data) != CALL:
         raise NotItemsError(f"the segment has kind {kind_of(data)}, but calls have kind {CALL}")
     view = memoryview(data)
-    _, _, flags, chunks, buffers, classes_length = HEAD.unpack_from(view)
-    tables = HEAD.size + CHUNK.size * chunks
-    start = tables + BUFFER.size * buffers
-    at = start + classes_length
-    if at > len(view):
-        raise NotItemsError(f"the segment's tables end at byte {at}, but it has {len(view)} bytes")
-    classes = bytes(view[start:at])
-    areas: list[memoryview] = []
-    for offset, length in BUFFER.iter_unpack(view[tables:start]):
+    _, _, flags, chunk_count, buffer_count, classes_length = HEAD.unpack_from(view)
+    buffer_table_start = HEAD.size + CHUNK.size * chunk_count
+    classes_start = buffer_table_start + BUFFER.size * buffer_count
+    position = classes_start + classes_length
+    if position > len(view):
+        raise NotItemsError(
+            f"the segment's tables end at byte {position}, but it has {len(view)} bytes"
+        )
+    classes = bytes(view[classes_start:position])
+    buffer_views: list[memoryview] = []
+    for offset, length in BUFFER.iter_unpack(view[buffer_table_start:classes_start]):
         if offset + length > len(view):
             raise NotItemsError(
                 f"a buffer ends at byte {offset + length}, but the segment has {len(view)} bytes"
             )
-        areas.append(view[offset : offset + length])
-    if sum(map(len, areas)) > len(view):
-        raise NotItemsError(f"the segment's {buffers} buffers overlap")
+        buffer_views.append(view[offset : offset + length])
+    if sum(map(len, buffer_views)) > len(view):
+        raise NotItemsError(f"the segment's {buffer_count} buffers overlap")
     items: list[_Item] = []
-    area = 0
-    for length, count, own in CHUNK.iter_unpack(view[HEAD.size : tables]):
-        if count or at + length > len(view) or area + own > len(areas):
-            raise NotItemsError(f"the pickle at byte {at} has several items or is truncated")
-        items.append(_Item(data[at : at + length], areas[area : area + own]))
-        at += length
-        area += own
-    if area != len(areas):
-        raise NotItemsError(f"the items use only {area} of {len(areas)} buffers")
+    next_buffer = 0
+    for length, count, item_buffer_count in CHUNK.iter_unpack(view[HEAD.size : buffer_table_start]):
+        if (
+            count
+            or position + length > len(view)
+            or next_buffer + item_buffer_count > len(buffer_views)
+        ):
+            raise NotItemsError(f"the pickle at byte {position} has several items or is truncated")
+        items.append(
+            _Item(
+                data[position : position + length],
+                buffer_views[next_buffer : next_buffer + item_buffer_count],
+            )
+        )
+        position += length
+        next_buffer += item_buffer_count
+    if next_buffer != len(buffer_views):
+        raise NotItemsError(f"the items use only {next_buffer} of {len(buffer_views)} buffers")
     return items, flags, classes
 
 
@@ -111,16 +122,18 @@ def _keys(item: _Item, flags: int, classes: bytes) -> Keys:
 
 def _write(items: list[_Item], flags: int, classes: bytes) -> bytes:
     """Return the segment that `SegmentWriter.finish` would write for these items."""
-    areas: list[memoryview] = []
+    buffer_views: list[memoryview] = []
     tables, body = bytearray(), bytearray(classes)
     for pickled, buffers in items:
         tables += CHUNK.pack(len(pickled), 0, len(buffers))
         body += pickled
-        areas += buffers
-    start = HEAD.size + len(tables) + BUFFER.size * len(areas)
-    for view in areas:
-        body += bytes(-(start + len(body)) % ALIGNMENT)
-        tables += BUFFER.pack(start + len(body), view.nbytes)
+        buffer_views += buffers
+    body_start = HEAD.size + len(tables) + BUFFER.size * len(buffer_views)
+    for view in buffer_views:
+        body += bytes(-(body_start + len(body)) % ALIGNMENT)
+        tables += BUFFER.pack(body_start + len(body), view.nbytes)
         body += view
-    body += bytes(-(start + len(body)) % ALIGNMENT)
-    return HEAD.pack(MAGIC, CALL, flags, len(items), len(areas), len(classes)) + tables + body
+    body += bytes(-(body_start + len(body)) % ALIGNMENT)
+    return (
+        HEAD.pack(MAGIC, CALL, flags, len(items), len(buffer_views), len(classes)) + tables + body
+    )

@@ -126,10 +126,10 @@ class RecordMatcher:
         self._used_count = 0
         self._accounted = 0
         """The recorded results of forgotten stages that `unused` must not count."""
-        self._called: set[int] = set()
+        self._submit_stages: set[int] = set()
         """The stages that consist of submitted calls."""
         self._cancelled: set[int] = set()
-        self._passed: set[tuple[bytes, Parent]] = set()
+        self._functions_with_skips: set[tuple[bytes, Parent]] = set()
         """The functions and parents of which a recorded call was skipped. A recorded call is
         skipped if the script makes a different call at its position. Later calls may still match a
         skipped call.
@@ -144,7 +144,7 @@ class RecordMatcher:
         stored |= {index: stage.blobs for index, stage in record.live.items()}
         for index in sorted(stored, reverse=True):
             for task, blobs in stored[index].items():
-                self._inherit((index, task), blobs)
+                self._attribute_blobs((index, task), blobs)
         # Collect the turns for which delivery must wait: those of recorded outcomes, of lost
         # results, and of the actors' answers to the script.
         turns = RangeSet()
@@ -154,7 +154,7 @@ class RecordMatcher:
                     turns.add(*entry.turns)
         for stage in record.live.values():
             if stage.lost is not None:
-                turns.update(self._lost(stage, turns))
+                turns.update(self._lost_turns(stage, turns))
         self.order: Order[Any] = Order(turns, record.compacted_turns())
         self._has_actors = bool(job_state.actors.actors)
         script = job_state.actors.callers.get(SCRIPT.identity)
@@ -162,33 +162,33 @@ class RecordMatcher:
             turns.add(turn, turn + hi - lo)
             self.order.place(ACTOR_CALLS, lo, hi, turn)
 
-    def _inherit(self, task: Parent, blobs: Iterable[Stored]) -> None:
+    def _attribute_blobs(self, task: Parent, blobs: Iterable[Stored]) -> None:
         """Attribute blobs to the task that stored them, and to each task above it."""
         while task is not None:
             index, stage = task[0], self.record.view(task[0])
             self._blobs.setdefault(index, {}).setdefault(task[1], []).extend(blobs)
             task = stage.parent if stage and stage.parent and stage.parent[0] < index else None
 
-    def _lost(self, stage: StageRecord, turns: RangeSet) -> list[Range]:
+    def _lost_turns(self, stage: StageRecord, turns: RangeSet) -> list[Range]:
         """Return the turns of a stage's lost results, except for those that are among `turns`.
 
         If a lost result's turn is among `turns`, the result has been recorded again at a different
         position. Its entry is therefore removed from `stage.lost`.
         """
         assert stage.lost is not None
-        found: list[Range] = []
+        lost_turns: list[Range] = []
         for lost in list(stage.lost.all()):
             end = lost.turn + lost.hi - lost.lo
             for compacted in self.record.compacted_turns(lost.turn):
                 if compacted[0] >= end:
                     break
                 turns.add(*compacted)
-            found += turns.gaps(lost.turn, end)
+            lost_turns += turns.gaps(lost.turn, end)
             for a, b in turns.intersect(lost.turn, end):
                 lo, hi = lost.lo + a - lost.turn, lost.lo + b - lost.turn
                 stage.lost.cut(lo, hi)
                 self._moved.setdefault(stage.index, RangeSet()).add(lo, hi)
-        return found
+        return lost_turns
 
     # ---- stages ----
 
@@ -240,11 +240,13 @@ class RecordMatcher:
         if is_cancelled:
             self._cancelled.add(stage)
         usable = self.record.usable(stage)
-        if stage in self.record.live or (stage in self._called and self._used_in(stage) < usable):
+        if stage in self.record.live or (
+            stage in self._submit_stages and self._used_in(stage) < usable
+        ):
             return
-        self._accounted += self._explained(stage, usable)
+        self._accounted += self._accounted_in(stage, usable)
         self.record.spend(stage)
-        self._called.discard(stage)
+        self._submit_stages.discard(stage)
         self.diverged.discard(stage)
         self._cancelled.discard(stage)
         self._kinds.pop(stage, None)
@@ -256,27 +258,27 @@ class RecordMatcher:
         continue, as long as they are *plain*: each has one segment, which is in the record itself
         like all of its results, and no task has stored a blob.
         """
-        for each in self.record.upcoming((function, True, None), count):
-            piece, results = each.segments[0], each.results
+        for fragment in self.record.upcoming((function, True, None), count):
+            piece, results = fragment.segments[0], fragment.results
             if (
-                (piece.lo, piece.hi, piece.count) != (0, each.hi, each.hi)
+                (piece.lo, piece.hi, piece.count) != (0, fragment.hi, fragment.hi)
                 or not isinstance(piece.arguments, bytes)
                 or not all(isinstance(done.result, bytes) for done in results)
-                or kept_count(results) != each.hi
-                or each.opened.stage in self._blobs
+                or kept_count(results) != fragment.hi
+                or fragment.opened.stage in self._blobs
             ):
                 return
-            yield each
+            yield fragment
 
     def use_up(self, function: bytes, stage: int) -> Fragment | None:
         """Use all results of the first stage that `upcoming` yields, if it is `stage`."""
-        whole = next(self.upcoming(function, 1), None)
-        if whole is None or whole.opened.stage != stage:
+        fragment = next(self.upcoming(function, 1), None)
+        if fragment is None or fragment.opened.stage != stage:
             return None
-        self.record.take((function, True, None), (whole.hi, whole.segments[0].digest))
+        self.record.take((function, True, None), (fragment.hi, fragment.segments[0].digest))
         self.record.spend(stage)
-        self._accounted += whole.hi
-        return whole
+        self._accounted += fragment.hi
+        return fragment
 
     def _used_in(self, stage: int) -> int:
         return self._used[stage].count if stage in self._used else 0
@@ -301,37 +303,41 @@ class RecordMatcher:
         """
         end = first + count
         record = self.record.view(stage, first, end)
-        known = entries(record, first, end) if record is not None else []
+        recorded_entries = entries(record, first, end) if record is not None else []
         cancelled = record.cancelled_ranges.intersect(first, end) if record is not None else []
-        alike = self.is_alike(stage, first, count, digest)
+        is_unchanged = self.is_alike(stage, first, count, digest)
         is_call = self._is_call(stage, count, data)
         if is_call:
-            self._called.add(stage)
+            self._submit_stages.add(stage)
             # Cancelled calls have no results. This keeps a search from visiting them all again.
             for tasks in cancelled if self.record.has_volumes else ():
                 self._used.setdefault(stage, RangeSet()).add(*tasks)
-        if record and alike and not (is_call and self._looks_elsewhere(record, first, end)):
+        if (
+            record
+            and is_unchanged
+            and not (is_call and self._should_match_singly(record, first, end))
+        ):
             return Verdict(
                 same=True,
-                reuse=self._take(stage, [(entry.lo, entry) for entry in known]),
+                reuse=self._take(stage, [(entry.lo, entry) for entry in recorded_entries]),
                 cancelled=cancelled,
             )
         reuse: list[Reuse] = []
         keys = self._arguments.keys_of(count, digest, data) if is_call else None
         if keys is not None:
             reuse = self._take(stage, self._match(stage, first, keys))
-            own = sum(
-                one.hi - one.lo
-                for one in reuse
-                if (one.result.stage, one.source_first) == (stage, one.lo)
+            in_place_count = sum(
+                part.hi - part.lo
+                for part in reuse
+                if (part.result.stage, part.source_first) == (stage, part.lo)
             )
-            if alike and own == sum(one.hi - one.lo for one in reuse) == sum(
-                entry.hi - entry.lo for entry in known
+            if is_unchanged and in_place_count == sum(part.hi - part.lo for part in reuse) == sum(
+                entry.hi - entry.lo for entry in recorded_entries
             ):
                 return Verdict(same=True, reuse=reuse, cancelled=cancelled)
-            if not all(map(self._is_used, known)):
+            if not all(map(self._is_used, recorded_entries)):
                 function, _, parent = self._kinds[stage]
-                self._passed.add((function, parent))
+                self._functions_with_skips.add((function, parent))
         if record is None:
             return Verdict(same=False, reuse=reuse)
         unmatched = list(self._unmatched(record, first, end, reuse))
@@ -358,7 +364,7 @@ class RecordMatcher:
         """Yield the parts of recorded segments in [lo, hi) that have unused results or failures for
         tasks that `reuse` does not cover.
         """
-        covered = RangeSet((one.lo, one.hi) for one in reuse)
+        covered = RangeSet((part.lo, part.hi) for part in reuse)
         for piece in pieces(record, lo, hi):
             a, b = max(lo, piece.lo), min(hi, piece.hi)
             if any(
@@ -399,24 +405,24 @@ class RecordMatcher:
             and (kind_of(data) == CALL if data else count == 1)
         )
 
-    def _looks_elsewhere(self, record: StageRecord, lo: int, hi: int) -> bool:
+    def _should_match_singly(self, record: StageRecord, lo: int, hi: int) -> bool:
         """Return True if an unchanged segment's calls should still be matched one by one.
 
         That is worthwhile if some of the calls have no unused result at their own position, while
         an equal call at another position may have one.
         """
-        stage, known = record.index, entries(record, lo, hi)
-        if any(map(self._is_used, known)) or (
+        stage, recorded_entries = record.index, entries(record, lo, hi)
+        if any(map(self._is_used, recorded_entries)) or (
             stage in self._moved and self._moved[stage].touches(lo, hi)
         ):
             return True
-        settled = sum(entry.hi - entry.lo for entry in known)
+        settled = sum(entry.hi - entry.lo for entry in recorded_entries)
         if settled + size_of(record.cancelled_ranges.intersect(lo, hi)) == hi - lo:
             return False
         function, _, parent = self._kinds[stage]
         return (
             self.record.has_volumes
-            or (function, parent) in self._passed
+            or (function, parent) in self._functions_with_skips
             or any(
                 known_count(self.record.live[index]) > self._used_in(index)
                 for index, _, _ in self.record.parts((function, False, parent))
@@ -433,8 +439,8 @@ class RecordMatcher:
     def outcomes(self, stage: int, lo: int, hi: int) -> list[RangeDone | TaskFailed]:
         """Return the events that record the outcomes of tasks [lo, hi) as they were."""
         record = self.record.view(stage, lo, hi)
-        known = entries(record, lo, hi) if record is not None else ()
-        return [event for entry in known if (event := self._event(entry)) is not None]
+        recorded_entries = entries(record, lo, hi) if record is not None else ()
+        return [event for entry in recorded_entries if (event := self._event(entry)) is not None]
 
     def compared(self, stage: int, first: int, count: int, equal: Iterable[Range]) -> list[Reuse]:
         """Return the recorded results for a segment that the script's process has compared.
@@ -453,7 +459,7 @@ class RecordMatcher:
         reuse = self._take(stage, [(entry.lo, entry) for entry in self._unused_in(record, parts)])
         # Submitted calls keep their turns as in `segment`. But if the very first one differs, the
         # script has probably diverged, and should not wait until the order is abandoned.
-        if stage not in self._called or first == 0:
+        if stage not in self._submit_stages or first == 0:
             self._drop_turns(record, first, end)
         return reuse
 
@@ -466,18 +472,18 @@ class RecordMatcher:
         have recorded one call at two positions. One of those two results then stays unused, even if
         the script has not diverged. Both do count in the stages of `diverged`.
         """
-        stages = {*self._used, *self._called, *self._cancelled}
-        explained = sum(self._explained(stage, self.record.usable(stage)) for stage in stages)
+        stages = {*self._used, *self._submit_stages, *self._cancelled}
+        explained = sum(self._accounted_in(stage, self.record.usable(stage)) for stage in stages)
         return self.record.usable_total - self._accounted - explained
 
     def has_leftovers(self, stage: int) -> bool:
         """Return True if a stage has diverged, and has not used all of its recorded results."""
         return stage in self.diverged and self._used_in(stage) < self.record.usable(stage)
 
-    def _explained(self, stage: int, usable: int) -> int:
+    def _accounted_in(self, stage: int, usable: int) -> int:
         """Return how many of a stage's `usable` results don't count as unused."""
         is_exempt = stage not in self.diverged and (
-            stage in self._called or stage in self._cancelled
+            stage in self._submit_stages or stage in self._cancelled
         )
         return usable if is_exempt else min(usable, self._used_in(stage))
 
@@ -485,19 +491,19 @@ class RecordMatcher:
 
     def needed(self) -> list[Stored]:
         """Return the parts of blobs with the arguments of recorded calls, joining adjacent ones."""
-        found: list[Stored] = []
-        for where in sorted(self.record.arguments, key=lambda part: (part.blob, part.offset)):
-            last = found[-1] if found else None
+        joined_parts: list[Stored] = []
+        for location in sorted(self.record.arguments, key=lambda part: (part.blob, part.offset)):
+            last = joined_parts[-1] if joined_parts else None
             if (
                 last is not None
-                and last.blob == where.blob
-                and where.offset <= last.offset + last.size
+                and last.blob == location.blob
+                and location.offset <= last.offset + last.size
             ):
-                size = max(last.size, where.offset + where.size - last.offset)
-                found[-1] = msgspec.structs.replace(last, size=size)
+                size = max(last.size, location.offset + location.size - last.offset)
+                joined_parts[-1] = msgspec.structs.replace(last, size=size)
             else:
-                found.append(where)
-        return found
+                joined_parts.append(location)
+        return joined_parts
 
     def supply(self, stored: Stored, data: bytes) -> None:
         """Store the bytes of a part that `needed` has listed. Call this before any stage opens."""
@@ -512,27 +518,29 @@ class RecordMatcher:
         A key is a hash of a call's arguments. This yields each matched task with its recorded
         entry. Consecutive tasks that share one recorded result are yielded as a single entry.
         """
-        here = {call[1].lo: call for call in self._calls_in(stage, first, first + len(keys))}
-        run: tuple[int, Entry] | None = None
-        for task, own in enumerate(keys, first):
-            known, entry = here.get(task, ((), None))
-            if entry is None or set(own).isdisjoint(known) or self._is_used(entry):
-                entry = self._elsewhere(stage, own)
+        recorded_by_task = {
+            call[1].lo: call for call in self._calls_in(stage, first, first + len(keys))
+        }
+        streak: tuple[int, Entry] | None = None
+        for task, call_keys in enumerate(keys, first):
+            recorded_keys, entry = recorded_by_task.get(task, ((), None))
+            if entry is None or set(call_keys).isdisjoint(recorded_keys) or self._is_used(entry):
+                entry = self._find_at_any_position(stage, call_keys)
                 if entry is None:
                     continue
             self._mark_used(entry)
             if (
-                run is not None
-                and run[0] + run[1].hi - run[1].lo == task
-                and run[1].is_followed_by(entry)
+                streak is not None
+                and streak[0] + streak[1].hi - streak[1].lo == task
+                and streak[1].is_followed_by(entry)
             ):
-                run = (run[0], run[1]._replace(hi=entry.hi))
+                streak = (streak[0], streak[1]._replace(hi=entry.hi))
                 continue
-            if run is not None:
-                yield run
-            run = (task, entry)
-        if run is not None:
-            yield run
+            if streak is not None:
+                yield streak
+            streak = (task, entry)
+        if streak is not None:
+            yield streak
 
     def _calls_in(self, stage: int, lo: int, hi: int) -> Iterator[tuple[Keys, Entry]]:
         """Yield the keys and the entry of each recorded call in [lo, hi)."""
@@ -544,7 +552,7 @@ class RecordMatcher:
                     for task in range(entry.lo, entry.hi):
                         yield keys[task - piece.first], entry.part(task, task + 1)
 
-    def _elsewhere(self, stage: int, keys: Keys) -> Entry | None:
+    def _find_at_any_position(self, stage: int, keys: Keys) -> Entry | None:
         """Return an unused recorded call with these keys from any position, or None.
 
         In a job with actors, equal calls are not interchangeable. Each has made its own calls to
@@ -567,8 +575,8 @@ class RecordMatcher:
         """Yield the unused recorded calls of this function and parent, each with its keys."""
         for index, lo, hi in self.record.parts((function, False, parent)):
             for a, b in self._used.get(index, RangeSet()).gaps(lo, hi):
-                for at in range(a, b, POOL_CALLS_MAX):
-                    for keys, entry in self._calls_in(index, at, min(b, at + POOL_CALLS_MAX)):
+                for start in range(a, b, POOL_CALLS_MAX):
+                    for keys, entry in self._calls_in(index, start, min(b, start + POOL_CALLS_MAX)):
                         yield keys, Call(entry.turn, index, entry.lo)
 
     def _is_call_used(self, call: Call) -> bool:
@@ -606,13 +614,13 @@ class RecordMatcher:
                 self.order.place(stage, lo, hi, entry.turn)
             event = self._event(entry)
             if isinstance(event, TaskFailed):
-                failed_again = msgspec.structs.replace(event, stage=stage, index=lo)
-                reuse.append(Reuse(lo, hi, event, entry.lo, failed_again))
+                renumbered_failure = msgspec.structs.replace(event, stage=stage, index=lo)
+                reuse.append(Reuse(lo, hi, event, entry.lo, renumbered_failure))
             elif event is not None and event.result is not None:
-                again = msgspec.structs.replace(
+                renumbered_result = msgspec.structs.replace(
                     event, stage=stage, lo=lo, hi=hi, first=event.first + lo - entry.lo
                 )
-                reuse.append(Reuse(lo, hi, event, entry.lo, again))
+                reuse.append(Reuse(lo, hi, event, entry.lo, renumbered_result))
         return reuse
 
     def _event(self, entry: Entry) -> RangeDone | TaskFailed | None:

@@ -59,9 +59,9 @@ class ReplayedOutput:
         """The start of the current line, which was dropped because it has been the same so far."""
         self._lines: ShownLines | None = None
         """The earlier lines, while the output is compared by lines."""
-        self._is_passing = False
+        self._continues_shown_line = False
         """True while the rest of a line is being shown, because its start has been."""
-        self._has_added = False
+        self._has_shown_new = False
         """True once something has been shown after the earlier output."""
         start = max(0, self._length - LINE_BYTES_MAX)
         tail = self._read(start, self._length - start)
@@ -122,8 +122,8 @@ class ReplayedOutput:
         """Continue from a checkpoint at which the stream had `length` bytes, including notices."""
         self._at = length - sum(hi - lo for lo, hi in self._notes if hi <= length)
         self._dropped, self._lines = b"", None
-        if self.is_repeating or not self._has_added:
-            self._is_passing = not self.is_repeating
+        if self.is_repeating or not self._has_shown_new:
+            self._continues_shown_line = not self.is_repeating
 
     def _drop(self, old: bytes, new: bytes) -> bytes:
         """Drop `old`, which equals the earlier output. `new` follows the end of that output."""
@@ -134,8 +134,8 @@ class ReplayedOutput:
             return b""
         # The earlier output may end in the middle of a line. If other lines have been shown since,
         # that line has to begin again.
-        self._is_passing = not self._has_added
-        return self._show(new if self._is_passing else self._dropped + new)
+        self._continues_shown_line = not self._has_shown_new
+        return self._show(new if self._continues_shown_line else self._dropped + new)
 
     def _compare(self, lines: ShownLines, readings: Container[bytes]) -> bytes:
         """Do one step of comparing the pending lines, and return those that should be shown."""
@@ -147,14 +147,18 @@ class ReplayedOutput:
                 self._lines = None
             if lines.is_over or not size:
                 self.is_busy = False
-                if lines.is_over or self._is_passing or len(self.pending) > LINE_BYTES_MAX:
+                if (
+                    lines.is_over
+                    or self._continues_shown_line
+                    or len(self.pending) > LINE_BYTES_MAX
+                ):
                     shown.append(self.flush())
                 break
             if lines.advance():
                 break
             line = bytes(self.pending[:size])
             del self.pending[:size]
-            if not self._is_passing and lines.take(line, readings):
+            if not self._continues_shown_line and lines.take(line, readings):
                 self.repetitions += 1
             else:
                 shown.append(self._show(line))
@@ -164,12 +168,15 @@ class ReplayedOutput:
         """Return the bytes to record for `data`, which begins a line unless one is passing."""
         if not data:
             return b""
-        is_passing, self._is_passing = self._is_passing, not data.endswith(b"\n")
+        is_passing, self._continues_shown_line = (
+            self._continues_shown_line,
+            not data.endswith(b"\n"),
+        )
         if self.is_mid_line and not is_passing:
             # The earlier run ended in the middle of a line. `data` completes it, or must end it.
-            completes = self._tail and not self._has_added and data.startswith(self._tail)
+            completes = self._tail and not self._has_shown_new and data.startswith(self._tail)
             data = data[len(self._tail) :] if completes else b"\n" + data
-        self._has_added, self.is_mid_line = True, self._is_passing
+        self._has_shown_new, self.is_mid_line = True, self._continues_shown_line
         return data
 
     def _read(self, at: int, size: int) -> bytes:
@@ -177,13 +184,13 @@ class ReplayedOutput:
 
         The result is shorter if some of the bytes are unavailable.
         """
-        found, size = b"", min(size, self._length - at)
+        data, size = b"", min(size, self._length - at)
         for lo, hi in self._notes:
             if at < lo:
-                part = self._released(at, min(size - len(found), lo - at))
-                found += part
+                part = self._released(at, min(size - len(data), lo - at))
+                data += part
                 if len(part) < lo - at:
-                    return found
+                    return data
                 at = lo
             at += hi - lo
-        return found + self._released(at, size - len(found))
+        return data + self._released(at, size - len(data))

@@ -70,8 +70,8 @@ def clock_readings(now_s: float, zone: tzinfo) -> set[bytes]:
     readings = set()
     for at_s in (now_s, now_s - 60):
         readings.add(b"%d" % (at_s // 100))
-        for each in (UTC, zone):
-            time = datetime.fromtimestamp(at_s, each)
+        for time_zone in (UTC, zone):
+            time = datetime.fromtimestamp(at_s, time_zone)
             for day in ("", "%Y-%m-%d ", "%Y-%m-%dT", "%Y/%m/%d "):
                 readings.add(time.strftime(f"{day}%H:%M").encode())
     return readings
@@ -116,10 +116,10 @@ class ShownLines:
         block = self._read(self._read_at, BLOCK_BYTES)
         self._read_at += len(block)
         self._has_read_all = len(block) < BLOCK_BYTES
-        *ends, rest = block.split(b"\n")
-        for end in ends:
+        *line_ends, rest = block.split(b"\n")
+        for line_end in line_ends:
             if self._unfinished is not None:
-                self._add(self._unfinished + end + b"\n")
+                self._add(self._unfinished + line_end + b"\n")
             self._unfinished = b""
         if self._unfinished is not None:
             fits = len(self._unfinished) + len(rest) <= LINE_BYTES_MAX
@@ -183,13 +183,13 @@ class ShownLines:
             self.is_over = has_passed or self._new_lines >= NEW_LINES_MAX
         elif self._new_lines % SEARCH_AFTER_LINES == 0 and key not in self._counts:
             # The earlier run may have printed more than a window of lines that this run doesn't.
-            at = max(self._search_at, self._read_at)
-            block = self._read(at, SEARCH_BYTES)
-            self._search_at = at + len(block) if block else 0
-            before, mask, after = key[:-1].partition(MASK)
-            text = max(b"\n" + before, after + b"\n", key=len) if mask else b"\n" + key
-            if (found := block.find(text)) >= 0:
-                self._read_at = self._search_at = at + found
+            search_start = max(self._search_at, self._read_at)
+            block = self._read(search_start, SEARCH_BYTES)
+            self._search_at = search_start + len(block) if block else 0
+            prefix, mask, suffix = key[:-1].partition(MASK)
+            needle = max(b"\n" + prefix, suffix + b"\n", key=len) if mask else b"\n" + key
+            if (match_offset := block.find(needle)) >= 0:
+                self._read_at = self._search_at = search_start + match_offset
                 self._centre, self._unfinished = self._end, None
 
 

@@ -36,21 +36,23 @@ REUSED = "reused job"
 
 def extract(job: bytes, state: JobState, epochs: Iterable[int]) -> book.Earlier:
     """Return the reusable part of a job. `epochs` are those in which the job had a leader."""
-    everywhere = 0 if exposure.is_complete(state.notes, epochs) else book.UNREPORTED
+    job_flags = 0 if exposure.is_complete(state.notes, epochs) else book.UNREPORTED
     flags_of = functools.cache(functools.partial(exposure.flags_of, state.notes))
     children: dict[int, list[tuple[int, book.Stage]]] = {}
     stages = []
     # A stage has a higher index than its parent's stage, so the reverse order visits it first.
     for index, record in sorted(state.stages.items(), reverse=True):
-        below = children.pop(index, [])
-        inherited = everywhere
-        for row in (row for _, child in below for row in child.results):
-            inherited |= row.outside
+        child_stages = children.pop(index, [])
+        inherited_flags = job_flags
+        for row in (row for _, child in child_stages for row in child.results):
+            inherited_flags |= row.outside
         results = tuple(
-            book.Results(lo, hi, first, _data(result), peer, us, flags_of(peer, index) | inherited)
+            book.Results(
+                lo, hi, first, _data(result), peer, us, flags_of(peer, index) | inherited_flags
+            )
             for lo, hi, first, result, peer, us, _ in record.results.all()
         )
-        stage = _stage(record, results, below)
+        stage = _stage(record, results, child_stages)
         if record.parent is not None:
             children.setdefault(record.parent[0], []).append((record.parent[1], stage))
         else:
@@ -70,17 +72,17 @@ def restore_history(state: JobState, volumes: Iterable[tuple[Volume, bytes]]) ->
     volume is read once `COMPACTED_STAGES_MAX` or `COMPACTED_BYTES_MAX` is reached. Raises
     ValueError if a volume is damaged.
     """
-    found: list[Fragment] = []
+    fragments: list[Fragment] = []
     stages: set[int] = set()
     size = 0
     for volume, data in volumes:
-        taken = list(newest_first(volume, data))
-        found += reversed(taken)
-        stages.update(fragment.opened.stage for fragment in taken)
-        size += len(codec.encode(taken))
+        volume_fragments = list(newest_first(volume, data))
+        fragments += reversed(volume_fragments)
+        stages.update(fragment.opened.stage for fragment in volume_fragments)
+        size += len(codec.encode(volume_fragments))
         if len(stages) >= COMPACTED_STAGES_MAX or size >= COMPACTED_BYTES_MAX:
             break
-    for fragment in reversed(found):
+    for fragment in reversed(fragments):
         state.apply(fragment.opened)
         if (record := state.stages.get(fragment.opened.stage)) is not None:
             fragment.without(covered(record)).add_to(record)
@@ -90,7 +92,7 @@ def _stage(
     record: StageRecord, results: tuple[book.Results, ...], below: list[tuple[int, book.Stage]]
 ) -> book.Stage:
     """Return a stage's entry. `below` has the stages that its tasks opened, as (task, entry)."""
-    blobs = [(task, _part(one)) for task, stored in record.blobs.items() for one in stored]
+    blobs = [(task, _part(blob)) for task, stored in record.blobs.items() for blob in stored]
     blobs += [(task, part) for task, child in below for _, part in child.blobs]
     nested = [(task, child.name) for task, child in below]
     nested += [(task, name) for task, child in below for _, name in child.nested]

@@ -95,8 +95,10 @@ class _Source:
     def rows(self, lo: int, hi: int) -> Iterator[tuple[int, int, book.Results]]:
         """Yield the ranges of [lo, hi) that have unused results, each with its row."""
         results = self.stage.results
-        for at in range(bisect.bisect_right(results, lo, key=lambda row: row.hi), len(results)):
-            if (row := results[at]).lo >= hi:
+        for position in range(
+            bisect.bisect_right(results, lo, key=lambda row: row.hi), len(results)
+        ):
+            if (row := results[position]).lo >= hi:
                 return
             for gap in self.unfit.gaps(max(lo, row.lo), min(hi, row.hi)):
                 yield from ((a, b, row) for a, b in self.used.gaps(*gap))
@@ -158,27 +160,34 @@ class Reuser:
         else:
             self.scheduler.recorder.segments(stage.index, lo, table, data)
         self._declared_s = trio.current_time()
-        source, taken, offset = self._sources.get(verdict.source), RangeSet(), 0
+        source, reused_tasks, offset = self._sources.get(verdict.source), RangeSet(), 0
         if source is not None:
             source.unfit.update((task, task + 1) for task in verdict.unfit)
-        for (count, size, digest), found in zip(table, verdict.segments, strict=True):
-            piece = data[offset : offset + size] if data is not None else None
-            if doubt := self._doubt(stage, source, verdict.is_vouched, found):
-                self._reasons[doubt] += count
+        for (count, size, digest), segment_verdict in zip(table, verdict.segments, strict=True):
+            arguments = data[offset : offset + size] if data is not None else None
+            if reason := self._why_not_reusable(stage, source, verdict.is_vouched, segment_verdict):
+                self._reasons[reason] += count
             elif source is not None:
-                equal = [*found.equal, *_by_hash(source, lo, count, digest, piece, found.is_seeded)]
-                is_safe = verdict.is_vouched or found.is_confined
-                for match in self._matches(source, lo, lo + count, equal, is_safe):
-                    taken.add(match.lo, match.hi)
-                    if not found.is_confined:
+                equal_ranges = [
+                    *segment_verdict.equal,
+                    *_by_hash(source, lo, count, digest, arguments, segment_verdict.is_seeded),
+                ]
+                is_safe = verdict.is_vouched or segment_verdict.is_confined
+                for match in self._matches(source, lo, lo + count, equal_ranges, is_safe):
+                    reused_tasks.add(match.lo, match.hi)
+                    if not segment_verdict.is_confined:
                         self.scheduler.recorder.exposed(
                             PeerId(match.row.peer), stage.index, match.row.outside
                         )
-                    self._take(stage, source, match, piece is not None and kind_of(piece) == CALL)
+                    self._take(
+                        stage, source, match, arguments is not None and kind_of(arguments) == CALL
+                    )
             lo, offset = lo + count, offset + size
-        return [TaskRange(stage.index, *gap) for _, a, b in works for gap in taken.gaps(a, b)]
+        return [
+            TaskRange(stage.index, *gap) for _, a, b in works for gap in reused_tasks.gaps(a, b)
+        ]
 
-    def _doubt(
+    def _why_not_reusable(
         self, stage: StageState, source: _Source | None, is_vouched: bool, found: book.Segment
     ) -> str:
         """Return why none of a segment's calls can be reused, or ""."""
@@ -203,24 +212,26 @@ class Reuser:
         arguments as the earlier tasks from `start` on. `is_safe` is True if it doesn't matter what
         the earlier tasks could reach outside the job.
         """
-        matches, compared, ended = [], RangeSet(), 0
+        matches, equal_tasks, finished_count = [], RangeSet(), 0
         for first, end, start in equal:
             shift = start - first
-            for gap_lo, gap_hi in compared.add(first, end) if lo <= first < end <= hi else ():
+            for gap_lo, gap_hi in equal_tasks.add(first, end) if lo <= first < end <= hi else ():
                 for a, b, row in list(source.rows(gap_lo + shift, gap_hi + shift)):
-                    ended += b - a
+                    finished_count += b - a
                     source.used.add(a, b)
                     flags = 0 if is_safe else row.outside
                     reason = next((text for flag, text in book.OUTSIDE.items() if flags & flag), "")
                     self._reasons[reason] += b - a
                     if not reason:
                         matches.append(_Match(a - shift, b - shift, a, row))
-        last = source.stage.arguments[-1] if source.stage.arguments else None
-        known = max(lo, min(hi, last.first + last.count if last else 0))
-        new = size_of(compared.gaps(known, hi)) if known < hi else 0
-        self._reasons[book.NEW] += new
-        self._reasons[book.ARGUMENTS] += hi - lo - compared.count - new
-        self._reasons[book.UNFINISHED] += compared.count - ended
+        last_segment = source.stage.arguments[-1] if source.stage.arguments else None
+        first_new_task = max(
+            lo, min(hi, last_segment.first + last_segment.count if last_segment else 0)
+        )
+        new_count = size_of(equal_tasks.gaps(first_new_task, hi)) if first_new_task < hi else 0
+        self._reasons[book.NEW] += new_count
+        self._reasons[book.ARGUMENTS] += hi - lo - equal_tasks.count - new_count
+        self._reasons[book.UNFINISHED] += equal_tasks.count - finished_count
         return matches
 
     # ---- taking results ----
@@ -311,7 +322,11 @@ class Reuser:
         """Return the line that says how many calls were reused, and why the others were not."""
         reused, total = self._reasons[""], self._reasons.total()
         text = f"reused {reused:,} of {plural(total, 'result')} from job "
-        why = [f"{count:,} {each}" for each, count in self._reasons.most_common() if each and count]
+        why = [
+            f"{count:,} {reason}"
+            for reason, count in self._reasons.most_common()
+            if reason and count
+        ]
         return text + self.known.job[:8] + (f"; not reused: {', '.join(why)}" if why else "")
 
 
@@ -328,10 +343,10 @@ def _by_hash(
     """
     if not source.segments:
         return
-    wanted = [(lo, count, digest[:DIGEST_BYTES])]
-    each = Arguments().keys_of(count, b"", data) if count > 1 else None
-    wanted += [(task, 1, key) for task, keys in enumerate(each or (), lo) for key in keys]
-    for first, size, key in wanted:
+    lookups = [(lo, count, digest[:DIGEST_BYTES])]
+    keys_by_call = Arguments().keys_of(count, b"", data) if count > 1 else None
+    lookups += [(task, 1, key) for task, keys in enumerate(keys_by_call or (), lo) for key in keys]
+    for first, size, key in lookups:
         starts = source.segments.get(key, [])
         if starts and (first in starts or not is_seeded):
             start = first if first in starts else starts[0]

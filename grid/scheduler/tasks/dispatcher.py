@@ -314,41 +314,41 @@ class Dispatcher:
         if lo == hi or stage.cancelled:
             payloads.release(body)
             return
-        total = payloads.size_of(body)
+        page_bytes = payloads.size_of(body)
         data = body if isinstance(body, bytes) else None
         if (
             isinstance(body, bytes)
-            and self._argument_memory + total > limits.ARGUMENT_MEMORY_BYTES_MAX
+            and self._argument_memory + page_bytes > limits.ARGUMENT_MEMORY_BYTES_MAX
         ):
-            body = FileSlice(self.spool.write("page", body), 0, total)
+            body = FileSlice(self.spool.write("page", body), 0, page_bytes)
         offset = 0
         if isinstance(body, FileSlice):
             body.file.owners = len(pieces)
-        at = lo
+        next_task = lo
         for number, (count, length, refs) in enumerate(pieces):
             piece: Payload
             if isinstance(body, FileSlice):
                 piece = FileSlice(body.file, body.offset + offset, length)
             else:
-                piece = body if length == total else body[offset : offset + length]
+                piece = body if length == page_bytes else body[offset : offset + length]
                 self._argument_memory += length
             self.argument_bytes += length
             digest = digests[number] if digests else b""
             blob = digest if length <= limits.SEGMENT_INLINE_BYTES else b""
             self.runner.store.hold(
-                stage.index, Segment(at, count, length, refs), piece, blob, digest=digest
+                stage.index, Segment(next_task, count, length, refs), piece, blob, digest=digest
             )
-            at += count
+            next_task += count
             offset += length
         works = [TaskRange(stage.index, lo, hi)]
         if digests and declare is not None:
-            wanted = declare(stage, lo, _table(pieces, digests), data)
+            ranges_to_run = declare(stage, lo, _table(pieces, digests), data)
             # During a replay, a helper may have sent results before the script declared their tasks
             # again. Those results can be used from here on.
             self.hooks.redeclared(stage.index)
             works = [
                 TaskRange(stage.index, *part)
-                for work in wanted
+                for work in ranges_to_run
                 for part in stage.runnable(work.lo, work.hi)
             ]
         elif digests:
@@ -369,9 +369,9 @@ class Dispatcher:
         `recorded` is True if the log already records the closing of the stage. Raises RefusedError
         if `total` is wrong.
         """
-        known = stage.total
+        previous_total = stage.total
         self.ledger.close_stage(stage.index, total)
-        if known is None and not recorded:
+        if previous_total is None and not recorded:
             self.recorder.closed(stage.index, total)
         self.changed()
 
@@ -395,18 +395,18 @@ class Dispatcher:
         The check is needed because a helper may have received the task from an earlier leader,
         whose run of the script passed different arguments.
         """
-        known = self.runner.store.stages[self.ledger.stage(index).index]
-        segment = known.segments.at(task)
+        stored_stage = self.runner.store.stages[self.ledger.stage(index).index]
+        segment = stored_stage.segments.at(task)
         if segment is None:
             return
-        held = known.held[segment.first]
-        if not (held.digest or self.recorder.keeps):
+        segment_data = stored_stage.held[segment.first]
+        if not (segment_data.digest or self.recorder.keeps):
             return
         # `self.recorder`, which writes the job's log, hashes large segments in the background. If
         # it has not finished this segment yet, we compute the hash here.
-        if not held.digest and held.body is not None:
-            held.digest = payloads.hash_of(held.body)
-        if segment_name(segment.first, held.digest) != name:
+        if not segment_data.digest and segment_data.body is not None:
+            segment_data.digest = payloads.hash_of(segment_data.body)
+        if segment_name(segment.first, segment_data.digest) != name:
             raise RefusedError(
                 f"task {task} of stage {index} was run with other arguments, which are outdated"
             )
@@ -431,22 +431,22 @@ class Dispatcher:
         no such tasks.
         """
         stage = self.ledger.stage(index)
-        new = self.ledger.complete(index, function, lo, hi)
+        newly_settled = self.ledger.complete(index, function, lo, hi)
         tally = self.tallies[peer]
         tally.executed += hi - lo
         if (speculator := self.hooks.speculator) is not None:
             speculator.finished(peer, index, hi - lo, elapsed_us)
-        if not new:
+        if not newly_settled:
             payloads.release(body)
             return 0
         if isinstance(body, FileSlice):
-            body.file.owners += len(new) - 1
+            body.file.owners += len(newly_settled) - 1
         # All results are recorded first, because delivery gives a file away to the owner's process.
-        for a, b in new:
+        for a, b in newly_settled:
             share_us = elapsed_us * (b - a) // (hi - lo)
             self.recorder.done(stage, a, b, first, body, peer, share_us, stored)
         count = 0
-        for a, b in new:
+        for a, b in newly_settled:
             self._owners[index].settle(stage, a, b, Item(body, a - first))
             self._settled(stage, a, b, peer)
             count += b - a
@@ -460,13 +460,13 @@ class Dispatcher:
 
         The first `skip` values in `body` belong to other tasks.
         """
-        new = self.ledger.complete(stage.index, stage.function, lo, hi)
-        if not new:
+        newly_settled = self.ledger.complete(stage.index, stage.function, lo, hi)
+        if not newly_settled:
             payloads.release(body)
             return
         if isinstance(body, FileSlice):
-            body.file.owners += len(new) - 1
-        for a, b in new:
+            body.file.owners += len(newly_settled) - 1
+        for a, b in newly_settled:
             self.tallies[PeerId(peer)].done += b - a
             stage.recorded += b - a
             self._owners[stage.index].settle(stage, a, b, Item(body, skip + a - lo))
@@ -514,13 +514,13 @@ class Dispatcher:
         """
         stage = self.ledger.stage(index)
         self.tallies[peer].executed += 1
-        again = self.ledger.fail(index, function, failure.index, failure.kind)
-        if again is None:
+        should_retry = self.ledger.fail(index, function, failure.index, failure.kind)
+        if should_retry is None:
             return
         # A machine of an earlier release adds no note, and only a worker knows the arguments.
         failure = task_notes.noted(failure, index, stage.name)
-        self.tracer.failed(peer, stage, failure, again)
-        if again:
+        self.tracer.failed(peer, stage, failure, should_retry)
+        if should_retry:
             self.runner.store.stages[index].attempts[failure.index] = self.ledger.attempt(
                 index, failure.index
             )
@@ -556,11 +556,11 @@ class Dispatcher:
         if by != self.me:
             self.runner.drop(stage.index, lo, hi)
         self.claims.settle(stage.index, lo, hi, by)
-        known = self.runner.store.stages[stage.index]
-        for segment in known.segments.overlapping(lo, hi):
+        stored_stage = self.runner.store.stages[stage.index]
+        for segment in stored_stage.segments.overlapping(lo, hi):
             if stage.settled.covers(segment.first, segment.end):
                 self.argument_bytes -= segment.size
-                self._argument_memory -= known.release(segment)
+                self._argument_memory -= stored_stage.release(segment)
         if stage.index in self.runner.queue.limits and self.runner.queue:
             self.runner.slots.fill()
             self._worked()
@@ -583,12 +583,12 @@ class Dispatcher:
         """Give the current counts to the estimate of each of the script's unfinished stages."""
         running = self.hooks.running()
         running.update(worker.running.stage for worker in self.runner.workers if worker.running)
-        earlier, self._estimates = self._estimates, {}
+        old_estimates, self._estimates = self._estimates, {}
         for stage in self.ledger.live:
             if stage.parent is None:
                 index = stage.index
                 ended = stage.done + stage.failed - stage.recorded - stage.failed_at_once
-                estimate = self._estimates[index] = earlier.get(index) or Estimate()
+                estimate = self._estimates[index] = old_estimates.get(index) or Estimate()
                 timed_s = self.runner.store.stages[index].pace.per_task_s or 0.0
                 estimate.sample(now_s, ended, running[index], stage.unsettled, timed_s)
                 if self.left_s(index, stage.declared):
@@ -609,8 +609,8 @@ class Dispatcher:
     def requeue_lost(self, now_s: float) -> list[TaskRange]:
         """Queue and return the unsettled tasks that no peer holds."""
         missing = {stage.index: self.ledger.missing(stage.index) for stage in self.ledger.live}
-        own = by_stage(self.in_transit(), self.runner.held())
-        requeued = [TaskRange(*lost) for lost in self.claims.sweep(missing, own, now_s)]
+        leader_tasks = by_stage(self.in_transit(), self.runner.held())
+        requeued = [TaskRange(*lost) for lost in self.claims.sweep(missing, leader_tasks, now_s)]
         if requeued:
             self.reruns.lost(requeued)
             self.runner.push(requeued, head=True)

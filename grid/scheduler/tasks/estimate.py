@@ -45,7 +45,7 @@ class Estimate:
         """The time for which a task holds a slot, or 0 until a whole wave has been measured."""
         self._is_first_wave = True
         self._peak = 0
-        self._grown_s = 0.0
+        self._peak_reached_s = 0.0
 
     def sample(
         self, now_s: float, ended: int, running: int, unsettled: int, timed_s: float
@@ -55,16 +55,16 @@ class Estimate:
         `ended` leaves out the tasks that failed at once, and the results of earlier leaders or
         jobs. `timed_s` is a task's duration as some worker has measured it, or 0.
         """
-        count, held_s = self._totals[-1]
-        if new := ended - count:
-            held_s += sum(now_s - start_s for start_s in self._starts_s[:new])
-            del self._starts_s[:new]
+        previously_ended, held_s = self._totals[-1]
+        if newly_ended := ended - previously_ended:
+            held_s += sum(now_s - start_s for start_s in self._starts_s[:newly_ended])
+            del self._starts_s[:newly_ended]
             self._totals.append((ended, held_s))
-        self._counts.append(max(running, min(new, 1)))
+        self._counts.append(max(running, min(newly_ended, 1)))
         slots = min(max(self._counts), unsettled)
         self._starts_s = (self._starts_s + [now_s] * slots)[:slots]
         if slots > self._peak:
-            self._peak, self._grown_s = slots, now_s
+            self._peak, self._peak_reached_s = slots, now_s
         first_count, first_s = self._totals[0]
         if 0 < slots <= ended - first_count and held_s - first_s >= slots * RESOLUTION_S:
             self._task_s = (held_s - first_s) / (ended - first_count)
@@ -80,7 +80,7 @@ class Estimate:
         when the time left is smaller than its error.
         """
         starts_s, task_s = self._starts_s, self._task_s
-        if not (starts_s and task_s) or now_s - self._grown_s < STEADY_S:
+        if not (starts_s and task_s) or now_s - self._peak_reached_s < STEADY_S:
             return None
         ended, slots = self._totals[-1][0], len(starts_s)
         waiting = total - failed_at_once - ended - slots

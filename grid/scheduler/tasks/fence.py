@@ -55,25 +55,31 @@ class Fence:
         """Hold one roll call. With `stops_all`, revoke every folder lease but this leader's own."""
         marker, claims = self._lease.marker, self._scheduler.claims
         began_s = trio.current_time()
-        missed_s: dict[str, float] = {}
-        revoked_s: dict[str, float] = {}
+        awaited_since_s: dict[str, float] = {}
+        revoked_since_s: dict[str, float] = {}
         while True:
-            others = [each for each in await marker.holders() if each.name != self._lease.name]
-            missing = [each for each in others if stops_all or not self._is_heard(each, began_s)]
-            claims.fenced = [each.peer for each in missing if each.is_revoked]
-            if not missing:
+            others = [
+                holder for holder in await marker.holders() if holder.name != self._lease.name
+            ]
+            awaited_holders = [
+                holder for holder in others if stops_all or not self._is_heard(holder, began_s)
+            ]
+            claims.fenced = [holder.peer for holder in awaited_holders if holder.is_revoked]
+            if not awaited_holders:
                 return
             now_s = trio.current_time()
-            missed_s = {each.name: missed_s.get(each.name, now_s) for each in missing}
-            for name, peer, leads, is_revoked in missing:
+            awaited_since_s = {
+                holder.name: awaited_since_s.get(holder.name, now_s) for holder in awaited_holders
+            }
+            for name, peer, leads, is_revoked in awaited_holders:
                 # A former leader that claims tasks is about to exchange its folder lease.
                 is_rival = leads and peer not in claims.holders()
-                is_overdue = now_s > missed_s[name] + max(SILENT_S, claims.lease_s)
-                if name in revoked_s:
-                    if now_s > revoked_s[name] + leases.LEASE_S + leases.KILL_S:
+                is_overdue = now_s > awaited_since_s[name] + max(SILENT_S, claims.lease_s)
+                if name in revoked_since_s:
+                    if now_s > revoked_since_s[name] + leases.LEASE_S + leases.KILL_S:
                         await marker.discard(name)
                 elif is_revoked:
-                    revoked_s[name] = now_s
+                    revoked_since_s[name] = now_s
                 elif stops_all or is_rival or is_overdue:
                     await marker.write(name + REVOKED)
             await trio.sleep(limits.HEARTBEAT_S)

@@ -83,19 +83,19 @@ class Granted(GrantTable):
         `UNPROVEN_HEARTBEATS_MAX` consecutive heartbeats. Raises RefusedError if a range is
         malformed.
         """
-        good: list[tuple[int, Ranges]] = []
-        bad: list[tuple[int, Ranges]] = []
+        proven_claims: list[tuple[int, Ranges]] = []
+        unproven_claims: list[tuple[int, Ranges]] = []
         for stage, ranges in dict(held).items():
             if not all(0 <= lo < hi <= limits.TASKS_MAX for lo, hi in ranges):
                 raise RefusedError(f"a claim on stage {stage} has a malformed range of tasks")
             rest = RangeSet(sorted(ranges))
-            if parts := tuple(part for each in rest for part in self.parts(peer, stage, *each)):
-                good.append((stage, parts))
+            if parts := tuple(part for tasks in rest for part in self.parts(peer, stage, *tasks)):
+                proven_claims.append((stage, parts))
             for part in parts:
                 rest.remove(*part)
             if rest:
-                bad.append((stage, tuple(rest)))
-        times = self._unproven.pop(peer, 0) + 1
-        if bad:
-            self._unproven[peer] = times
-        return good, bad if times >= UNPROVEN_HEARTBEATS_MAX else []
+                unproven_claims.append((stage, tuple(rest)))
+        heartbeat_count = self._unproven.pop(peer, 0) + 1
+        if unproven_claims:
+            self._unproven[peer] = heartbeat_count
+        return proven_claims, unproven_claims if heartbeat_count >= UNPROVEN_HEARTBEATS_MAX else []

@@ -58,8 +58,10 @@ class OwnWork:
 
     def keep(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """Keep a result whose tasks are about to be settled. The caller still owns `body`."""
-        known = self._scheduler.runner.store.stages[stage]
-        if (segment := known.segments.at(lo)) and (digest := known.held[segment.first].digest):
+        stored_stage = self._scheduler.runner.store.stages[stage]
+        if (segment := stored_stage.segments.at(lo)) and (
+            digest := stored_stage.held[segment.first].digest
+        ):
             if isinstance(body, FileSlice):
                 body.file.owners += 1
             call = self._scheduler.ledger.stage(stage).function, segment_name(segment.first, digest)

@@ -78,9 +78,9 @@ class Reruns:
         ledger = self._scheduler.ledger
         for run in runs:
             stage, task, attempt = run
-            begun = self._begun.setdefault(stage, {})
-            if attempt > begun.get(task, -1):
-                begun[task], self._is_noted = attempt, False
+            attempt_by_task = self._begun.setdefault(stage, {})
+            if attempt > attempt_by_task.get(task, -1):
+                attempt_by_task[task], self._is_noted = attempt, False
                 if stage in ledger:
                     # The machine may have restarted the task by itself, as after a pause.
                     self._count(stage, task, attempt)
@@ -101,9 +101,9 @@ class Reruns:
     def _count(self, index: int, task: int, attempt: int) -> None:
         """Make sure that the task's next run has at least the number `attempt`."""
         ledger = self._scheduler.ledger
-        stage, missing = ledger.stage(index), attempt - ledger.attempt(index, task)
-        if missing > 0 and task not in stage.settled:
-            stage.reruns[task] = stage.reruns.get(task, 0) + missing
+        stage, uncounted_runs = ledger.stage(index), attempt - ledger.attempt(index, task)
+        if uncounted_runs > 0 and task not in stage.settled:
+            stage.reruns[task] = stage.reruns.get(task, 0) + uncounted_runs
             self._scheduler.runner.store.stages[index].attempts[task] = attempt
 
     def sweep(self) -> None:

@@ -141,7 +141,7 @@ class Speculator:
         stages = {stage.index: stage for stage in self._ledger.live if stage.options.pure}
         for index in [index for index in self._durations if index not in stages]:
             del self._durations[index]
-        late_s = {
+        late_after_s = {
             index: max(LATE_S, SLOWNESS * self._duration_s(index)) for index in self._durations
         }
         holdings = [(peer, self._claims.table(peer)) for peer in self._claims.holders()]
@@ -164,7 +164,7 @@ class Speculator:
                 ):
                     key = (peer, index, lo) if running else (peer, ALL, ALL)
                     since_s[key] = self._since_s.get(key, now_s)
-                    if index in late_s and now_s - since_s[key] > late_s[index]:
+                    if index in late_after_s and now_s - since_s[key] > late_after_s[index]:
                         late.append((since_s[key], peer, TaskRange(index, lo, hi)))
         self._since_s = since_s
         late = [each for each in sorted(late) if not self._runner.queue.count(each[2].stage)]
@@ -172,15 +172,15 @@ class Speculator:
         # again yet. Those tasks can't be copied.
         late = [each for each in late if each[2].lo < stages[each[2].stage].declared]
         self._slow = self._slower_than_here(
-            [each for each in arrivals if each.work.stage in late_s]
+            [each for each in arrivals if each.work.stage in late_after_s]
         )
-        never = self._not_to_copy([table for _, table in holdings]) if late else {}
+        uncopyable = self._not_to_copy([table for _, table in holdings]) if late else {}
         for index, lo, hi in (each.work for each in arrivals if late):
-            never[index].add(lo, hi)
+            uncopyable[index].add(lo, hi)
         self._late = [
             (since, peer, TaskRange(index, *rest))
             for since, peer, (index, lo, hi) in late
-            for part in never[index].gaps(lo, min(hi, stages[index].declared))
+            for part in uncopyable[index].gaps(lo, min(hi, stages[index].declared))
             for rest in stages[index].runnable(*part)
         ]
         if late:
@@ -188,7 +188,7 @@ class Speculator:
             runs = (run for running in self._running.values() for run in running)
             self._begun = by_stage(((stage, task, task + 1) for stage, task, _ in runs), {})
             self._late = self._begun_last(self._late)
-            self._slow += self._begun_last(self._held_twice(late, never, arrivals))
+            self._slow += self._begun_last(self._held_twice(late, uncopyable, arrivals))
         return self.late
 
     def _begun_last(self, late: Iterable[Late]) -> list[Late]:
@@ -210,20 +210,26 @@ class Speculator:
     def _slower_than_here(self, arrivals: Sequence[Arrival]) -> list[Late]:
         """Return the tasks that the leader could rerun before their results arrive, in order."""
         # If two peers are sending the same results, only the earlier arrival matters.
-        first = {each.work: each for each in sorted(arrivals, key=lambda each: -each.after_s)}
-        slow = [each for each in first.values() if each.after_s > self._duration_s(each.work.stage)]
-        mine, nothing = self._runner.held() if slow else {}, RangeSet()
+        earliest_arrivals = {
+            each.work: each for each in sorted(arrivals, key=lambda each: -each.after_s)
+        }
+        slow = [
+            each
+            for each in earliest_arrivals.values()
+            if each.after_s > self._duration_s(each.work.stage)
+        ]
+        leader_tasks, nothing = self._runner.held() if slow else {}, RangeSet()
         return [
             (each.after_s, each.peer, TaskRange(index, *part))
             for each in sorted(slow)
             for index, lo, hi in [each.work]
-            for part in mine.get(index, nothing).gaps(lo, hi)
+            for part in leader_tasks.get(index, nothing).gaps(lo, hi)
         ]
 
     def _held_twice(
         self,
         late: Sequence[Late],
-        never: Mapping[int, RangeSet],
+        uncopyable: Mapping[int, RangeSet],
         arrivals: Sequence[Arrival],
     ) -> Iterator[Late]:
         """Yield the late tasks that two other peers already hold, and that the leader may copy."""
@@ -238,7 +244,7 @@ class Speculator:
             stage = self._ledger.stage(index)
             barred[index].update(stage.settled.intersect(lo, hi))
             barred[index].update(stage.reserved.intersect(lo, hi))
-            for part in never[index].intersect(lo, min(hi, stage.declared)):
+            for part in uncopyable[index].intersect(lo, min(hi, stage.declared)):
                 # `add` returns only new parts, so a task is yielded only once even if it is late on
                 # both peers.
                 for rest in barred[index].add(*part):
@@ -251,17 +257,17 @@ class Speculator:
         appears in two tables. The same applies to a task that is waiting for other tasks that it
         has started.
         """
-        never: defaultdict[int, RangeSet] = defaultdict(RangeSet)
+        uncopyable: defaultdict[int, RangeSet] = defaultdict(RangeSet)
         seen: defaultdict[int, RangeSet] = defaultdict(RangeSet)
         for stage in self._ledger.live:
             if stage.parent is not None:
-                never[stage.parent[0]].add(stage.parent[1], stage.parent[1] + 1)
+                uncopyable[stage.parent[0]].add(stage.parent[1], stage.parent[1] + 1)
         for table in tables:
             for index, ranges in table.items():
                 for part in ranges:
-                    never[index].update(seen[index].intersect(*part))
+                    uncopyable[index].update(seen[index].intersect(*part))
                     seen[index].add(*part)
-        return never
+        return uncopyable
 
     def copies(self, peer: PeerId, offer: Resources) -> list[TaskRange]:
         """Remove and return late tasks for an idle peer to copy.
@@ -269,36 +275,36 @@ class Speculator:
         The peer has `offer.cpus` idle slots, and only gets tasks whose needs its offer covers.
         Each slot gets one task, or as many short tasks as it can run in two heartbeats.
         """
-        free = float(offer.cpus)
+        free_slots = float(offer.cpus)
         # A helper also asks for its busy slots, shortly before its queue runs dry.
         is_idle = self._claims.total(peer) < max(1, self._slots_of(peer))
-        found: list[TaskRange] = []
-        for waiting in (self._slow, self._late) if peer == self._me else (self._late,):
-            rest: list[Late] = []
-            for since_s, holder, (index, lo, hi) in waiting:
-                cut = lo
-                has_room = free > 0
+        copies: list[TaskRange] = []
+        for candidates in (self._slow, self._late) if peer == self._me else (self._late,):
+            remaining_candidates: list[Late] = []
+            for since_s, holder, (index, lo, hi) in candidates:
+                copy_end = lo
+                has_room = free_slots > 0
                 per_slot = max(1.0, 2 * limits.HEARTBEAT_S / self._duration_s(index))
                 if has_begun := lo in self._begun.get(index, ()):
-                    has_room, per_slot = free >= 1 and is_idle, 1.0
+                    has_room, per_slot = free_slots >= 1 and is_idle, 1.0
                 if (
                     has_room
                     and holder != peer
                     and offer.covers(self._ledger.stage(index).options.needs)
                 ):
-                    cut = min(hi, lo + max(1, int(free * per_slot)))
-                    free -= (cut - lo) / per_slot
-                    found.append(TaskRange(index, lo, cut))
-                    if waiting is self._late and not has_begun:
+                    copy_end = min(hi, lo + max(1, int(free_slots * per_slot)))
+                    free_slots -= (copy_end - lo) / per_slot
+                    copies.append(TaskRange(index, lo, copy_end))
+                    if candidates is self._late and not has_begun:
                         self._copied.add(holder)
-                    elif waiting is self._late:
+                    elif candidates is self._late:
                         # If the copy wins, the holder drops the task and never reports a duration.
                         least_s = trio.current_time() - since_s + self._duration_s(index)
                         self._on_timed(holder, index, least_s, 0)
-                if cut < hi:
-                    rest.append((since_s, holder, TaskRange(index, cut, hi)))
-            waiting[:] = rest
-        return found
+                if copy_end < hi:
+                    remaining_candidates.append((since_s, holder, TaskRange(index, copy_end, hi)))
+            candidates[:] = remaining_candidates
+        return copies
 
     def suspect(self, peer: PeerId) -> bool:
         """Return True if the peer is silent, or if its waiting tasks are being copied."""
