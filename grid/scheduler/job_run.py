@@ -14,6 +14,9 @@ that log. If the log already has events, an earlier leader has died or resigned.
   reported. A run that has lost the leadership writes no outcome, because the next leader will.
 - This peer reads the script's output from pipes and stores it. The user sees only output that is
   stored.
+
+To follow a job, read `run`, `_run` (setup), `_drive` (the script's life) and `_write_outcome`. A
+*helper* is another peer that runs the job's tasks. Variables named `place` hold the workspace.
 """
 
 from __future__ import annotations
@@ -681,6 +684,7 @@ class JobRun:
             self.early.append((peer, message))
 
     async def _take_early(self, helpers: Helpers) -> None:
+        """Handle the messages that `hold` has kept."""
         while self.early:
             peer, message = self.early.popleft()
             try:
@@ -729,10 +733,12 @@ class JobRun:
             await trio.sleep(0.2)
 
     def _worked(self) -> None:
+        """Wake the idle helpers. The scheduler calls this when it has queued tasks."""
         if (helpers := self._execution.helpers) is not None:
             helpers.wake_idle_peers()
 
     def _printed(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
+        """Pass text that task `index` has printed on to the commands that follow the job."""
         self.output.prints.add(peer, stage, index, fd, data)
         self.output.updated.unpark_all()
 
@@ -748,6 +754,7 @@ class JobRun:
             nursery.start_soon(self._time_out, spec.options.timeout_s, elapsed_s)
         slots = self._services.slots
         free_slots = slots.free + slots.reservations.held_by(self.job).cpus
+        # Start up to two workers now, so that they are ready for the script's first call.
         for _ in range(min(2, free_slots) - len(place.runner.workers)):
             place.runner.start_worker()
         if scheduler.replayer is not None:
@@ -779,8 +786,10 @@ class JobRun:
             output_nursery.cancel_scope.deadline = trio.current_time() + OUTPUT_LINGER_S
         if how := killed(driver, self._services.name):
             return await self._killed(how)
+        # An extension can fail a job whose script has succeeded, by returning a reason.
         objections = [why for extension in self.extensions if (why := extension.conclude())]
         status = driver.status if driver.status is not None else 1
+        # A negative status is a signal, which is reported as 128 + its number, as in a shell.
         exit_code = status if status >= 0 else 128 - status
         files, error, *_ = await self._keep_files(place)
         error = await self._find_files() or error
@@ -835,6 +844,8 @@ class JobRun:
         kept = execution.kept = await script.store_once(
             partial(keep_output, place, root, self._services, self._output_owner, postpone)
         )
+        # The script's own blobs go to all replicas if they are small in total. All other blobs are
+        # spread, which means copied to only two machines.
         task_blobs = {file.blob for file in recorder.files}
         script_blob_sizes = {
             ref.id: ref.size
@@ -876,6 +887,7 @@ class JobRun:
             )
 
     async def _time_out(self, timeout_s: float, gone_s: float) -> None:
+        """End the job at its time limit, of which `gone_s` passed before this run."""
         await trio.sleep(max(0.0, timeout_s - gone_s))
         self.time_out()
 

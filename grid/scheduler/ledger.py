@@ -217,6 +217,7 @@ class Ledger:
                 f"too many tasks in one stage: {end} (the limit is {limits.TASKS_MAX})"
             )
         next_task = stage.declared
+        # A closed stage still accepts the arguments of its reserved tasks.
         if stage.total is not None and not stage.cancelled and not first < end <= next_task:
             raise RefusedError(f"stage {index} is closed")
         if first != next_task:

@@ -1,8 +1,8 @@
 """Explains what keeps a job's queued tasks from starting on the grid's machines.
 
 `waiting.py` says how many tasks wait and what they need. This module adds the reasons that lie with
-the machines: other jobs hold them, they rest, or none has what the tasks need. It works from the
-machines' own reports (`grid.protocol.occupancy`), and does no I/O.
+the machines: other jobs hold them, they *rest* (run no tasks for now), or none has what the tasks
+need. It works from the machines' own reports (`grid.protocol.occupancy`), and does no I/O.
 
 **The rule.** A resource is called missing only if every running machine has sent a complete report,
 and none lists it. The offer of a machine that is silent, or that runs an earlier release, is
@@ -106,6 +106,7 @@ class Machines:
         ]
 
     def _is_unknown(self, peer: PeerId, needs: Resources) -> bool:
+        """Return True if a machine may meet the needs, but its report is absent or partial."""
         if (occupancy := self.occupancies[peer]) is None:
             return True
         # The releases that report no occupancy don't count GPUs either.
@@ -134,8 +135,8 @@ class Machines:
         reasons = [*self._held(jobs), *self._held_back_reasons(jobs), *self._priority_reasons(jobs)]
         if outdated:
             text = (
-                f"all slots are in use on {self.names(outdated)}, where peergrid is too old to tell "
-                "by whom"
+                f"all slots are in use on {self.names(outdated)}, where peergrid is too old to "
+                "tell by whom"
             )
             reasons.append(Reason("busy", text))
         for why, group in list(resting.items())[:LINES_MAX]:
@@ -144,6 +145,7 @@ class Machines:
         return reasons
 
     def _holders(self, peers: Iterable[PeerId]) -> list[tuple[PeerId, Holder]]:
+        """Return a pair for each job on each of these peers: the peer, and the job's use of it."""
         return [
             (peer, holder)
             for peer in peers
@@ -180,6 +182,7 @@ class Machines:
         return reasons
 
     def _held_back_reasons(self, jobs: _Holders) -> list[Reason]:
+        """Return a reason for each job for whose next task free slots are being collected."""
         reasons = []
         for job, use_by_peer in jobs.items():
             if peers := [peer for peer, use in use_by_peer.items() if use.awaited_slots]:
@@ -192,6 +195,7 @@ class Machines:
         return reasons[:LINES_MAX]
 
     def _priority_reasons(self, jobs: _Holders) -> list[Reason]:
+        """Return a reason for each job of the same owner that has a higher priority."""
         reasons = []
         for job, use_by_peer in jobs.items():
             holder = next(iter(use_by_peer.values()))

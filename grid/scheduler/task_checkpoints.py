@@ -102,6 +102,8 @@ class Saved(msgspec.Struct, array_like=True, frozen=True):
 
 @dataclass(slots=True)
 class _Entry:
+    """The leader's state for one `Key`: its writer and its latest checkpoint."""
+
     writer: bytes
     saved: Saved | None = None
     note: str = ""
@@ -257,6 +259,7 @@ class TaskCheckpoints(Extension):
         return entry
 
     def _holds(self, peer: bytes, key: Key) -> bool:
+        """Return True if the task is queued or running on the peer, as far as the leader knows."""
         scheduler = self._scheduler
         if peer == scheduler.me and key.task in scheduler.runner.held().get(key.stage, ()):
             return True
@@ -346,6 +349,7 @@ class TaskCheckpoints(Extension):
         return "no other machine could keep a copy; run `grid doctor` on the job's machines"
 
     def _track(self, saved: Saved, copies: int) -> None:
+        """Ask for the checkpoint's blob to be kept on `copies` machines."""
         if self._copies is not None:
             holders = [PeerId(saved.peer)]
             self._copies.add(saved.blob, saved.size, copies=copies, vital=True, holders=holders)
@@ -357,6 +361,9 @@ class TaskCheckpoints(Extension):
     # ---- deleting ----
 
     def _is_obsolete(self, key: Key) -> bool:
+        """Return True if no run can need the checkpoint. That of a cancelled nested call stays
+        until its root task is over, because a rerun of the parent may inherit it.
+        """
         saved, is_over = self._entries[key].saved, self._scheduler.is_over
         if saved is not None and saved.lineage is not None and self._is_orphan(key):
             return is_over(*saved.lineage.root)

@@ -173,6 +173,8 @@ class Locality:
         that the peer could steal tasks of another stage, which need no data.
         """
         stage = self._stages[index]
+        # In order of preference: tasks whose data is on this peer, tasks that may run anywhere, and
+        # one task whose data must be moved.
         near_ranges = (
             part for tasks in stage.near.get(peer, ()) for part in queued.intersect(*tasks)
         )
@@ -208,6 +210,7 @@ class Locality:
         """
 
         def lacking_bytes(number: int) -> int:
+            """Return how much more of a task's input the best able peer has than this one."""
             bytes_by_peer = self._held(stage.tasks[number])
             return (
                 max((size for holder, size in bytes_by_peer.items() if holder in able), default=0)
@@ -218,6 +221,7 @@ class Locality:
             number for lo, hi in reversed(queued) for number in reversed(range(lo, hi))
         )
         cheapest_task = min(islice(from_queue_end, COMPARED_MAX), key=lacking_bytes)
+        # `ahead_s` is the time for which the candidate would otherwise stay in the queue.
         for number, ahead_s in (cheapest_task, wait_s), (next(iter(queued))[0], 0.0):
             task, move_bytes = stage.tasks[number], lacking_bytes(number)
             if (
@@ -227,6 +231,7 @@ class Locality:
             ):
                 self.retry_s = min(self.retry_s, now_s + RECHECK_S)
                 continue
+            # At `due_s`, the peer will have been idle for as long as the move takes.
             due_s = max(stage.refused_s.setdefault(peer, now_s), task.declared_s) + self._move_s(
                 move_bytes
             )

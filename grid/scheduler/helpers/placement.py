@@ -145,6 +145,7 @@ class Placement:
             self._runner.queue.placed[stage] = self._choose_here
 
     def _choose_here(self, stage: int, queued: RangeSet, count: int) -> Range | None:
+        """Choose tasks for the leader's own workers. The task queue calls this."""
         choice = self._choose(self._scheduler.me, stage, queued, count)
         return choice and (choice.lo, choice.hi)
 
@@ -159,10 +160,13 @@ class Placement:
         ranges: list[TaskRange] = []
         stay_s = 0.0
         for stage in filter(queue.count, self.locality.stages()):
+            # All tasks come from one stage, which the thief must be able to run. A stage that is
+            # held back by an executor's `max_workers` (finite `queue.room`) is skipped.
             stored_stage = self._runner.store.stages[stage]
             if ranges or not steal.offer.covers(stored_stage.needs) or queue.room(stage) < math.inf:
                 continue
             tasks_per_slot = limits.STEAL_LOW_WATER_S / (self._task_s(stage) or math.inf)
+            # The thief gets at most half of the queue, and at most its quota in `room`.
             count = max(1, int(min(steal.slots * max(1.0, tasks_per_slot), queue.count(stage) / 2)))
             count = min(count, room.get(stage, count))
             while count > 0 and stage in self.locality and queue.count(stage):
@@ -176,6 +180,7 @@ class Placement:
         return sorted(ranges), stay_s
 
     def _choose(self, peer: PeerId, stage: int, queued: RangeSet, count: int) -> Choice | None:
+        """Ask `Locality` for up to `count` of the `queued` tasks. None means that `peer` waits."""
         stored_stage, local_slots = self._runner.store.stages[stage], self._runner.slots
         slots_by_able_peer = {
             helper: steal.slots
@@ -188,11 +193,13 @@ class Placement:
             and local_slots.offer.covers(stored_stage.needs)
         ):
             slots_by_able_peer[self._scheduler.me] = local_slots.total
+        # Without `peer`, the last queued task would start after this many rounds of tasks.
         rounds = (queued.count - 1) // max(
             1, sum(slots_by_able_peer.values()) - slots_by_able_peer.get(peer, 0)
         )
         wait_s = rounds * self._task_s(stage)
-        # Those tasks may be queued on any peer, so they are counted in the ledger.
+        # The peer has other work if a stage with the same needs and no large inputs has more tasks
+        # than there are slots. They may be queued on any peer, so they are counted in the ledger.
         has_other_work = any(
             other.unsettled > sum(slots_by_able_peer.values())
             and other.index not in self.locality

@@ -75,6 +75,7 @@ class Reclaimer:
         return runner.has_no_backlog and self._scheduler.unsettled > runner.assigned_tasks
 
     def _wanting(self) -> bool:
+        """Return True if the leader is short of tasks, and has slots that this job may use."""
         return (
             self._is_short_of_tasks() and self._scheduler.runner.slots.open_to(self._bid.party) > 0
         )
@@ -92,6 +93,7 @@ class Reclaimer:
                 elif await self._ask_one():
                     backoff.reset()
                 else:
+                    # No tasks came. Other jobs may use the slots that were held for them.
                     self._is_pausing = True
                     if self._bid.is_holding:
                         self._scheduler.runner.slots.fill()
@@ -123,6 +125,7 @@ class Reclaimer:
 
     async def _ask(self, victim: PeerId, steal: Steal) -> int:
         """Send a request for tasks, and return the number of tasks that it brought."""
+        # The leader has every stage and all arguments, so it asks for task numbers only.
         steal = replace(steal, known_stages=((0, self._scheduler.ledger.next_stage),), bare=True)
         try:
             answer = await self._request(victim, steal, limits.STEAL_TIMEOUT_S)

@@ -78,6 +78,7 @@ class Referrals:
         """Return the holders that the idle peer `thief` should ask, best first, then fallbacks."""
         thief_bits = int.from_bytes(thief[-8:], "big")
         scored_holders: list[tuple[float, PeerId]] = []
+        # The candidates follow the thief in the ring of ids, or have the most spare tasks.
         ring = sorted(self._holders)
         start = bisect(ring, thief)
         richest = heapq.nlargest(limits.HINTS_MAX, ring, key=self._holders.__getitem__)

@@ -88,8 +88,8 @@ class RemoteCalls:
         scheduler = self._scheduler
         if not scheduler.granted.allows(peer, stage, task, task + 1):
             return False
-        # An effect on an actor can't be taken back. The task must therefore not rest on anything
-        # that an earlier leader told it, or gave it as arguments, and that this one may not have.
+        # A call to an actor can't be undone. In a job with actors, the task must therefore belong
+        # to this leader's term (epoch), and have the arguments that this leader has for it.
         if scheduler.actors.exist:
             try:
                 if (

@@ -5,6 +5,9 @@ stage. A volume is a msgpack list of frames. Each frame is a zlib stream that ho
 of `Fragment`s. Volumes are therefore merged by joining their lists. Volumes are stored on disk and
 read by later releases, so a new field must go at the end and have a default. This module does no
 I/O.
+
+A *segment* (`Piece`) holds the pickled arguments of consecutive tasks. A *row* is one segment,
+range of results or failure. A *replay* is a new leader's rerun of the script on these records.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ class Fragment(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     opened: StageOpened
     root: int
+    """The index of the script's own stage from which this stage descends."""
     total: int | None
     lo: int
     hi: int
@@ -49,7 +53,7 @@ class Fragment(msgspec.Struct, array_like=True, frozen=True, gc=False):
     cancelled: list[Range]
 
     def without(self, newer: RangeSet) -> Fragment:
-        """Return this fragment without the tasks that a newer place has declared again."""
+        """Return this fragment without the tasks in `newer`, which were recorded again later."""
         if not newer.touches(self.lo, self.hi):
             return self
         segments = [
@@ -129,6 +133,8 @@ class Draft:
         # children. They have higher indices and come first in this loop.
         needed_parents: set[int] = set()
         for index, stage in sorted(state.stages.items(), reverse=True):
+            # An ended stage leaves the job's state as a whole (`finished`) if nothing of it has to
+            # stay. Otherwise only the tasks that were taken leave it (`parts`).
             root, first_fragment = state.root_of(stage), len(self.fragments)
             if index in ended_stages or index in settled:
                 self._take(stage, root, settled.get(index))
@@ -156,6 +162,7 @@ class Draft:
         for piece in stage.segments.all():
             if self.is_full:
                 break
+            # A segment with unsettled tasks or lost results stays, because those may still run.
             if (settled is not None and not settled.covers(piece.lo, piece.hi)) or (
                 stage.lost is not None and not stage.lost.is_free(piece.lo, piece.hi)
             ):
@@ -168,6 +175,7 @@ class Draft:
             self._add(stage, root, pieces)
 
     def _add(self, stage: StageRecord, root: int, run: list[Piece]) -> None:
+        """Add a fragment with the consecutive segments in `run` and their tasks' outcomes."""
         lo, hi = (run[0].lo, run[-1].hi) if run else (0, 0)
         results = stage.results.of(lo, hi)
         failed = RangeSet(stage.failed.intersect(lo, hi)).indexes() if stage.failed else ()

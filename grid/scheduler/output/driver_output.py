@@ -64,6 +64,7 @@ class _Tail:
     has_ended: bool = False
 
     def forget_before(self, at: int) -> None:
+        """Drop the bytes before position `at`, and all but the last `UNSAFE_BYTES_MAX`."""
         count = max(0, at - self.first, len(self.data) - UNSAFE_BYTES_MAX)
         del self.data[:count]
         self.first += count
@@ -124,7 +125,8 @@ class DriverOutput(Extension):
     def open(self, pipes: list[int], earlier: DriverOutput | None = None) -> None:
         """Take the reading ends of the script's stdout and stderr. Call this before `copy`.
 
-        `earlier` has read the same process for an earlier run, and `can_continue` in this log.
+        If this run has adopted the script's process, `earlier` is the previous run's reader. Its
+        `can_continue` must have returned True for this log.
         """
         for fd, pipe in enumerate(pipes, start=1):
             self._pipes[fd] = trio.lowlevel.FdStream(pipe)
@@ -140,7 +142,7 @@ class DriverOutput(Extension):
                 self._recorder.add_output(fd, bytes(unlogged_bytes))
 
     def can_continue(self, job_state: JobState) -> bool:
-        """Return True if all that this log lacks of the output so far is still at hand."""
+        """Return True if the tails still hold all output that is missing from `job_state`."""
         return not self._has_failed and all(
             0 <= _script_length(job_state, fd) - tail.first <= len(tail.data)
             for fd, tail in self._tails.items()
@@ -243,6 +245,7 @@ class DriverOutput(Extension):
             self._held_since_s[fd] = trio.current_time()
 
     async def _record(self, fd: int, data: bytes) -> None:
+        """Append `data` to the job's log, and keep it in the stream's tail until it is safe."""
         if self._has_failed:
             return
         tail, state = self._tails[fd], self._job_state
@@ -263,6 +266,7 @@ class DriverOutput(Extension):
         return sum(hi - lo for fd in (1, 2) for lo, hi in self._shown.log(fd).missing())
 
     def _tell_difference(self) -> None:
+        """Tell the user, once, if this run's output differs from that of earlier runs."""
         differs = any(replayed.differs for replayed in self._replayed.values())
         if differs and not self._has_told and not self._has_failed:
             self._has_told = True

@@ -12,6 +12,9 @@ file has only that line, and would overwrite all earlier lines on the user's mac
 
 The script's process keeps a log of when it began and how it opened files, which serves both checks
 (see `grid.platform.open_log`). That is a local file, not the job's replicated log.
+
+In this file, `place` is the job's workspace on this machine, `root` is a process's copy of the
+job's folder, and `top` is an open file descriptor of `root`.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ class Origins:
         """Return the value of `OutputFile.mode` for the output file with this name and mode."""
         if not stat.S_ISREG(mode):
             return mode
+        # The marks are stored in mode bits, so the file's own values of those bits are cleared.
         mode &= ~(stat.S_ISUID | APPENDED_UNSEEN | MAYBE_UNSEEN)
         mark = _MARKS.get(self._origins.get(name, open_log.KEPT), 0)
         if mark and not os.path.lexists(os.path.join(self._place.setup.code, name)):
@@ -76,6 +80,7 @@ class Origins:
         data, stubs = self._place.data, self._place.stubs
         source = os.path.join(self._place.setup.code, name)
         with suppress(OSError, PeerError), open_below(top, name) as file:
+            # A stub is a placeholder that names a blob, so comparing the names is enough.
             if stubs is not None and (content := stubs.content_of(file.fileno())):
                 return content == stubs.content_of(source)
             if data.inputs is None or (submitted := data.inputs.placed.get(source)) is None:

@@ -13,6 +13,10 @@ names that blob, and the stub is not read.
 
 Other processes of the job may still be running, and could replace a folder with a symbolic link.
 The folders are therefore read only through `grid.storage.trees`, which follows no links.
+
+In this file, `place` is the job's workspace on this machine, `root` is a process's copy of the
+job's folder, and `top` is an open file descriptor of `root`. A `Found` describes a file as (path,
+mode, size, mtime in ns).
 """
 
 from __future__ import annotations
@@ -302,6 +306,8 @@ def batches(found: list[Found], elsewhere: Container[str]) -> Iterator[list[Foun
     for file in found:
         name, mode, length, _ = file
         has_own_blob = _alone(file) or name in elsewhere
+        # The pending batch ends when it is full. A file with its own blob may overtake the batch,
+        # unless the batch has a folder, which might contain that file.
         if (
             has_folder
             if has_own_blob

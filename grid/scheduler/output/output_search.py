@@ -12,6 +12,10 @@ The job's processes may be running during the search, and could replace a folder
 link. The folders are therefore read only through `grid.storage.trees`, which follows no links. The
 search runs in a thread of the peer. No step may hold the GIL for long, even with a million files.
 Otherwise the peer would miss its heartbeats, and another peer would take the job over.
+
+In this file, `place` is the job's workspace on this machine, `root` is a process's copy of the
+job's folder, and `top` is an open file descriptor of `root`. The parameter `before` holds the
+states of the files in the base snapshot.
 """
 
 from __future__ import annotations
@@ -161,6 +165,7 @@ def _cut(
         ranks, accumulate(cost_by_rank[each] for each in ranks), strict=True
     ):
         if total > budget:
+            # All lower ranks fit. Files of this rank are kept until the budget is used up.
             room, kept = budget - total + cost_by_rank[cutoff_rank], []
             for file in found:
                 room -= cost(file) if rank(file) == cutoff_rank else 0

@@ -52,6 +52,7 @@ NAME_CHARS_MAX: Final = 1024
 def is_paused(helpers: Helpers) -> bool:
     """Return True if tasks are waiting, and all machines that could run them lack disk space."""
     runner = helpers.scheduler.runner
+    # A helper has a reason only if it can't run the job's tasks.
     reasons = [helpers.reasons.get(peer) for peer in helpers.machines]
     lacks_room = runner.room.is_short if runner.slots.working else NO_ROOM in reasons
     return lacks_room and all(reasons) and not helpers.scheduler.is_idle

@@ -7,6 +7,10 @@ The job must not notice. Files are therefore copied and never moved, one that ca
 out, and the blobs are not pinned, so they give way when the job needs the disk. A worker watches
 its folder to learn what its task has read. That is why we open only the files there that the task
 has already written, and announce the walk (see `grid.api.folders.listings`).
+
+In this file, `place` is the job's workspace on this machine, `root` is a process's copy of the
+job's folder, and `top` is an open file descriptor of `root`. A `Found` describes a file as (path,
+mode, size, mtime in ns).
 """
 
 from __future__ import annotations
@@ -107,7 +111,10 @@ async def _add_folder(
     earlier: dict[tuple[Path, Found], OutputFile],
     store: BlobStore,
 ) -> int:
-    """Add the files of one process to `place.snapshot`, and return how many were left out."""
+    """Add the files of one process to `place.snapshot`, and return how many were left out.
+
+    `earlier` is the previous snapshot, whose entries are reused for unchanged files.
+    """
     with open_root(place, root) as top:
         written_files = await trio.to_thread.run_sync(
             _files_written_since, place, top, root, since_ns

@@ -30,8 +30,10 @@ class Arguments:
 
     def __init__(self) -> None:
         self._parts_by_blob: dict[bytes, list[tuple[int, bytes]]] = {}
+        """The supplied parts of each blob, as (offset, bytes)."""
         self._keys_by_digest: dict[bytes, list[Keys] | None] = {}
         self._kept = 0
+        """The number of calls whose keys are cached in `_keys_by_digest`."""
 
     def supply(self, stored: Stored, data: bytes) -> None:
         """Store `data`, the bytes of the part of a blob that `stored` describes.

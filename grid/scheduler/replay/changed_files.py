@@ -50,7 +50,7 @@ class _Checked:
     loose: bytes
     files: tuple[OwnFile, ...]
     named: list[tuple[int, int, list[str]]] = field(default_factory=list)
-    """The files that arguments name, with the range of the tasks in their segment."""
+    """Each (lo, hi, names) lists the files that the arguments of tasks [lo, hi) mention."""
 
 
 @dataclass
@@ -106,6 +106,8 @@ class ChangedFiles:
         named_files = next(
             (names for lo, hi, names in reversed(checked.named) if lo <= task < hi), ()
         )
+        # A mark identifies a name that the task has used. The fingerprint is computed again from
+        # this run's versions of those files.
         marks = {*fingerprint.marks, *map(file_use.mark, named_files)}
         if FileFingerprint.of(b"", marks, checked.files).digest == fingerprint.digest:
             return ""
@@ -116,7 +118,10 @@ class ChangedFiles:
         )
 
     def excuses(self, stage: int, task: int, function: bytes, body: Payload) -> bool:
-        """Return True if a helper's result counts, although an earlier leader sent its function."""
+        """Return True if a helper's result counts, although an earlier leader sent its function.
+
+        It counts if the functions have the same loose identity, and the fingerprint still holds.
+        """
         checked = self._stages.get(stage)
         if checked is None or (fingerprint := _fingerprint_of(body)) is None:
             return False
@@ -127,6 +132,7 @@ class ChangedFiles:
 
 
 def _fingerprint_of(body: Payload) -> FileFingerprint | None:
+    """Return the fingerprint at the end of a result, or None if it has none."""
     size = payloads.size_of(body)
     tail_bytes = min(size, file_use.FINGERPRINT_BYTES_MAX)
     head = payloads.read_part(body, 0, min(size, HEAD.size))
@@ -134,7 +140,7 @@ def _fingerprint_of(body: Payload) -> FileFingerprint | None:
 
 
 def _describe_first(files: Iterable[tuple[str, int] | OwnFile]) -> str:
-    """Name the first of these files. A folder is listed before its contents, and says less."""
+    """Name the first of these files for the user, skipping folders that contain another."""
     names = [each[0].removeprefix(file_use.EXISTENCE) for each in files if each[0]]
     leaves = (name for name in names if not any(each.startswith(f"{name}/") for each in names))
     return next((f"the file {name!r}" for name in leaves), UNKNOWN)

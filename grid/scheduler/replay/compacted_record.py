@@ -96,6 +96,7 @@ class CompactedRecord(JobRecord):
         self._span = 0
         """The largest number of tasks in a fragment."""
         self._views = BoundedTable[int, tuple[int, int, StageRecord]](VIEWS_MAX)
+        """The latest result of `view` for each stage, as (lo, hi, record)."""
         path.unlink(missing_ok=True)
         try:
             self._database = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
@@ -146,6 +147,7 @@ class CompactedRecord(JobRecord):
         self.compacted_counts = Dropped(-1, failed, tuple(tallies.items()))
 
     def _add_fragment(self, fragment: Fragment) -> None:
+        """Insert a fragment into all three tables, and note the blobs that it refers to."""
         opened, segments, results = fragment.opened, fragment.segments, fragment.results
         row = opened.stage, fragment.lo, fragment.hi, codec.encode(fragment)
         self._query("INSERT INTO fragments VALUES (?, ?, ?, ?)", *row)
@@ -174,6 +176,7 @@ class CompactedRecord(JobRecord):
     # ---- reading ----
 
     def _overlapping(self, columns: str, stage: int, lo: int, hi: int) -> list[Any]:
+        """Return these SQL columns of the stage's fragments that overlap the tasks [lo, hi)."""
         # The lower limit on `lo` follows from the others, but it lets SQLite use the index.
         where = "stage = ? AND lo >= ? AND lo < ? AND hi > ?"
         return self._query(
@@ -214,6 +217,8 @@ class CompactedRecord(JobRecord):
         hi += FRAGMENT_TASKS
         fragments = self.fragments(stage, lo, hi)
         live = self.live.get(stage)
+        # Start from the stage's record in memory if it has any of these tasks. Otherwise start from
+        # an empty one, for which any fragment can supply the event that opened the stage.
         if live is not None and covered(live).touches(lo, hi):
             record = live.copy(Names())
         else:
@@ -256,6 +261,7 @@ class CompactedRecord(JobRecord):
             for fragment in (decoder.decode(row[0]) for row in rows)
         )
         live = ((stage.opened, list(stage.segments.all())) for stage in self.live.values())
+        # Both sources yield (opening event, segments) in the order of the stages.
         merged: Iterable[Any] = heapq.merge(compacted, live, key=lambda pair: pair[0].stage)
         for _, group in itertools.groupby(merged, lambda pair: pair[0].stage):
             opened, segments = next(group)

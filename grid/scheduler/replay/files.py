@@ -67,9 +67,11 @@ class RecordedFiles:
         answers are obsolete.
         """
         self._recorded: dict[tuple[int, bytes], deque[FilesAnswered]] = {}
+        """The unused answers, oldest first, by (`loop`, hash of the request)."""
         for event in job_state.answers:
             self._recorded.setdefault((event.loop, event.request), deque()).append(event)
         self._named = {path for event in job_state.answers for path in event.paths}
+        """The paths that occur in any recorded answer."""
 
     def warn_if_incomplete(self) -> None:
         """Tell the user if an earlier run made more requests than could be recorded."""

@@ -104,7 +104,7 @@ class RecordMatcher:
     """Hands out the recorded results to one rerun of the script, and remembers which are used."""
 
     def __init__(self, job_state: JobState, record: JobRecord | None = None) -> None:
-        """`record` must be given if the job has volumes."""
+        """`record` must be given if the job has volumes (blobs of compacted history)."""
         self.record = record = record or JobRecord(job_state)
         self._kinds: dict[int, Kind] = {
             index: (stage.function, stage.ordered, stage.parent)
@@ -112,7 +112,7 @@ class RecordMatcher:
         }
         self._arguments = Arguments()
         self._alike: dict[tuple[bytes, bool], deque[bytes]] = {}
-        """The recorded functions with each loose identity that may still have a free stage."""
+        """The recorded functions that may have an unpaired stage, by (loose identity, ordered)."""
         self.diverged: set[int] = set()
         """The stages in which a call's pickled arguments were not found in the record."""
         self._pools = BoundedTable[tuple[bytes, Parent], Pool](POOLS_MAX)
@@ -312,6 +312,7 @@ class RecordMatcher:
             # Cancelled calls have no results. This keeps a search from visiting them all again.
             for tasks in cancelled if self.record.has_volumes else ():
                 self._used.setdefault(stage, RangeSet()).add(*tasks)
+        # Rule 2 at the top of this file: an unchanged segment gets its recorded results.
         if (
             record
             and is_unchanged
@@ -323,9 +324,12 @@ class RecordMatcher:
                 cancelled=cancelled,
             )
         reuse: list[Reuse] = []
+        # Rule 3: submitted calls are matched one by one.
         keys = self._arguments.keys_of(count, digest, data) if is_call else None
         if keys is not None:
             reuse = self._take(stage, self._match(stage, first, keys))
+            # If exactly the outcomes recorded here were reused, each at its own position, an
+            # unchanged segment need not be logged again.
             in_place_count = sum(
                 part.hi - part.lo
                 for part in reuse
@@ -340,6 +344,7 @@ class RecordMatcher:
                 self._functions_with_skips.add((function, parent))
         if record is None:
             return Verdict(same=False, reuse=reuse)
+        # Rule 5: find the recorded arguments that the script's process should compare by value.
         unmatched = list(self._unmatched(record, first, end, reuse))
         if is_call and unmatched:
             self.diverged.add(stage)
@@ -401,6 +406,7 @@ class RecordMatcher:
         """Return True if the segment holds submitted calls, which can match at any position."""
         return (
             stage in self._kinds
+            # Submitted calls are always in unordered stages.
             and not self._kinds[stage][1]
             and (kind_of(data) == CALL if data else count == 1)
         )
@@ -521,6 +527,7 @@ class RecordMatcher:
         recorded_by_task = {
             call[1].lo: call for call in self._calls_in(stage, first, first + len(keys))
         }
+        # The consecutive matches that are not yielded yet, as (first new task, joined entry).
         streak: tuple[int, Entry] | None = None
         for task, call_keys in enumerate(keys, first):
             recorded_keys, entry = recorded_by_task.get(task, ((), None))
@@ -564,6 +571,7 @@ class RecordMatcher:
         pool = self._pools.get((function, parent))
         if pool is None or self._used_count >= pool.stale_at:
             calls = list(itertools.islice(self._calls(function, parent), POOL_CALLS_MAX))
+            # An index that lacks some calls is rebuilt after half as many uses as it has calls.
             is_cut = len(calls) == POOL_CALLS_MAX
             pool = Pool(calls, self._used_count + len(calls) // 2 if is_cut else math.inf)
             self._pools.renew((function, parent), pool)

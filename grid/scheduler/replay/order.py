@@ -54,11 +54,14 @@ class Order(Generic[T]):
         self._more = iter(more)
         self._read = -1
         """The start of the latest range that was read from `_more`."""
+        # This removes nothing, but reads the first range of `more`.
         self._remove(0, 0)
         self._places: dict[int, RangeTable] = {}
+        """The turns that `place` has given to tasks, by stage."""
         self._waiting: list[tuple[int, int, Offer[T]]] = []
         """A heap of (turn, serial number, offer). The serial number breaks ties."""
         self._new: list[Offer[T]] = []
+        """The offers without a turn, which wait until no turn is expected."""
         self._offers = 0
 
     @property

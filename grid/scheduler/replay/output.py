@@ -82,13 +82,14 @@ class ReplayedOutput:
 
     @property
     def may_repeat(self) -> bool:
-        """True if the script may still have earlier output before it."""
+        """True if some earlier output remains that the script may still repeat."""
         return self.is_repeating or (self._lines is not None and not self._lines.is_at_end)
 
     def feed(self, data: bytes, readings: Container[bytes] = ()) -> bytes:
         """Take the script's next bytes, and return what should be shown.
 
-        `readings` is the result of `clock_readings`.
+        `readings` has the spellings of the current time (`shown_lines.clock_readings`), by which
+        a line that differs only in its timestamp is recognised.
         """
         if self.pending and self._lines is None:  # These bytes arrived just before `skip_to`.
             data, self.pending = bytes(self.pending) + data, bytearray()
@@ -97,6 +98,7 @@ class ReplayedOutput:
             old = data[: self._length - self._at]
             if self._read(self._at, len(old)) == old:
                 return self._drop(old, data[len(old) :])
+            # This is the first difference. Compare by lines from the start of the current line.
             self._lines = ShownLines(self._read, self._at - len(self._dropped))
             self.differs, self._at, data = True, self._length, self._dropped + data
         if self._lines is None:
@@ -165,7 +167,7 @@ class ReplayedOutput:
         return b"".join(shown)
 
     def _show(self, data: bytes) -> bytes:
-        """Return the bytes to record for `data`, which begins a line unless one is passing."""
+        """Return the bytes to record for `data`, adjusted to follow the last shown line."""
         if not data:
             return b""
         is_passing, self._continues_shown_line = (

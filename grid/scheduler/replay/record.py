@@ -68,6 +68,7 @@ class JobRecord:
         """The checksums of what each function depends on (`KeyTail.parts`), by its name."""
         self._alike_count = 0
         self._siblings: dict[Kind, list[int]] = {}
+        """The indices of the stages in `live`, by kind. `_free` has the unpaired ones."""
         for index, stage in self.live.items():
             self._read_key(stage.opened)
             kind = stage.function, stage.ordered, stage.parent

@@ -60,6 +60,7 @@ class Restorer:
             failed += sum(lo <= failure.index < hi for failure in fragment.failures)
             for done in fragment.results:
                 tallies[done.peer] += max(0, min(hi, done.hi) - max(lo, done.lo))
+        # Unary plus drops a Counter's zeros. `Unsealed` subtracts the counts from `dropped`.
         if failed or +tallies:
             self._log(Unsealed(tuple((+tallies).items()), failed))
 

@@ -158,6 +158,7 @@ class ShownLines:
         return True
 
     def _add(self, line: bytes) -> None:
+        """Append a line to the window. Its keys are its text, and that with a masked timestamp."""
         stamp = STAMP.search(line, 0, STAMP_BYTES_MAX)
         entry = self._end, (line, _masked(line, stamp)) if stamp else (line,)
         self._lines.append(entry)
@@ -186,6 +187,7 @@ class ShownLines:
             search_start = max(self._search_at, self._read_at)
             block = self._read(search_start, SEARCH_BYTES)
             self._search_at = search_start + len(block) if block else 0
+            # The timestamp will differ, so search for the longer part before or after it.
             prefix, mask, suffix = key[:-1].partition(MASK)
             needle = max(b"\n" + prefix, suffix + b"\n", key=len) if mask else b"\n" + key
             if (match_offset := block.find(needle)) >= 0:

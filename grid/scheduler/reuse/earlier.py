@@ -36,8 +36,10 @@ REUSED = "reused job"
 
 def extract(job: bytes, state: JobState, epochs: Iterable[int]) -> book.Earlier:
     """Return the reusable part of a job. `epochs` are those in which the job had a leader."""
+    # A result's flags say what its task could reach outside the job (see `book.OUTSIDE`).
     job_flags = 0 if exposure.is_complete(state.notes, epochs) else book.UNREPORTED
     flags_of = functools.cache(functools.partial(exposure.flags_of, state.notes))
+    # For each stage, this lists the stages that its tasks opened, as (task, entry).
     children: dict[int, list[tuple[int, book.Stage]]] = {}
     stages = []
     # A stage has a higher index than its parent's stage, so the reverse order visits it first.

@@ -70,7 +70,7 @@ class _Match(NamedTuple):
     row: book.Results
 
     def among(self, pairs: Sequence[tuple[int, T]]) -> list[tuple[int, T]]:
-        """Return those of an earlier stage's pairs that belong to these tasks, renumbered."""
+        """Select this match's pairs from sorted (earlier task, value) pairs, and renumber them."""
         shift = self.source - self.lo
         first, end = (
             bisect.bisect_left(pairs, task + shift, key=lambda pair: pair[0])
@@ -86,6 +86,7 @@ class _Source:
         self.stage = stage
         self.used = RangeSet()
         self.unfit = RangeSet()
+        """The tasks whose results describe a failure, such as that of a shell command."""
         self.segments: dict[bytes, list[int]] = {}
         """The first tasks of the segments whose arguments were not kept, by their hash."""
         for piece in stage.arguments:
@@ -109,6 +110,7 @@ class Reuser:
     """Answers the calls of one run of a script from an earlier job."""
 
     known: book.Book
+    """The index of the earlier job's calls and results."""
     scheduler: Dispatcher
     copies: CopyManager
     counts: StoredBlobs
@@ -172,6 +174,8 @@ class Reuser:
                     *segment_verdict.equal,
                     *_by_hash(source, lo, count, digest, arguments, segment_verdict.is_seeded),
                 ]
+                # Access to data outside the job prevents reuse, unless the user has vouched for the
+                # results, or the calls are confined to their function and arguments.
                 is_safe = verdict.is_vouched or segment_verdict.is_confined
                 for match in self._matches(source, lo, lo + count, equal_ranges, is_safe):
                     reused_tasks.add(match.lo, match.hi)
@@ -193,6 +197,7 @@ class Reuser:
         """Return why none of a segment's calls can be reused, or ""."""
         if source is None:
             return found.doubt or book.NEW
+        # The user vouches for a function's results with `--keep-results-of`.
         if is_vouched:
             return found.doubt
         if not (stage.options.pure and source.stage.pure):
@@ -200,6 +205,7 @@ class Reuser:
             return book.ACTOR if self.known.earlier.has_actors else book.IMPURE
         if resources_of(stage.options) != source.stage.resources:
             return found.doubt or book.FUNCTION
+        # Random seeds depend on the stage's index, so a task that uses them must keep it.
         moved = found.is_seeded and stage.index != source.stage.index
         return found.doubt or (book.MOVED if moved else "")
 
@@ -224,6 +230,8 @@ class Reuser:
                     self._reasons[reason] += b - a
                     if not reason:
                         matches.append(_Match(a - shift, b - shift, a, row))
+        # A task without an equal is new if it lies beyond the earlier stage's end. Otherwise its
+        # arguments have changed.
         last_segment = source.stage.arguments[-1] if source.stage.arguments else None
         first_new_task = max(
             lo, min(hi, last_segment.first + last_segment.count if last_segment else 0)
@@ -237,6 +245,7 @@ class Reuser:
     # ---- taking results ----
 
     def _take(self, stage: StageState, source: _Source, match: _Match, is_call: bool) -> None:
+        """Start fetching a match's results. `is_call` is True for calls of `grid.submit`."""
         if stage.settled.covers(match.lo, match.hi):
             return
         self._fetching[TaskRange(stage.index, match.lo, match.hi)] = None
@@ -258,6 +267,7 @@ class Reuser:
                     )
         except (OSError, StoreFull) as error:
             log.warning("a result of job %s could not be fetched: %s", self.known.job[:8], error)
+        # Wait until the script pauses between its calls (see `BURST_S`).
         if is_call and body is not None and _has_files(body):
             due_s = -math.inf
             while due_s < self._declared_s + BURST_S:
@@ -331,6 +341,7 @@ class Reuser:
 
 
 def _has_files(body: Payload) -> bool:
+    """Return True if a result may bring files. Byte 3 of its header holds the flags."""
     return not isinstance(body, bytes) or bool(body[3:4] and body[3] & HAS_FILES)
 
 

@@ -41,4 +41,6 @@ class CallLimit:
         room = self._running_max - sum(size_of(self._ledger.missing(each)) for each in stages)
         if room >= 0:
             return math.inf
+        # `room` has subtracted all unfinished calls. Those queued in this stage or a later one are
+        # not ahead, so they are added back.
         return room + sum(queue.count(each) for each in stages if each >= stage)

@@ -219,6 +219,7 @@ class Dispatcher:
         self._argument_memory = 0
         self._owners: dict[int, StageOwner] = {}
         self._worked = worked
+        """Called when there are queued tasks that helpers could take."""
         self.throttled: dict[StageOwner, None] = {}
         """The owners that were asked to pause, because too many of their tasks are unsettled."""
 
@@ -323,6 +324,7 @@ class Dispatcher:
             body = FileSlice(self.spool.write("page", body), 0, page_bytes)
         offset = 0
         if isinstance(body, FileSlice):
+            # `owners` is the file's reference count. Each segment holds one reference.
             body.file.owners = len(pieces)
         next_task = lo
         for number, (count, length, refs) in enumerate(pieces):
@@ -561,6 +563,7 @@ class Dispatcher:
             if stage.settled.covers(segment.first, segment.end):
                 self.argument_bytes -= segment.size
                 self._argument_memory -= stored_stage.release(segment)
+        # Under an executor's `max_workers`, the end of one task lets another start.
         if stage.index in self.runner.queue.limits and self.runner.queue:
             self.runner.slots.fill()
             self._worked()
@@ -593,7 +596,7 @@ class Dispatcher:
                 estimate.sample(now_s, ended, running[index], stage.unsettled, timed_s)
                 if self.left_s(index, stage.declared):
                     self._report_until_s = now_s + RESOLUTION_S
-        # An estimate also changes between results, and followers must see it disappear.
+        # An estimate also changes between results, and commands must see it disappear.
         if now_s < self._report_until_s:
             self.changed()
 

@@ -37,6 +37,7 @@ class Estimate:
 
     def __init__(self) -> None:
         self._counts: deque[int] = deque(maxlen=COUNTS_MAX)
+        """The number of busy slots in each of the latest samples."""
         self._starts_s: list[float] = []
         """The time at which each running task began, oldest first."""
         self._totals = deque([(0, 0.0)], maxlen=TOTALS_MAX)
@@ -45,6 +46,7 @@ class Estimate:
         """The time for which a task holds a slot, or 0 until a whole wave has been measured."""
         self._is_first_wave = True
         self._peak = 0
+        """The largest number of busy slots so far."""
         self._peak_reached_s = 0.0
 
     def sample(
@@ -60,12 +62,14 @@ class Estimate:
             held_s += sum(now_s - start_s for start_s in self._starts_s[:newly_ended])
             del self._starts_s[:newly_ended]
             self._totals.append((ended, held_s))
+        # If a task has ended, at least one slot was busy, even if no sample saw it running.
         self._counts.append(max(running, min(newly_ended, 1)))
         slots = min(max(self._counts), unsettled)
         self._starts_s = (self._starts_s + [now_s] * slots)[:slots]
         if slots > self._peak:
             self._peak, self._peak_reached_s = slots, now_s
         first_count, first_s = self._totals[0]
+        # The mean needs a whole wave (one task per slot), and `RESOLUTION_S` of work per slot.
         if 0 < slots <= ended - first_count and held_s - first_s >= slots * RESOLUTION_S:
             self._task_s = (held_s - first_s) / (ended - first_count)
             # The first wave may have waited for imports, or have begun under an earlier leader.
@@ -86,6 +90,7 @@ class Estimate:
         waiting = total - failed_at_once - ended - slots
         # Tasks may or may not go on failing at once. The geometric mean errs least in both cases.
         waiting = round(waiting * math.sqrt(ended / (ended + failed_at_once)))
+        # The last task runs on `slot`, which has `waves` tasks to run after its current one.
         waves, slot = divmod(slots + waiting - 1, slots)
         left_s = max(starts_s[slot] + task_s - now_s, 0) + waves * task_s
         is_overdue = now_s - starts_s[-1] > 2 * task_s + RESOLUTION_S

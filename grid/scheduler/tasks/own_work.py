@@ -36,11 +36,12 @@ class OwnWork:
     """The uncommitted results of the leader's workers, and the blobs that they have stored."""
 
     def __init__(self, scheduler: Dispatcher, data: JobData) -> None:
-        """Observe `data`, whose callbacks the run must have assigned."""
+        """Wrap the callbacks `data.stored` and `data.recover`, which must be set already."""
         self._scheduler = scheduler
         self._results: deque[Result] = deque()
         self._stored: deque[StoredBlob] = deque(maxlen=STORED_BLOBS_MAX)
         self._recovering: list[Task | None] = []
+        """The tasks that are waiting for this leader to recover a lost blob."""
         self._added = trio.lowlevel.ParkingLot()
         self._record, data.stored = data.stored, self._note_stored
         self._recover, data.recover = data.recover, self._note_recovery
@@ -102,6 +103,7 @@ class OwnWork:
         """Return True if a worker depends neither on this scheduler nor on the script's process."""
         if worker.depends_on_leader or worker.child.running() in self._recovering:
             return False
-        # The script's shared memory can't be opened once the script is dead.
+        # The script's shared memory can't be opened once the script is dead. The worker must
+        # therefore have begun every bundle (batch of tasks) whose arguments are there.
         bundle, task = worker.child.position()
         return all(number <= bundle and task >= 0 for number in worker.mapped_files)

@@ -52,8 +52,11 @@ class Reruns:
         self._begun: dict[int, dict[int, int]] = {}
         """The highest attempt that has begun of each unsettled task, by stage and task."""
         self._presumed_lost: set[Run] = set()
+        """The runs from an earlier leader's note that no machine has listed since."""
         self._is_noted = True
+        """False while `_begun` has a run that is newer than the log's note."""
         self._early_notes = Buckets(limits.STARTS_PER_S, limits.STARTS_BURST)
+        """The rate limit for notes that are written at once, ahead of the next `sweep`."""
 
     def inherit(self, notes: Notes) -> None:
         """Take over the runs that an earlier leader has noted in the log."""
@@ -113,6 +116,7 @@ class Reruns:
             self._note(is_urgent=False)
 
     def _note(self, is_urgent: bool) -> None:
+        """Forget the settled tasks, and write the runs of the others to the job's log."""
         is_over = self._scheduler.is_over
         self._begun = {
             stage: unsettled

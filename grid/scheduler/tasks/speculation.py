@@ -154,6 +154,7 @@ class Speculator:
         holdings.append((self._me, self._runner.held()))
         since_s: dict[tuple[PeerId, int, int], float] = {}
         late: list[Late] = []
+        # Time each task if all of a peer's tasks fit into its slots, and otherwise the whole peer.
         for peer, held in holdings:
             for index, ranges in held.items():
                 if index not in stages:
@@ -167,6 +168,7 @@ class Speculator:
                     if index in late_after_s and now_s - since_s[key] > late_after_s[index]:
                         late.append((since_s[key], peer, TaskRange(index, lo, hi)))
         self._since_s = since_s
+        # Each item is (start time, holder, tasks). A stage with queued tasks needs no copies yet.
         late = [each for each in sorted(late) if not self._runner.queue.count(each[2].stage)]
         # After a change of leader, a peer may hold tasks that the restarted script has not created
         # again yet. Those tasks can't be copied.
@@ -285,6 +287,7 @@ class Speculator:
                 copy_end = lo
                 has_room = free_slots > 0
                 per_slot = max(1.0, 2 * limits.HEARTBEAT_S / self._duration_s(index))
+                # A running task may be slow anywhere, so its copy needs a whole idle slot.
                 if has_begun := lo in self._begun.get(index, ()):
                     has_room, per_slot = free_slots >= 1 and is_idle, 1.0
                 if (
