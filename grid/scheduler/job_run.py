@@ -294,7 +294,7 @@ class JobRun:
         Errors become a failed outcome. If this call is cancelled, a job without a log fails, and a
         job with a log is left to its next leader.
         """
-        outcome = Outcome(FAILED, None, "the peer that led the job stopped")
+        outcome = Outcome(FAILED, None, "the peer that led the job stopped: run the job again")
         try:
             with self._scope, around_run(self._services, self.job):
                 outcome = await self._run()
@@ -352,7 +352,8 @@ class JobRun:
             place.runner.closed = True
             files: tuple[OutputFile, ...] = ()
             loss_message = (
-                f"the script's output files are lost: storing them stalled for {LEFT_S:g} s"
+                f"the script's output files are lost: storing them stalled for {LEFT_S:g} s. "
+                "Check the disk of the machine that ran the script"
             )
             with trio.CancelScope(
                 deadline=trio.current_time() + LEFT_S, shield=True
@@ -366,7 +367,10 @@ class JobRun:
         if has_room(self._services.store):
             await self._settle(outcome)
         elif outcome.state == FAILED and outcome.files and self._ending is None:
-            why = outcome.error or "the disk is full: the files that the script left are not kept"
+            why = outcome.error or (
+                "the disk is full: the files that the script left are not kept. "
+                "Free some space, and submit the job again"
+            )
             self._ending = _Ending(FAILED, outcome.exit_code, why, "disk")
         return outcome
 
@@ -447,7 +451,10 @@ class JobRun:
         # An outcome that is not on disk could change when the peer restarts, so a failure is
         # reported instead.
         except OSError as error:
-            why = f"the job's outcome can't be written: {in_one_line(error)}"
+            why = (
+                f"the job's outcome can't be written: {in_one_line(error)}. "
+                "Check the disk of the machine that led the job"
+            )
             outcome = Outcome(
                 FAILED,
                 None,
@@ -813,7 +820,8 @@ class JobRun:
         return Outcome(
             FAILED,
             128 + signal.SIGKILL,
-            f"{why}; it had already been killed {KILLED_MAX - 1} times",
+            f"{why}; it had already been killed {KILLED_MAX - 1} times. If it ran out of memory, "
+            "make it use less, or run it on a machine that has more",
             code="killed",
         )
 
@@ -894,9 +902,12 @@ class JobRun:
     def time_out(self) -> None:
         """End the job, because it has used up its `--timeout`."""
         limit = f"its time limit of {self.spec.options.timeout_s:g} s"
-        why = f"the job ran longer than {limit}"
+        why = f"the job ran longer than {limit}: submit it with a larger --timeout"
         if self.output.life.phase is Phase.AWAITING_MACHINE:
-            why = f"the job waited for a machine that can run it for longer than {limit}"
+            why = (
+                f"the job waited for a machine that can run it for longer than {limit}: "
+                "add such a machine, or submit the job with a larger --timeout"
+            )
         self.end(FAILED, EXIT_TIMEOUT, why, "timeout")
 
     # ---- status ----

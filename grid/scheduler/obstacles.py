@@ -79,7 +79,10 @@ class Machines:
             return []
         if equipped_peers := self._peers_offering(needs):
             has = "has" if len(equipped_peers) == 1 else "have"
-            text = f"{self.names(equipped_peers)} {has} {in_words(needs)}, but can't run this job"
+            text = (
+                f"{self.names(equipped_peers)} {has} {in_words(needs)}, but can't run this job. "
+                "To look for the cause, type there: grid doctor"
+            )
             return [Reason("no-machine", text)]
         missing = [part for part in parts if not self._peers_offering(part)]
         what = (

@@ -36,7 +36,9 @@ class Script:
         """The object through which the latest run has recorded the output."""
         self._pipes = pipes
         self._stored: trio.Event | None = None
-        self._kept = KeptOutput((), "the script's output files were lost with its workspace")
+        self._kept = KeptOutput(
+            (), "the script's output files were lost with its workspace: submit the job again"
+        )
         tenancy.nursery.start_soon(self._hold_pipes)
 
     async def _hold_pipes(self) -> None:

@@ -277,7 +277,10 @@ class TaskCheckpoints(Extension):
         entry = None if is_over else self._entry(peer, key)
         refusal = TaskSaved(offer.job, offer.id)
         if entry is None:
-            why = f"more than {TASKS_MAX:,} tasks have checkpoints at once"
+            why = (
+                f"more than {TASKS_MAX:,} tasks have checkpoints at once; "
+                "save checkpoints only in long tasks"
+            )
             post(msgspec.structs.replace(refusal, warning="" if is_over else why))
         elif entry.writer != peer:
             entry.runner_up = max(entry.runner_up, (offer.count, peer))

@@ -279,5 +279,5 @@ class DriverOutput(Extension):
             self._recorder.tell(
                 "stdout",
                 f"the script was run again after the job's leader was lost, and {what}, "
-                "so some lines may appear twice",
+                "so some lines may appear twice. No action is needed",
             )

@@ -200,7 +200,10 @@ def _stub_contents(place: Workspace, top: int, found: list[Found]) -> dict[str, 
                     continue
                 # The job can write to the table, and can lengthen a file without opening it.
                 if not content.offset + size <= content.blob_size <= BLOB_BYTES_MAX:
-                    raise PeerError(f"{name} was resized before its content had arrived")
+                    raise PeerError(
+                        f"{name} was resized before its content had arrived: "
+                        "open the file before changing its size"
+                    )
                 contents[name] = content
     return contents
 
@@ -222,7 +225,10 @@ async def _store(
     )
     blob = BlobRef(bytes(blob_id), sum(file[2] for file in batch))
     if store.size(blob_id) != blob.size:
-        raise PeerError(f"{first_name} was still being written after the script had ended")
+        raise PeerError(
+            f"{first_name} was still being written after the script had ended: "
+            "make the script wait for the programs that it starts"
+        )
     return blob
 
 
@@ -339,7 +345,8 @@ def _pack(top: int, root: Path, batch: list[Found], path: Path) -> None:
                         and pack.write(_content(folder, root, name, mode, length + 1)) != length
                     ):
                         raise PeerError(
-                            f"{name} was still being written after the script had ended"
+                            f"{name} was still being written after the script had ended: "
+                            "make the script wait for the programs that it starts"
                         )
 
 

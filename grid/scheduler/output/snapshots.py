@@ -175,7 +175,12 @@ async def _store(
     """Copy a batch into one blob, and return the files that could be copied, with their entries."""
     size = sum(file[2] for file in batch)
     if not store.can_spare(size, SPARE_RESERVES):
-        raise StoreFull(store.root, size, "there is no room for a copy of the job's files")
+        raise StoreFull(
+            store.root,
+            size,
+            "there is no room for a copy of the job's files. "
+            "Free some disk space, or wait until the job has ended",
+        )
     path = place.spool.exchange.private_path()
     with path.open("wb") as pack:
         starts = await trio.to_thread.run_sync(lambda: dict(_pack(top, batch, pack)))

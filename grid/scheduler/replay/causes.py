@@ -62,7 +62,8 @@ class Causes:
         """Return the notice about `not_kept`."""
         return (
             f"{plural(self.not_kept, 'finished call')} ran again when the script was restarted, "
-            "because the results were lost with a machine or were faster to compute than to copy"
+            "because the results were lost with a machine or were faster to compute than to copy. "
+            "No action is needed"
         )
 
     def line(self, unused: int) -> str:
@@ -74,7 +75,10 @@ class Causes:
             f"{plural(count, 'result')} from the earlier run could not be used"
         )
         if unused and self.lacks_arguments:
-            return f"{text}. Some may be the same calls, but their recorded arguments were lost"
+            return (
+                f"{text}. Some may be the same calls, but their recorded arguments were lost. "
+                "Those ran again, so no action is needed"
+            )
         if unused and self._value:
             return f"{text}, because {self._value} differs. {_FOR_VALUES}"
         return f"{text}, because {self._file} differs. {_FOR_FILES}" if self._file else text

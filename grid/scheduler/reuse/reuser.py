@@ -266,7 +266,11 @@ class Reuser:
                         else data
                     )
         except (OSError, StoreFull) as error:
-            log.warning("a result of job %s could not be fetched: %s", self.known.job[:8], error)
+            log.warning(
+                "a result of job %s could not be fetched: %s. Its tasks run again instead",
+                self.known.job[:8],
+                error,
+            )
         # Wait until the script pauses between its calls (see `BURST_S`).
         if is_call and body is not None and _has_files(body):
             due_s = -math.inf
