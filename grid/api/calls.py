@@ -357,7 +357,7 @@ class _Entry:
         """The number of the latest call that was added to the stage."""
         self.captures: Captures | None
         if type(function) is Fixed:
-            # `object` has no captures, so nothing is compared.
+            # A `Fixed` is never checked for changes. `object` has no captured values to compare.
             self.captures = Captures(object)
             parts = [function.func] if isinstance(function.func, types.FunctionType) else []
             self.captures.closed = purity.is_closed(function.func, parts)
@@ -404,6 +404,7 @@ class OpenFunctions:
         self._entries: dict[Any, _Entry] = {}
         """The open stages. They are looked up without the lock, which guards only changes."""
         self._kinds: dict[Any, int] = {}
+        """How often a new stage was needed, by the callable's `_kind` and its caller."""
 
     def submit(
         self,
@@ -447,6 +448,7 @@ class OpenFunctions:
             if entry.stage.submit(future, args, kwargs):
                 entry.used = future.call
                 return
+        # Too many stages were opened for this code, so send the callable as an argument.
         name = function_name(function)
         self.submit(session, future, _apply, options, (function, *args), kwargs, name)
 
@@ -455,7 +457,8 @@ class OpenFunctions:
 
         Each `caller` has its own count, because tasks and executors can't share stages.
         """
-        # As an argument, a function with an initializer would reset the globals that this has set.
+        # These may wrap an executor's initializer. If one were sent as an argument, unpickling it
+        # would reset the globals that the initializer has set.
         if type(function) is Fixed or type(function).__name__ == "_Prepared":
             return False
         # Passing the function to `_apply` doesn't help if the process's state has changed, because

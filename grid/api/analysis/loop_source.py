@@ -51,12 +51,14 @@ class Program:
     def __init__(self, *trees: ast.Module) -> None:
         self.functions: dict[str, list[Any]] = defaultdict(list)
         self._mentions: dict[str, set[str]] = defaultdict(set)
+        """The names that each function's code contains, by the function's name."""
         for node in _walk(*trees):
             match node:
                 case ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
                     self.functions[name].append(node)
                     # Training code often has a variable with the name `checkpoint`.
                     self._mentions[name] |= words(node) - {"checkpoint"} | _callees(node)
+                # An alias, as in `save = grid.checkpoint`, counts as a function that calls it.
                 case ast.alias("checkpoint", str(name)) | ast.Assign(
                     [ast.Name(name)], ast.Name("checkpoint") | ast.Attribute(_, "checkpoint")
                 ):
@@ -120,6 +122,7 @@ def _find_loop(place: Position, is_stream: bool, *trees: ast.Module) -> LoopSour
         if isinstance(node, _FUNCTIONS) and start_of(node.body[0]) <= place < end_of(node)
     ]
     # The search is breadth-first, and goes on in the functions that save checkpoints themselves.
+    # `pending` pairs each scope with the statements that lead from `place` to that scope's call.
     innermost = around[-1] if around else trees[0]
     pending: list[tuple[Any, list[ast.stmt]]] = [(innermost, [])]
     for scope, earlier in pending:
@@ -127,6 +130,7 @@ def _find_loop(place: Position, is_stream: bool, *trees: ast.Module) -> LoopSour
         for at, each in enumerate(statements[:1] if is_stream else statements):
             before = earlier + statements[:at]
             if isinstance(each, ast.For | ast.While) and (is_stream or program.saves(each)):
+                # The uses are reversed so that each variable's first use wins.
                 first = {use.path[0]: use.binds for use in reversed(uses(*statements[at + 1 :]))}
                 read_after = {name for name, binds in first.items() if not binds}
                 return LoopSource(program, name_of(scope) or "<module>", each, before, read_after)
@@ -172,8 +176,10 @@ def _uses(node: ast.AST) -> list[Use]:
             return [Use(path, isinstance(node.ctx, ast.Store))]
         case ast.Call(function) if name_of(function) == "resume":
             return []
+        # A method may read any part of its object, so `model.step()` is a use of `model`.
         case ast.Call(ast.Attribute(owner)) if path := path_of(owner):
             return [*uses(*children[1:]), Use(path)]
+        # `x += 1` reads `x` before it assigns it.
         case ast.AugAssign(target):
             return [*(Use(use.path) for use in uses(target)), *uses(*children)]
         case ast.If() if "checkpoint" not in words(node):
@@ -182,6 +188,7 @@ def _uses(node: ast.AST) -> list[Use]:
             return _without(uses(body), uses(arguments))
         case ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():
             return _without(uses(*children), uses(*(part.target for part in node.generators)))
+        # The tree lists a target before its value or iterable, which Python evaluates first.
         case ast.Assign() | ast.AnnAssign() | ast.NamedExpr():
             children.reverse()
         case ast.For():
@@ -199,7 +206,11 @@ def _without(found: list[Use], own: list[Use]) -> list[Use]:
 
 
 def _uses_in_branches(node: ast.If) -> list[Use]:
-    """Return the uses in an `if`. An assignment is certain if each branch that goes on has it."""
+    """Return the uses in an `if`.
+
+    An assignment is certain if every branch makes it. A branch that ends in a jump, such as
+    `continue`, need not, because it never reaches the code after the `if`.
+    """
     branches = [(uses(*block), block[-1:]) for block in (node.body, node.orelse)]
     assigned = [
         {use.path for use in found if use.binds and use.is_certain}
@@ -263,6 +274,8 @@ def saving(source: LoopSource) -> list[ast.AST]:
         node for node in nodes if isinstance(node, ast.Call) and source.program.saves(node.func)
     ]
     statements = [node for node in nodes if isinstance(node, ast.Assign | ast.Expr)]
+    # Work backwards from the calls, through statements that fill a variable which they use:
+    # `state = value`, `state[key] = value` and `state.update(value)`.
     for statement in sorted(statements, key=start_of, reverse=True):
         match statement:
             case ast.Assign([ast.Subscript(target) | target], value) | ast.Expr(

@@ -25,11 +25,14 @@ exempt if a restart gives it the right value anyway:
 - It is a logger, a progress bar or a cache (see `kinds.py`).
 
 We don't try to recognise other harmless changes, such as a total of durations or a buffer that a
-method resets. A needless skip is safe and says what to type, but a wrong exemption would silently
-change the result.
+method resets. A false alarm only skips a checkpoint, with a warning that gives the remedy. A wrong
+exemption would silently change the result.
 
 `loop_source.py` reads the loop's source, and `loop_objects.py` compares the values. A loop over a
 stream saves checkpoints automatically, and gets the same check.
+
+Objects are identified by *keys* (`keys_of`), which also match arrays that share their memory. The
+*parts* of a value are the objects that a `Walker` reaches from it, including the value itself.
 """
 
 from __future__ import annotations
@@ -80,7 +83,10 @@ class Forgotten(NamedTuple):
 
 
 class _Variable(NamedTuple):
-    """A variable or attribute. `owner` is its namespace or object, or None for a local variable."""
+    """A variable or attribute. `owner` is its namespace or object, or None for a local variable.
+
+    `name` is for messages, such as "model.rate". `key` is the name within `owner`, such as "rate".
+    """
 
     name: str
     owner: Any
@@ -88,6 +94,7 @@ class _Variable(NamedTuple):
 
     @property
     def place(self) -> tuple[int, str]:
+        """The variable's identity, which is the same by whichever name it was reached."""
         return id(self.owner), self.key
 
     def value(self, local: Mapping[str, Any]) -> Any:
@@ -119,6 +126,7 @@ class LoopState:
         for caller, line in traceback.walk_stack(frame):
             code = caller.f_code
             at = position_of(code, caller.f_lasti)
+            # A position is (line, end line, column, end column), and any of these may be None.
             place = at[0] or line, at[2] or 0
             if source := loop_source.find_loop(code.co_filename, place, is_stream):
                 self._stale = _Scope(caller, source, is_stream).referring_to(initial)
@@ -201,10 +209,12 @@ class _Scope:
         self._words = words(source.loop, *source.before)
         """The names in all code that has been reached."""
         self._rebound = {use.path for use in uses(*source.before) if use.binds}
+        """The variables that are assigned from the call of `resume` up to the loop."""
         self._loading = loop_source.loading(source)
         self.loaded = source.program.reach({"resume", *named(*self._loading)})
         """The names in the code that loads the state."""
         self._saved = source.program.reach(named(*loop_source.saving(source)))
+        """The names in the code that saves the state."""
 
     # ---- the two checks ----
 
@@ -231,6 +241,8 @@ class _Scope:
         kept = keys_of(walker.parts(reloaded)) - rebound
         members = [part for part in members if not is_among(part, kept)]
         members += filter(_is_parameter, walker.parts(members))
+        # Search each variable for members, without descending into the state itself. A variable
+        # that is itself a member counts only if the loop uses it.
         keys, ends, found = keys_of(members), keys_of(members + in_place), {}
         for place, variable in self._found.items():
             value = variable.value(self.local)
@@ -250,9 +262,9 @@ class _Scope:
         self._skip([*((name,) for name in unknown), *self._positioned(), *self._deciding()])
         self._find(self._iteration())
         reloaded = self._reloaded()
-        # `for_old` and `for_new` identify the parts that a restart restores, which may change. A
-        # variable from before `resume` is restored only where it is loaded in place. One that is
-        # assigned from `resume` on may also hold parts of the resumed state.
+        # A restart restores some parts, so the loop may change those. In a variable from before
+        # `resume`, they are the parts that are loaded in place (`for_old`). A variable that is
+        # assigned from `resume` on may also hold parts of the resumed state (`for_new`).
         rebound = {".".join(path) for path in self._rebound}
         in_place = [each for each in reloaded if each.name not in rebound]
         streams = [resumed] if self._is_stream else []
@@ -306,6 +318,7 @@ class _Scope:
             value = variable.value(self.local)
             stored = attributes_of(value) if is_own(type(value)) and is_plain(type(value)) else {}  # type: ignore[arg-type]
             parts = [_Variable(f"{variable.name}.{key}", value, key) for key in stored]
+            # An object that is replaced, or loaded through its `__dict__`, is restored in full.
             is_whole = (variable.key,) in self._rebound or both & {"__dict__", "vars"}
             if not is_whole and not both.isdisjoint(stored):
                 found += [part for part in parts if part.key in both]
@@ -342,6 +355,7 @@ class _Scope:
         sometimes: list[Path] = []
         for path, binds, is_certain in found:
             if not binds:
+                # If a branch reads what a branch has assigned, assume that it reads the new value.
                 if is_certain or path not in sometimes:
                     read.add(path)
                     self._add(self._variable(path[:1]))
@@ -350,6 +364,7 @@ class _Scope:
             elif self._variable(path).place not in self._found and read.isdisjoint(
                 path[:end] for end in range(1, len(path) + 1)
             ):
+                # It is always assigned, and neither it nor an object that owns it was read first.
                 self._skip([path])
         # An assignment that only some iterations make lasts, as that of the best model so far does.
         for path in sometimes:
@@ -419,6 +434,7 @@ def _global_generators() -> list[Any]:
 
 
 def _only_holds_values(part: Any) -> bool:
+    """Return True for a container, a namespace or a dataclass that can't be called."""
     kind = type(part)
     is_record = hasattr(kind, "__dataclass_fields__") and not callable(part)
     return is_record or issubclass(kind, (*CONTAINERS, types.SimpleNamespace))

@@ -29,6 +29,7 @@ from grid.api.pickling.fingerprint import Policy, by_address, dump
 from grid.api.pickling.main_module import Namespace
 
 DEFINED: Final = (type, types.ModuleType, types.FunctionType, types.MethodType)
+"""The types of definitions, which are compared by identity."""
 
 
 class Snapshot(NamedTuple):
@@ -56,6 +57,7 @@ def snapshot(
 
     def reduce(obj: Any) -> Any:
         kind: Any = type(obj)
+        # Merely reading a missing key adds an empty entry, so only `Snapshot.frames` counts those.
         if kind is defaultdict and (empty := obj.default_factory) in (dict, float, int, list, set):
             tables.append(len(obj))
             items = (item for item in obj.items() if type(item[1]) is not empty or item[1])
@@ -83,7 +85,11 @@ def snapshot(
 
 
 def _values(column: Any) -> Any:
-    """Return a column's values. New objects won't do, because their addresses would differ."""
+    """Return a column's values as an array, buffers or hashes.
+
+    Converting them to Python objects would look like a change, since each snapshot would get new
+    objects with other addresses.
+    """
     if type(column.dtype).__module__.startswith("numpy"):
         return column.to_numpy()
     if getattr(column.dtype, "storage", "") == "pyarrow":
@@ -112,7 +118,11 @@ def attributes_of(part: Any) -> Namespace:
 
 
 def parts_at(value: Any, step: Any) -> Collection[Any] | None:
-    """Return the parts of `value` that one step of a path leads to, or None if that is unknown."""
+    """Return the parts of `value` that one step of a path leads to, or None if that is unknown.
+
+    The step is ".name" for an attribute, "[name" for a string key, an integer index, `ITEMS` or
+    `ANY` (see `ways.py`). A missing key or index leads to no parts.
+    """
     kind: Any = type(value)
     sort, name = (step[0], step[1:]) if type(step) is str else ("", step)
     is_layout = hasattr(kind, "ndim") and name in ("dtype", "ndim", "shape", "size")
@@ -174,6 +184,7 @@ class View:
                 for part in outer:
                     inner = parts_at(part, step)
                     if inner is None:
+                        # The path can't be followed further, so this part counts as read.
                         found[VALUE].append(part)
                     else:
                         parts += inner

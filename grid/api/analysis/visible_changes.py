@@ -78,6 +78,8 @@ class View(NamedTuple):
 
 
 class _Unpickler(pickle.Unpickler):
+    """Loads a pickle of `Original`, turning the addresses of code back into the same objects."""
+
     code: dict[int, Any]
 
     def find_class(self, module: str, name: str) -> Any:
@@ -163,6 +165,7 @@ def _ask_child(question: Callable[[], bool]) -> bool:
 
 
 def _answer(question: Callable[[], bool]) -> None:
+    """Run `question` silently in the forked process, and exit with the answer as the status."""
     status = 0
     try:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
@@ -188,6 +191,7 @@ def _looks_different(versions: _Versions, view: View) -> bool:
             if not hasattr(type(part[0]), "shape") and _has_other_length(part):
                 return True
     named = [_attribute(versions, name) for name in sorted(view.attributes)]
+    # The script may read an attribute that only the new version has.
     if any(part[0] is _ABSENT and _differ(part) for part in named):
         return True
     # The search is breadth-first, because properties such as a transpose nest without end.
@@ -198,6 +202,7 @@ def _looks_different(versions: _Versions, view: View) -> bool:
         old, new, old_copy = part = pending.popleft()
         if _equal(old, new) or is_random_generator(type(old)):
             continue
+        # If the two old copies are equal, `==` is meaningful here, so the difference is real.
         if _equal(old, old_copy) or _has_other_length(part):
             return True
         # Single characters of two random strings can agree by chance.

@@ -122,6 +122,7 @@ def seed(module: str, *args: Any) -> None:
 
 @functools.lru_cache(POOLS_MAX)
 def _generators_of(pool: int) -> dict[str, Any]:
+    """Return a pool's saved generator states. The cache keeps this dictionary between calls."""
     return {}
 
 

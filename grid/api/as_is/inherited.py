@@ -211,6 +211,7 @@ def _variables(thing: Any, loaded: Container[str]) -> Iterator[tuple[str, str, A
     yield from ((home, name, value) for name, value in used.items() if name[:2] != "__")
     if not is_user_code(home):
         return
+    # The user's function may also read `module.name`, through a global or an import in its body.
     imported = [sys.modules[name] for name in names if name in sys.modules and is_user_code(name)]
     modules = [each for each in (*used.values(), *imported) if isinstance(each, types.ModuleType)]
     for module in modules:
@@ -232,6 +233,7 @@ def _is_own(thing: Any) -> bool:
 
 
 def _is_standard(module: str) -> bool:
+    """Return True for a module whose variables are not compared, such as the standard library's."""
     package = module.partition(".")[0]
     is_known = package in sys.stdlib_module_names or package in ("grid", "multiprocess")
     return is_known or module not in sys.modules

@@ -123,7 +123,11 @@ def _map_async(
 
 
 class _Sender:
-    """Sends the calls of one `Pool`. It doesn't refer to the pool, which ends when it is unused."""
+    """Sends the calls of one `Pool`. It doesn't refer to the pool, which ends when it is unused.
+
+    In `Pool`'s terms, a `job` numbers one `apply` or `map`, and an `index` one of its chunks.
+    `waiting` is the pool's `_cache`, which has the result object of each unfinished job.
+    """
 
     def __init__(self, module: Any, router: Router, waiting: Any, put: Function) -> None:
         self._module = module
@@ -169,6 +173,7 @@ class _Sender:
         return result.get()
 
     def _wait(self, poll: Callable[[], bool]) -> None:
+        """Repeat `poll` until it succeeds, or until the pool tells its sending thread to stop."""
         while not poll():
             if vars(threading.current_thread())["_state"] != self._module.RUN:
                 raise InterruptedError("the pool was terminated")

@@ -1,5 +1,8 @@
 """Decides whether the calls of one standard pool run on the grid or in the pool's own processes.
 
+With `grid submit --as-is`, each `multiprocessing.Pool` or `ProcessPoolExecutor` of an unedited
+program gets a `Router` (see `pools.py`). The program's results must stay the same.
+
 A call goes to the grid if it shares nothing with other processes, if it can be pickled, and if its
 code would find the same variables there (see `inherited.py`). One of the pool's own processes says
 what those variables should be. It is asked once for each new function or class, and its answer is
@@ -89,6 +92,7 @@ class Router:
         scan = Scan()
         scan.collect((initializer, initargs))
         self._initial_code = [*scan.code.values()]
+        # This is called only to raise early if the initializer's variables can't be sent.
         inherited.checksums(self._initial_code)
         for module in in_workers.GENERATORS if forks else ():
             if initializer is getattr(sys.modules.get(module), "seed", ...):
