@@ -113,10 +113,12 @@ def options(
         warn(problem)
     if gpus is not None:
         gpus = checked_gpus(gpus)
-    made = Options(wire.Options(retries, task_timeout, cpus, memory_bytes, tuple(tags), pure, gpus))
+    call_options = Options(
+        wire.Options(retries, task_timeout, cpus, memory_bytes, tuple(tags), pure, gpus)
+    )
     if stateless:
-        made._stateless = True
-    return made
+        call_options._stateless = True
+    return call_options
 
 
 def put(obj: T) -> Ref[T]:
@@ -291,11 +293,11 @@ class Options:
         kwargs: Kwargs,
     ) -> None:
         """Do the same as `submit`, but with a `future` that the caller has created."""
-        known = session.open_functions
-        if known is None:
+        open_functions = session.open_functions
+        if open_functions is None:
             with session.stages.lock:
-                known = session.open_functions = session.open_functions or OpenFunctions()
-        known.submit(session, future, function, self._tagged(), args, kwargs)
+                open_functions = session.open_functions = session.open_functions or OpenFunctions()
+        open_functions.submit(session, future, function, self._tagged(), args, kwargs)
 
     def start(
         self,
@@ -439,8 +441,13 @@ class OpenFunctions:
                         entries.pop(key).stage.close()
                     if self._is_fresh(function, (session.task, options.pool), entry):
                         break
-                    given, shown = (*args, *kwargs.values()), name or function_name(function)
-                    entry = _Entry(SubmitStage(session, function, given, shown, options), function)
+                    arguments, stage_name = (
+                        (*args, *kwargs.values()),
+                        name or function_name(function),
+                    )
+                    entry = _Entry(
+                        SubmitStage(session, function, arguments, stage_name, options), function
+                    )
                     if len(entries) >= OPEN_STAGES_MAX:
                         oldest, _ = min(entries.items(), key=lambda each: each[1].used)
                         entries.pop(oldest).stage.close()

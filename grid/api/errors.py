@@ -109,13 +109,13 @@ def warn(text: str, about: str = "") -> None:
         frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "grid"
     ):
         frame = frame.f_back
-    values = frame.f_globals
-    registry = values.setdefault("__warningregistry__", {})
+    caller_globals = frame.f_globals
+    registry = caller_globals.setdefault("__warningregistry__", {})
     warnings.warn_explicit(
         text,
         UserWarning,
         frame.f_code.co_filename,
         frame.f_lineno,
-        values.get("__name__"),
+        caller_globals.get("__name__"),
         registry,
     )

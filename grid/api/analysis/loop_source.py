@@ -66,10 +66,10 @@ class Program:
 
     def reach(self, names: set[str]) -> set[str]:
         """Return `names`, and the names in all functions that they lead to."""
-        found = set(names)
-        while names := {each for name in names for each in self._mentions.get(name, ())} - found:
-            found |= names
-        return found
+        reached = set(names)
+        while names := {word for name in names for word in self._mentions.get(name, ())} - reached:
+            reached |= names
+        return reached
 
     def saves(self, node: ast.AST) -> bool:
         """Return True if `node` may call `grid.checkpoint`, directly or through functions."""
@@ -107,36 +107,42 @@ def find_loop(file: str, place: Position, is_stream: bool) -> LoopSource | None:
     modules = (module for name, module in list(sys.modules.items()) if is_user_code(name))
     files = sorted({getattr(module, "__file__", None) or file for module in modules} - {file})
     # Parsing all modules of a large project would take seconds.
-    texts = ("".join(linecache.getlines(each)) for each in files)
-    others = [_parse(text) for text in texts if "checkpoint" in text or "resume" in text]
-    return _find_loop(place, is_stream, _parse("".join(linecache.getlines(file))), *others)
+    texts = ("".join(linecache.getlines(path)) for path in files)
+    other_trees = [_parse(text) for text in texts if "checkpoint" in text or "resume" in text]
+    return _find_loop(place, is_stream, _parse("".join(linecache.getlines(file))), *other_trees)
 
 
 @functools.lru_cache(32)
 def _find_loop(place: Position, is_stream: bool, *trees: ast.Module) -> LoopSource | None:
     """Do the search of `find_loop`. The first of `trees` is the file that contains `place`."""
     program = Program(*trees)
-    around = [
+    enclosing_functions = [
         node
         for node in ast.walk(trees[0])
         if isinstance(node, _FUNCTIONS) and start_of(node.body[0]) <= place < end_of(node)
     ]
     # The search is breadth-first, and goes on in the functions that save checkpoints themselves.
     # `pending` pairs each scope with the statements that lead from `place` to that scope's call.
-    innermost = around[-1] if around else trees[0]
+    innermost = enclosing_functions[-1] if enclosing_functions else trees[0]
     pending: list[tuple[Any, list[ast.stmt]]] = [(innermost, [])]
-    for scope, earlier in pending:
-        statements = list(_statements_from(scope, (0, 0) if earlier else place, program))
-        for at, each in enumerate(statements[:1] if is_stream else statements):
-            before = earlier + statements[:at]
-            if isinstance(each, ast.For | ast.While) and (is_stream or program.saves(each)):
+    for scope, caller_statements in pending:
+        statements = list(_statements_from(scope, (0, 0) if caller_statements else place, program))
+        for index, statement in enumerate(statements[:1] if is_stream else statements):
+            preamble = caller_statements + statements[:index]
+            if isinstance(statement, ast.For | ast.While) and (
+                is_stream or program.saves(statement)
+            ):
                 # The uses are reversed so that each variable's first use wins.
-                first = {use.path[0]: use.binds for use in reversed(uses(*statements[at + 1 :]))}
-                read_after = {name for name, binds in first.items() if not binds}
-                return LoopSource(program, name_of(scope) or "<module>", each, before, read_after)
+                first_use_binds = {
+                    use.path[0]: use.binds for use in reversed(uses(*statements[index + 1 :]))
+                }
+                read_after = {name for name, binds in first_use_binds.items() if not binds}
+                return LoopSource(
+                    program, name_of(scope) or "<module>", statement, preamble, read_after
+                )
             pending += [
-                (function, [*before, each])
-                for name in sorted(words(each))
+                (function, [*preamble, statement])
+                for name in sorted(words(statement))
                 for function in program.functions.get(name, ())
                 if program.saves(function) and all(function is not seen for seen, _ in pending)
             ]
@@ -212,15 +218,15 @@ def _uses_in_branches(node: ast.If) -> list[Use]:
     `continue`, need not, because it never reaches the code after the `if`.
     """
     branches = [(uses(*block), block[-1:]) for block in (node.body, node.orelse)]
-    assigned = [
-        {use.path for use in found if use.binds and use.is_certain}
-        for found, last in branches
+    assigned_by_branch = [
+        {use.path for use in branch_uses if use.binds and use.is_certain}
+        for branch_uses, last in branches
         if not (last and isinstance(last[0], _JUMPS))
     ]
     return uses(node.test) + [
-        use._replace(is_certain=all(use.path in paths for paths in assigned))
-        for found, _ in branches
-        for use in found
+        use._replace(is_certain=all(use.path in paths for paths in assigned_by_branch))
+        for branch_uses, _ in branches
+        for use in branch_uses
     ]
 
 
@@ -258,19 +264,19 @@ def _callees(*nodes: ast.AST) -> set[str]:
 
 def loading(source: LoopSource) -> list[Any]:
     """Return the call of `resume`, and the statements before the loop that use its result."""
-    found: list[Any] = source.before[:1] or [getattr(source.loop, "iter", ast.Pass())]
+    loading_nodes: list[Any] = source.before[:1] or [getattr(source.loop, "iter", ast.Pass())]
     for statement in source.before[1:]:
-        returned = {use.path[-1] for use in uses(*found) if use.binds}
+        resumed_names = {use.path[-1] for use in uses(*loading_nodes) if use.binds}
         is_message = isinstance(statement, ast.Expr) and _callees(statement) & {"info", "print"}
-        if returned & named(statement) and not is_message:
-            found.append(statement)
-    return found
+        if resumed_names & named(statement) and not is_message:
+            loading_nodes.append(statement)
+    return loading_nodes
 
 
 def saving(source: LoopSource) -> list[ast.AST]:
     """Return the loop's calls of `checkpoint`, and the expressions that build their arguments."""
     nodes = _walk(*source.loop.body)
-    found: list[ast.AST] = [
+    saving_nodes: list[ast.AST] = [
         node for node in nodes if isinstance(node, ast.Call) and source.program.saves(node.func)
     ]
     statements = [node for node in nodes if isinstance(node, ast.Assign | ast.Expr)]
@@ -283,9 +289,11 @@ def saving(source: LoopSource) -> list[ast.AST]:
             ) if path := path_of(target):
                 # `w = w + velocity` advances the state, and does not put `velocity` into it.
                 advances = any(path[: len(use.path)] == use.path for use in uses(value))
-                if path[0] in words(*found) and (isinstance(statement, ast.Expr) or not advances):
-                    found.append(value)
-    return found
+                if path[0] in words(*saving_nodes) and (
+                    isinstance(statement, ast.Expr) or not advances
+                ):
+                    saving_nodes.append(value)
+    return saving_nodes
 
 
 def starts_over(loop: ast.For | ast.While, restored: set[str], values: Namespace) -> bool:
@@ -296,8 +304,10 @@ def starts_over(loop: ast.For | ast.While, restored: set[str], values: Namespace
     """
     parts = (getattr(node, field, None) for node in ast.walk(loop) for field in ("test", "iter"))
     comparisons = (node for node in ast.walk(loop) if isinstance(node, ast.Compare))
-    deciding = words(*filter(None, parts), *comparisons)
-    return isinstance(loop, ast.For) and _is_fixed(loop.iter, values) and not deciding & restored
+    control_names = words(*filter(None, parts), *comparisons)
+    return (
+        isinstance(loop, ast.For) and _is_fixed(loop.iter, values) and not control_names & restored
+    )
 
 
 def _is_fixed(items: ast.expr, values: Namespace) -> bool:

@@ -125,9 +125,9 @@ class LoopState:
         # The loop may be in a caller of the function that resumes.
         for caller, line in traceback.walk_stack(frame):
             code = caller.f_code
-            at = position_of(code, caller.f_lasti)
+            position = position_of(code, caller.f_lasti)
             # A position is (line, end line, column, end column), and any of these may be None.
-            place = at[0] or line, at[2] or 0
+            place = position[0] or line, position[2] or 0
             if source := loop_source.find_loop(code.co_filename, place, is_stream):
                 self._stale = _Scope(caller, source, is_stream).referring_to(initial)
                 self._await_loop(caller, source, resumed)
@@ -180,19 +180,19 @@ class LoopState:
 
     def forgotten(self, state: object) -> list[Forgotten]:
         """Return the variables that would be wrong after a restart with `state`."""
-        saved = keys_of(Walker(self._code).parts(state)) if self._stale else set()
-        stale = [name for name, keys in self._stale.items() if keys & saved]
-        found = {name: Forgotten(name, object, refers_to_state=True) for name in stale}
+        saved_keys = keys_of(Walker(self._code).parts(state)) if self._stale else set()
+        stale_names = [name for name, keys in self._stale.items() if keys & saved_keys]
+        by_name = {name: Forgotten(name, object, refers_to_state=True) for name in stale_names}
         frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
         if frame := next((frame for frame in frames if frame.f_code is self._code), None):
             local = locals_of(frame) if self._code.co_flags & OPTIMIZED else {}
             for variable, watch in self._watches:
-                if variable.name not in found and watch.changed(value := variable.value(local)):
+                if variable.name not in by_name and watch.changed(value := variable.value(local)):
                     if not watch.is_lazy:
-                        found[variable.name] = Forgotten(variable.name, type(value))
+                        by_name[variable.name] = Forgotten(variable.name, type(value))
                     elif _may_hold_state(value):
-                        found[variable.name] = Forgotten(variable.name, LazyImport)
-        return list(found.values())
+                        by_name[variable.name] = Forgotten(variable.name, LazyImport)
+        return list(by_name.values())
 
 
 class _Scope:
@@ -227,34 +227,38 @@ class _Scope:
         walker = self._walker
         in_place = [state] if self._is_stream else []
         # `state` may be None, with a line such as `if saved: model = saved` after `resume`.
-        replaced = [self._value(use.path) for use in uses(*self._loading) if use.binds]
-        held = walker.parts((state, *replaced), _only_holds_values)
-        members = [part for part in held if _is_mutable(part) and id(part) not in map(id, in_place)]
+        replaced_values = [self._value(use.path) for use in uses(*self._loading) if use.binds]
+        state_parts = walker.parts((state, *replaced_values), _only_holds_values)
+        members = [
+            part for part in state_parts if _is_mutable(part) and id(part) not in map(id, in_place)
+        ]
         if not members:
             return {}
-        rebound = self._skip(self._rebound)
+        rebound_keys = self._skip(self._rebound)
         self._find(self._iteration())
-        in_loop = set(self._found)
+        loop_places = set(self._found)
         self._find(uses(*self._source.before))
         # A state dictionary shares memory with its model, which is loaded in place and not copied.
-        reloaded = [each for each in self._values(self._reloaded()) if not is_among(each, rebound)]
-        kept = keys_of(walker.parts(reloaded)) - rebound
-        members = [part for part in members if not is_among(part, kept)]
+        reloaded = [
+            each for each in self._values(self._reloaded()) if not is_among(each, rebound_keys)
+        ]
+        reloaded_keys = keys_of(walker.parts(reloaded)) - rebound_keys
+        members = [part for part in members if not is_among(part, reloaded_keys)]
         members += filter(_is_parameter, walker.parts(members))
         # Search each variable for members, without descending into the state itself. A variable
         # that is itself a member counts only if the loop uses it.
-        keys, ends, found = keys_of(members), keys_of(members + in_place), {}
+        member_keys, boundary_keys, referrers = keys_of(members), keys_of(members + in_place), {}
         for place, variable in self._found.items():
             value = variable.value(self.local)
-            if place in in_loop or not is_among(value, keys):
-                parts = walker.parts(value, lambda part: not is_among(part, ends))
-                if shared := keys & {
+            if place in loop_places or not is_among(value, member_keys):
+                parts = walker.parts(value, lambda part: not is_among(part, boundary_keys))
+                if shared_keys := member_keys & {
                     key for part in parts for key in (id(part), memory_of(part)[0])
                 }:
-                    found[variable.name] = shared
+                    referrers[variable.name] = shared_keys
                     # `self.optimizer` says more than `self`.
-                    found.pop(variable.name.rpartition(".")[0], None)
-        return found
+                    referrers.pop(variable.name.rpartition(".")[0], None)
+        return referrers
 
     def watches(self, resumed: Any, unknown: Iterable[str]) -> list[tuple[_Variable, Watch]]:
         """Start to watch the variables that the loop must not change, except those in `unknown`."""
@@ -263,20 +267,28 @@ class _Scope:
         self._find(self._iteration())
         reloaded = self._reloaded()
         # A restart restores some parts, so the loop may change those. In a variable from before
-        # `resume`, they are the parts that are loaded in place (`for_old`). A variable that is
-        # assigned from `resume` on may also hold parts of the resumed state (`for_new`).
-        rebound = {".".join(path) for path in self._rebound}
-        in_place = [each for each in reloaded if each.name not in rebound]
+        # `resume`, they are the parts that are loaded in place (`in_place_keys`). A variable that is
+        # assigned from `resume` on may also hold parts of the resumed state (`restored_keys`).
+        rebound_names = {".".join(path) for path in self._rebound}
+        in_place = [variable for variable in reloaded if variable.name not in rebound_names]
         streams = [resumed] if self._is_stream else []
-        for_old = keys_of([*_global_generators(), *streams])
-        for_old |= keys_of(walker.parts(self._values(in_place), _restores_its_parts))
-        for_new = for_old | keys_of(walker.parts(resumed))
-        for_new |= keys_of(walker.parts(self._values(reloaded), _restores_its_parts))
-        new = {path[0] for path in self._rebound}
+        in_place_keys = keys_of([*_global_generators(), *streams])
+        in_place_keys |= keys_of(walker.parts(self._values(in_place), _restores_its_parts))
+        restored_keys = in_place_keys | keys_of(walker.parts(resumed))
+        restored_keys |= keys_of(walker.parts(self._values(reloaded), _restores_its_parts))
+        rebound_roots = {path[0] for path in self._rebound}
         return [
-            (each, Watch(each.value(self.local), walker, for_new if each.key in new else for_old))
-            for each in self._found.values()
-            if not is_cache(each.key, each.value(self.local)) and each.place not in walker.skipped
+            (
+                variable,
+                Watch(
+                    variable.value(self.local),
+                    walker,
+                    restored_keys if variable.key in rebound_roots else in_place_keys,
+                ),
+            )
+            for variable in self._found.values()
+            if not is_cache(variable.key, variable.value(self.local))
+            and variable.place not in walker.skipped
         ]
 
     # ---- what a restart restores ----
@@ -311,23 +323,27 @@ class _Scope:
         If that holds for only some attributes of one of the script's objects, then its other
         attributes are added to `_found`.
         """
-        both = self.loaded & self._saved
-        named_here = [self._variable((name,)) for name in sorted(both)]
-        found = []
-        for variable in named_here + [each for each in self._found.values() if each.key in both]:
+        loaded_and_saved = self.loaded & self._saved
+        in_scope = [self._variable((name,)) for name in sorted(loaded_and_saved)]
+        reloaded = []
+        for variable in in_scope + [
+            each for each in self._found.values() if each.key in loaded_and_saved
+        ]:
             value = variable.value(self.local)
-            stored = attributes_of(value) if is_own(type(value)) and is_plain(type(value)) else {}  # type: ignore[arg-type]
-            parts = [_Variable(f"{variable.name}.{key}", value, key) for key in stored]
+            attributes = (
+                attributes_of(value) if is_own(type(value)) and is_plain(type(value)) else {}
+            )  # type: ignore[arg-type]
+            parts = [_Variable(f"{variable.name}.{key}", value, key) for key in attributes]
             # An object that is replaced, or loaded through its `__dict__`, is restored in full.
-            is_whole = (variable.key,) in self._rebound or both & {"__dict__", "vars"}
-            if not is_whole and not both.isdisjoint(stored):
-                found += [part for part in parts if part.key in both]
+            is_whole = (variable.key,) in self._rebound or loaded_and_saved & {"__dict__", "vars"}
+            if not is_whole and not loaded_and_saved.isdisjoint(attributes):
+                reloaded += [part for part in parts if part.key in loaded_and_saved]
                 self._walker.skipped.add(variable.place)
                 self._found.update((part.place, part) for part in parts)
             elif not isinstance(value, types.FunctionType | types.ModuleType | type):
-                found.append(variable)
-        self._walker.skipped.update(variable.place for variable in found)
-        return found
+                reloaded.append(variable)
+        self._walker.skipped.update(variable.place for variable in reloaded)
+        return reloaded
 
     # ---- what the loop carries from one iteration to the next ----
 
@@ -351,23 +367,23 @@ class _Scope:
         `found` lists uses in the order of evaluation. A variable that is always assigned before it
         is read carries nothing, and is excluded from all later searches.
         """
-        read: set[Path] = set()
-        sometimes: list[Path] = []
+        read_paths: set[Path] = set()
+        conditionally_assigned: list[Path] = []
         for path, binds, is_certain in found:
             if not binds:
                 # If a branch reads what a branch has assigned, assume that it reads the new value.
-                if is_certain or path not in sometimes:
-                    read.add(path)
+                if is_certain or path not in conditionally_assigned:
+                    read_paths.add(path)
                     self._add(self._variable(path[:1]))
             elif not is_certain:
-                sometimes.append(path)
-            elif self._variable(path).place not in self._found and read.isdisjoint(
+                conditionally_assigned.append(path)
+            elif self._variable(path).place not in self._found and read_paths.isdisjoint(
                 path[:end] for end in range(1, len(path) + 1)
             ):
                 # It is always assigned, and neither it nor an object that owns it was read first.
                 self._skip([path])
         # An assignment that only some iterations make lasts, as that of the best model so far does.
-        for path in sometimes:
+        for path in conditionally_assigned:
             if path[1:] or path[0] in self._source.read_after:
                 self._add(self._variable(path[:1]))
 
@@ -380,7 +396,9 @@ class _Scope:
             self._found[variable.place] = variable
             for part in self._walker.parts(variable.value(self.local)):
                 pending += (
-                    each for each in self._behind(part) if each.value(self.local) is not _UNBOUND
+                    candidate
+                    for candidate in self._behind(part)
+                    if candidate.value(self.local) is not _UNBOUND
                 )
 
     def _behind(self, part: Any) -> Iterator[_Variable]:

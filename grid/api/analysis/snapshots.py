@@ -52,15 +52,21 @@ def snapshot(
     """Return a snapshot of a value. Of functions, classes, most library objects and the objects in
     `opaque`, it holds only the address. `visible` selects the attributes of records.
     """
-    tables: list[Any] = []
+    frame_contents: list[Any] = []
     opaque = list(opaque)
 
     def reduce(obj: Any) -> Any:
         kind: Any = type(obj)
         # Merely reading a missing key adds an empty entry, so only `Snapshot.frames` counts those.
-        if kind is defaultdict and (empty := obj.default_factory) in (dict, float, int, list, set):
-            tables.append(len(obj))
-            items = (item for item in obj.items() if type(item[1]) is not empty or item[1])
+        if kind is defaultdict and (factory := obj.default_factory) in (
+            dict,
+            float,
+            int,
+            list,
+            set,
+        ):
+            frame_contents.append(len(obj))
+            items = (item for item in obj.items() if type(item[1]) is not factory or item[1])
             return dict, (), None, None, items
         if visible and is_record(kind):
             return dict, (), None, None, iter(visible(obj).items())
@@ -68,7 +74,7 @@ def snapshot(
             return NotImplemented
         if is_from_pandas(kind) and hasattr(obj, "to_numpy"):
             columns = obj.items() if obj.ndim == 2 else [("", obj)]
-            tables.append([(name, _values(column)) for name, column in columns])
+            frame_contents.append([(name, _values(column)) for name, column in columns])
             return tuple, ()
         return by_address(obj)
 
@@ -81,7 +87,7 @@ def snapshot(
         except Exception:
             return id(value)
 
-    return Snapshot(contents(value), contents(tables) if tables else None)
+    return Snapshot(contents(value), contents(frame_contents) if frame_contents else None)
 
 
 def _values(column: Any) -> Any:
@@ -109,12 +115,12 @@ def is_record(kind: Any) -> bool:
 
 def attributes_of(part: Any) -> Namespace:
     """Return an object's stored attributes, without running any of its code."""
-    found: Namespace = {}
+    attributes: Namespace = {}
     for name in ("__dict__", *copyreg._slotnames(type(part))):  # type: ignore[attr-defined]
         with contextlib.suppress(AttributeError, TypeError):
             value = object.__getattribute__(part, name)
-            found.update(value if name == "__dict__" else {name: value})
-    return found
+            attributes.update(value if name == "__dict__" else {name: value})
+    return attributes
 
 
 def parts_at(value: Any, step: Any) -> Collection[Any] | None:
@@ -124,24 +130,24 @@ def parts_at(value: Any, step: Any) -> Collection[Any] | None:
     `ANY` (see `ways.py`). A missing key or index leads to no parts.
     """
     kind: Any = type(value)
-    sort, name = (step[0], step[1:]) if type(step) is str else ("", step)
+    prefix, name = (step[0], step[1:]) if type(step) is str else ("", step)
     is_layout = hasattr(kind, "ndim") and name in ("dtype", "ndim", "shape", "size")
-    if sort == "." and (is_layout or name in getattr(kind, "_fields", ())):
+    if prefix == "." and (is_layout or name in getattr(kind, "_fields", ())):
         return [getattr(value, name)]
     is_keyed = issubclass(kind, dict) or is_from_pandas(kind)
-    if is_keyed and (sort == "[" or (sort == "." and name in getattr(value, "columns", ()))):
+    if is_keyed and (prefix == "[" or (prefix == "." and name in getattr(value, "columns", ()))):
         return [value[name]] if name in value else []
     if issubclass(kind, dict):
         if step in (".items", ".keys", ".values"):
             return [list(getattr(dict, name)(value))]
         if step == ITEMS:
             return list(value)
-        return value.values() if sort != "." else None
-    if issubclass(kind, list | tuple | deque) and sort != ".":
-        if not sort:
+        return value.values() if prefix != "." else None
+    if issubclass(kind, list | tuple | deque) and prefix != ".":
+        if not prefix:
             return [*value][step:][:1]
         return value if step in (ITEMS, ANY) else None
-    if sort == "." and is_record(kind) and name in (attributes := attributes_of(value)):
+    if prefix == "." and is_record(kind) and name in (attributes := attributes_of(value)):
         return [attributes[name]]
     return None
 
@@ -164,38 +170,38 @@ class View:
         """
 
         def taken() -> list[Any]:
-            found = [
+            snapshots = [
                 snapshot(parts, visible=functools.partial(self._visible, way))
                 for way, parts in self._parts(get()).items()
                 if parts
             ]
-            return [each.plain for each in found] if is_plain else found
+            return [each.plain for each in snapshots] if is_plain else snapshots
 
-        before = taken()
-        return lambda: taken() != before
+        baseline = taken()
+        return lambda: taken() != baseline
 
     def _parts(self, value: Any) -> dict[str, list[Any]]:
         """Return the parts that the paths read, by the way in which they do."""
-        found: dict[str, list[Any]] = {VALUE: [], TEXT: [], WHOLE: []}
+        parts_by_way: dict[str, list[Any]] = {VALUE: [], TEXT: [], WHOLE: []}
         for *steps, way in self._paths:
             parts: list[Any] = [value]
             for step in steps:
-                outer, parts = parts, []
-                for part in outer:
-                    inner = parts_at(part, step)
-                    if inner is None:
+                parents, parts = parts, []
+                for part in parents:
+                    children = parts_at(part, step)
+                    if children is None:
                         # The path can't be followed further, so this part counts as read.
-                        found[VALUE].append(part)
+                        parts_by_way[VALUE].append(part)
                     else:
-                        parts += inner
+                        parts += children
             if way == LENGTH:
                 parts = [len(part) for part in parts if isinstance(part, Sized)]
             elif way == SENT:
                 # Tasks commonly add an entry or a column for their own use to their copy.
                 parts = [part for part in parts if not hasattr(type(part), "keys")]
             if way not in CALLS:
-                found.get(way, found[VALUE]).extend(parts)
-        return found
+                parts_by_way.get(way, parts_by_way[VALUE]).extend(parts)
+        return parts_by_way
 
     def _visible(self, way: str, record: Any) -> Namespace:
         """Return the attributes that the script sees if it reads a record in this way."""

@@ -89,15 +89,15 @@ def uses_of(function: Any, loaded: Container[str] = sys.modules) -> Uses:
 
 def texts_in(uses: Uses) -> list[str]:
     """Return the strings and paths in the functions' code, and directly in their variables."""
-    found = [
+    values = [
         constant for code in uses.codes for part in nested(code) for constant in part.co_consts
     ]
-    found += [get() for get in uses.values.values()]
-    found += [item for each in found if type(each) in (tuple, frozenset) for item in each]
+    values += [get() for get in uses.values.values()]
+    values += [item for value in values if type(value) in (tuple, frozenset) for item in value]
     return [
-        str(each)
-        for each in found
-        if issubclass(type(each), str | PurePath) and "\0" not in str(each)
+        str(value)
+        for value in values
+        if issubclass(type(value), str | PurePath) and "\0" not in str(value)
     ]
 
 
@@ -160,12 +160,14 @@ class _Search:
         for code in nested(function.__code__):
             # A name may also be an attribute of a user module. `_add` can extend `_modules` during
             # this loop, and the new modules are searched too.
-            for values in itertools.chain([function.__globals__], map(vars, self._modules)):
+            for namespace in itertools.chain([function.__globals__], map(vars, self._modules)):
                 for name in code.co_names:
-                    if name in values:
+                    if name in namespace:
                         self._add(
-                            (name,) if values.get("__name__") == "__main__" else (name, f".{name}"),
-                            partial(read, values, name),
+                            (name,)
+                            if namespace.get("__name__") == "__main__"
+                            else (name, f".{name}"),
+                            partial(read, namespace, name),
                         )
             self.pending += [
                 _definition(owner, name) for name in code.co_names for owner in self.owners
@@ -234,10 +236,10 @@ def _definition(owner: Any, name: str) -> Any:
     """
     for kind in (owner if issubclass(type(owner), type) else type(owner)).__mro__:
         if name in vars(kind):
-            found = vars(kind)[name]
-            if isinstance(found, property):
-                return found.fget
-            return found.__func__ if isinstance(found, classmethod | staticmethod) else found
+            member = vars(kind)[name]
+            if isinstance(member, property):
+                return member.fget
+            return member.__func__ if isinstance(member, classmethod | staticmethod) else member
     return None
 
 

@@ -186,16 +186,16 @@ def _looks_different(versions: _Versions, view: View) -> bool:
     if view.text and _differ(_each(str, versions)):
         return True
     if view.lengths:
-        computed = (name for name in dir(type(versions[0])) if _is_public(name))
-        for part in (versions, *(_attribute(versions, name) for name in computed)):
+        public_names = (name for name in dir(type(versions[0])) if _is_public(name))
+        for part in (versions, *(_attribute(versions, name) for name in public_names)):
             if not hasattr(type(part[0]), "shape") and _has_other_length(part):
                 return True
-    named = [_attribute(versions, name) for name in sorted(view.attributes)]
+    read_attributes = [_attribute(versions, name) for name in sorted(view.attributes)]
     # The script may read an attribute that only the new version has.
-    if any(part[0] is _ABSENT and _differ(part) for part in named):
+    if any(part[0] is _ABSENT and _differ(part) for part in read_attributes):
         return True
     # The search is breadth-first, because properties such as a transpose nest without end.
-    pending = deque([*named, versions] if view.values else named)
+    pending = deque([*read_attributes, versions] if view.values else read_attributes)
     for _ in range(PARTS_MAX):
         if not pending:
             break
@@ -239,11 +239,11 @@ def _each(read: Callable[[Any], Any], versions: _Versions) -> _Versions:
     The new version is read between the two old copies. If another process changes shared data
     meanwhile, the copies therefore disagree.
     """
-    found = [_ABSENT] * 3
-    for at, part in enumerate(versions):
+    values = [_ABSENT] * 3
+    for index, version in enumerate(versions):
         with contextlib.suppress(Exception):
-            found[at] = read(part)
-    return found[0], found[1], found[2]
+            values[index] = read(version)
+    return values[0], values[1], values[2]
 
 
 def _has_other_length(versions: _Versions) -> bool:

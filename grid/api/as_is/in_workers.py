@@ -96,15 +96,17 @@ def run_on_grid(
     is_first = not states
     if is_first:
         states.update(dict.fromkeys(GENERATORS, b"") | initial_states)
-    kept = [name for name, state in states.items() if state]
-    for name in kept:
+    persistent_generators = [name for name, state in states.items() if state]
+    for name in persistent_generators:
         _restore(name, states[name])
     try:
         if is_first:
-            before = {name: _state(name) for name in GENERATORS}
+            states_before = {name: _state(name) for name in GENERATORS}
             # `int()` does nothing, so this runs only the initializer, to see what it seeds.
             prepared(int)
-            kept += [name for name in GENERATORS if _state(name) != before[name]]
+            persistent_generators += [
+                name for name in GENERATORS if _state(name) != states_before[name]
+            ]
         function, args, kwargs = call
         return prepared(functools.partial(function, *args, **kwargs))
     except BrokenExecutor as error:
@@ -112,7 +114,7 @@ def run_on_grid(
 
         raise BrokenProcessPool(str(error)) from error
     finally:
-        states.update({name: _state(name) for name in kept})
+        states.update({name: _state(name) for name in persistent_generators})
 
 
 def seed(module: str, *args: Any) -> None:

@@ -94,8 +94,8 @@ class Scan:
         # Code is written as a list, which pickle can handle even if it contains itself.
         if kind is types.FunctionType:
             self.code.setdefault((id(part.__code__), part.__qualname__), part)
-            held = (part.__closure__, part.__defaults__) if _is_own(part) else ()
-            return list, (), None, iter([part.__qualname__.encode(), held])
+            captures = (part.__closure__, part.__defaults__) if _is_own(part) else ()
+            return list, (), None, iter([part.__qualname__.encode(), captures])
         if issubclass(kind, type | types.ModuleType):
             if isinstance(part, type) and _is_own(part):
                 self.code[id(part)] = part
@@ -115,7 +115,7 @@ class Scan:
         if _is_shared_array(part):
             raise StaysLocal("its calls can write to an array in shared memory or in a mapped file")
         if any(
-            str(each.__module__).partition(".")[0] in _SHARING_PACKAGES for each in kind.__mro__
+            str(base.__module__).partition(".")[0] in _SHARING_PACKAGES for base in kind.__mro__
         ):
             raise StaysLocal(f"its calls share a {type_name(kind)}")
         return reducers.reduce_compiled(part) or NotImplemented
@@ -142,25 +142,27 @@ def checksums(code: Iterable[Any], loaded: Container[str] = sys.modules) -> Chec
     Raises StaysLocal, and whatever pickling one of the user's variables raises.
     """
     settings = os.getcwd(), sorted(os.environ.items())
-    found = {("__main__", "os.environ or the working folder"): repr(settings).encode()}
-    left = list(code)
-    seen = set(map(id, left))
-    for thing in left:
+    by_variable = {("__main__", "os.environ or the working folder"): repr(settings).encode()}
+    queue = list(code)
+    queued_ids = set(map(id, queue))
+    for definition in queue:
         scan = Scan()
-        for module, name, value in _variables(thing, loaded):
-            if (module, name) in found or type(value) is LazyImport:
+        for module, name, value in _variables(definition, loaded):
+            if (module, name) in by_variable or type(value) is LazyImport:
                 continue
             if is_user_code(module):
-                found[module, name] = scan.checksum(value)
+                by_variable[module, name] = scan.checksum(value)
             elif type(value) is types.FunctionType:
                 scan.collect(value)
             elif not is_cache_name(name) and (checksum := _of_library(value)):
-                found[module, name] = checksum
-        for each in scan.code.values():
-            if id(each) not in seen and (_is_own(thing) or each.__module__ == thing.__module__):
-                seen.add(id(each))
-                left.append(each)
-    return found
+                by_variable[module, name] = checksum
+        for dependency in scan.code.values():
+            if id(dependency) not in queued_ids and (
+                _is_own(definition) or dependency.__module__ == definition.__module__
+            ):
+                queued_ids.add(id(dependency))
+                queue.append(dependency)
+    return by_variable
 
 
 def check_library_variables(names: list[tuple[str, str]]) -> Checksums:
@@ -194,26 +196,30 @@ def _variables(thing: Any, loaded: Container[str]) -> Iterator[tuple[str, str, A
             if not is_internal:
                 yield _home(thing.__module__), f"{thing.__name__}.{name}", value
         return
-    values, names = thing.__globals__, mentioned([thing.__code__])
-    home = _home(values.get("__name__"))
-    if _is_standard(home):
+    namespace, names = thing.__globals__, mentioned([thing.__code__])
+    module_name = _home(namespace.get("__name__"))
+    if _is_standard(module_name):
         return
-    local = names & LOCAL_NAMES
-    if "globals" in names and is_user_code(home):
-        local.add("globals()")
-    if local:
-        raise StaysLocal(f"the function {thing.__name__} uses {min(local)}")
-    used = {
-        name: peek(values[name], loaded)
+    local_only_names = names & LOCAL_NAMES
+    if "globals" in names and is_user_code(module_name):
+        local_only_names.add("globals()")
+    if local_only_names:
+        raise StaysLocal(f"the function {thing.__name__} uses {min(local_only_names)}")
+    used_globals = {
+        name: peek(namespace[name], loaded)
         for name in _extract_code_globals(thing.__code__)
-        if name in values
+        if name in namespace
     }
-    yield from ((home, name, value) for name, value in used.items() if name[:2] != "__")
-    if not is_user_code(home):
+    yield from (
+        (module_name, name, value) for name, value in used_globals.items() if name[:2] != "__"
+    )
+    if not is_user_code(module_name):
         return
     # The user's function may also read `module.name`, through a global or an import in its body.
     imported = [sys.modules[name] for name in names if name in sys.modules and is_user_code(name)]
-    modules = [each for each in (*used.values(), *imported) if isinstance(each, types.ModuleType)]
+    modules = [
+        each for each in (*used_globals.values(), *imported) if isinstance(each, types.ModuleType)
+    ]
     for module in modules:
         for name in () if _is_standard(module.__name__) else sorted(names & vars(module).keys()):
             value = peek(vars(module)[name], loaded)

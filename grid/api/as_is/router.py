@@ -132,16 +132,16 @@ class Router:
             if self.is_local:
                 return run_locally(in_workers.run_locally, call)
             try:
-                scan, sent = Scan(), call
+                scan, portable_call = Scan(), call
                 if self._uses_dill:
                     scan.collect_call(call)
                 else:
                     pickler = CallPickler()
                     call = pickler.pickled(call)
                     scan.collect(pickler.code_to_send())
-                    sent = PickledCall(paths.relocatable(call.data))
+                    portable_call = PickledCall(paths.relocatable(call.data))
                 function = self._function_for(scan, call, ask_pool)
-                return self.executor._start(function, (sent,), {}, on_done, may_raise=True)
+                return self.executor._start(function, (portable_call,), {}, on_done, may_raise=True)
             except (LostStateError, InterruptedError):
                 raise
             # If the call is at fault, the pool itself will report that in its usual way.
@@ -181,32 +181,40 @@ class Router:
         Raises LostStateError if the call reads a variable that only earlier calls on the grid
         assign, since just some of the workers would have that value.
         """
-        given = (
-            each for each in scan.code.values() if not str(each.__module__).startswith(_PLUMBING)
+        candidates = (
+            definition
+            for definition in scan.code.values()
+            if not str(definition.__module__).startswith(_PLUMBING)
         )
-        name = next((each.__qualname__ for each in given), "pool")
+        name = next((definition.__qualname__ for definition in candidates), "pool")
         code, expected, function = self._functions.get(name, ({}, {}, None))
         if function is not None and scan.code.keys() <= code.keys():
             return function
         code = code | scan.code
-        things = [*code.values()]
+        definitions = [*code.values()]
         if self._states is None:
             self._states = self._initial_states(call, ask_pool)
         expected = expected | ask_pool(partial(in_workers.describe, set(sys.modules)), call)()
-        assigned = {variable for each in things for variable in uses_of(each).bound}
-        if lost := {variable for _, variable in expected} & self._assigned - assigned:
+        assigned = {
+            variable for definition in definitions for variable in uses_of(definition).bound
+        }
+        if lost_variables := {variable for _, variable in expected} & self._assigned - assigned:
             raise LostStateError(
-                f"{name} reads {min(lost)}, which earlier calls of its pool have assigned in only "
+                f"{name} reads {min(lost_variables)}, which earlier calls of its pool have assigned in only "
                 "some of the grid's workers: assign it in the pool's initializer, or omit --as-is"
             )
         self._assigned |= assigned
         self._check_libraries(expected)
         prepared = self.executor._prepare(operator.call)
-        carried = [each for each in things if each.__module__ == "__main__"]
-        function = Fixed(in_workers.run_on_grid, self._number, self._states, carried, prepared)
+        script_definitions = [
+            definition for definition in definitions if definition.__module__ == "__main__"
+        ]
+        function = Fixed(
+            in_workers.run_on_grid, self._number, self._states, script_definitions, prepared
+        )
         vars(function).update(__name__=name, __qualname__=name)
         function.pool = self.executor._number
-        check = partial(self._check_script, things, expected)
+        check = partial(self._check_script, definitions, expected)
         function.standard_pool = StandardPool(check, self._settings)
         if len(self._functions) >= PREPARED_MAX:
             self._functions.clear()
@@ -215,10 +223,10 @@ class Router:
 
     def _check_script(self, code: list[Any], expected: Checksums) -> None:
         """Raise StaysLocal unless the user's variables here are those of the pool's processes."""
-        here = inherited.checksums([*self._initial_code, *code])
-        for module, name in here | expected:
+        script_checksums = inherited.checksums([*self._initial_code, *code])
+        for module, name in script_checksums | expected:
             is_set_later = name in self._initialized and (module, name) not in expected
-            differs = here.get((module, name)) != expected.get((module, name))
+            differs = script_checksums.get((module, name)) != expected.get((module, name))
             if differs and is_user_code(module) and not is_set_later:
                 raise StaysLocal(f"its processes don't have the script's present value of {name}")
 
