@@ -157,6 +157,7 @@ class Loop:
         """
         self._session = session = _script_session()
         self._first = session.loop is None
+        """True for the script's first loop, which can't be nested in another."""
         self._caller: tuple[CodeType, int] | None = None
         self._files: SavedFiles | None = None
         self._setups = SETUPS.keys()
@@ -172,6 +173,7 @@ class Loop:
         if folder.current is not None:
             self._files = SavedFiles(folder.current)
         reply = session.requests.ask(wire.Resume)
+        # If the peer doesn't keep checkpoints, they are sent without their data.
         self._saves = reply.text == wire.SAVES
         if reply.path:
             self._restore(reply.path)

@@ -178,6 +178,7 @@ class Executor(concurrent.futures.Executor):
         self._limit = max_workers
         self._limit_number, limit = -1, None
         if max_workers is not None:
+            # Claim the lowest unused number. `setdefault` is atomic, so this needs no lock.
             mine = object()
             free = (each for each in itertools.count() if _limited.setdefault(each, mine) is mine)
             self._limit_number = next(free)
@@ -199,6 +200,7 @@ class Executor(concurrent.futures.Executor):
         self._session: Session | None = None
         self._closed = False
         self._broken = ""
+        """The initializer's error message, once it has failed."""
         # These are the unfinished futures, by `id()`, in the order of their calls.
         self._futures: dict[int, GridFuture] = {}
         self._printed: list[int] = []
@@ -208,6 +210,7 @@ class Executor(concurrent.futures.Executor):
         self._stages: weakref.WeakSet[MapStage | DependentMap] = weakref.WeakSet()
         self._backlog: deque[_Call] = deque()
         self._feeding = False
+        """True while a thread sends the backlog (see `_feed`)."""
         # With `max_workers`, this counts the calls that have been sent and have not ended.
         self._running = 0
         self._streak = 0
@@ -462,8 +465,8 @@ class Executor(concurrent.futures.Executor):
             while True:
                 if not has_room():
                     flush_all(session)
-                    # Waiting for all of the room ahead leaves no worker idle, and lets the next
-                    # calls share one page.
+                    # When sending ahead, wait until only `limit` calls remain. No worker is idle by
+                    # then, and the next calls can be sent together.
                     session.wait(self._room, lambda: self._running < limit + bool(ahead()))
                 with self._lock:
                     if not self._backlog:
@@ -632,6 +635,7 @@ _latest: dict[str, _InitializerKey] = {}
 """The key of the executor for which each initializer has last run in this worker, by its name."""
 _numbering = threading.Lock()
 _numbered: _InitializerKey = (-1, -1, 0, -1)
+"""The latest key: the caller's stage, task and attempt, and a counter within that attempt."""
 
 
 def _number_initializer() -> _InitializerKey:

@@ -472,8 +472,9 @@ def _manifest(session: Session) -> Inputs:
     path = session.requests.ask(wire.ListInputs).path
     with open(path or os.devnull, "rb") as manifest:
         rows = json.loads(manifest.read() or b"[]")
-    # A large `File` is read as a whole blob. A large file from an earlier job may share its blob,
-    # whose size ends the row. Such a file is found in the job's folder instead.
+    # A large `File` is read as a whole blob, but a large file from an earlier job may be only a
+    # part of its blob. A row's optional seventh field, the blob's size, reveals that. Such a file
+    # is left out here, and found in the job's folder instead.
     return [
         (plain_name(name), size, blob)
         for name, size, blob, *more in rows

@@ -206,7 +206,7 @@ def _uses(node: ast.AST) -> list[Use]:
 
 
 def _without(found: list[Use], own: list[Use]) -> list[Use]:
-    """Drop the uses of the variables that a lambda or a comprehension has for itself."""
+    """Drop from `found` the variables that `own` binds, which are a lambda's or comprehension's."""
     names = {use.path[0] for use in own if use.binds}
     return [use for use in found if use.path[0] not in names]
 

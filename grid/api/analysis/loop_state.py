@@ -267,8 +267,8 @@ class _Scope:
         self._find(self._iteration())
         reloaded = self._reloaded()
         # A restart restores some parts, so the loop may change those. In a variable from before
-        # `resume`, they are the parts that are loaded in place (`in_place_keys`). A variable that is
-        # assigned from `resume` on may also hold parts of the resumed state (`restored_keys`).
+        # `resume`, they are the parts that are loaded in place (`in_place_keys`). A variable that
+        # is assigned from `resume` on may also hold parts of the resumed state (`restored_keys`).
         rebound_names = {".".join(path) for path in self._rebound}
         in_place = [variable for variable in reloaded if variable.name not in rebound_names]
         streams = [resumed] if self._is_stream else []

@@ -65,6 +65,7 @@ class Callbacks:
         self.backlogs_ended = 0
         self._backlogs = 0
         self._queue: deque[tuple[Future, Any]] = deque()
+        """The futures whose callbacks have yet to run, each with its outcome."""
         self._unsettled: deque[tuple[Future, Any]] = deque()
         """The entries at the end of `_queue` whose futures are not settled yet."""
         self._arrived = threading.Condition(self.changed)  # type: ignore[arg-type]
@@ -73,6 +74,7 @@ class Callbacks:
         self._running = 0
         """The identifier of the thread that runs callbacks at the moment, or 0."""
         self._stalled = False
+        """True while a callback waits for another future (see `stalled`)."""
         self._stopped = False
 
     def start(self) -> None:

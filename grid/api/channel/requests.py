@@ -85,8 +85,10 @@ class Requests:
             self._changed.notify_all()
 
     def need(self, feature: str) -> None:
-        """Tell the leader, once, that this process is about to use a feature of a release up to
-        0.10.0. Later features are declared when a job is submitted.
+        """Tell the leader, once, that this process is about to use `feature`.
+
+        A feature is a capability that machines with an older release may lack. This request is for
+        those of releases up to 0.10.0. Later ones are declared when a job is submitted.
 
         A leader of this release agrees at once. One of an earlier release first takes the machines
         that lack the feature out of its job. Raises GridError if the leader refuses.

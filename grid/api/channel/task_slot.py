@@ -101,6 +101,7 @@ class TaskSlot:
         self._report()
 
     def _report(self) -> None:
+        """Tell the peer whether the slot is free, if that has changed."""
         with self._lock:
             free = self._waits > 0 or self._idle
             if free != self._reported_free:

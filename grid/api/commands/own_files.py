@@ -6,6 +6,9 @@ example, each command gets only its own text file, whereas in a local shell loop
 The job's script runs these checks on the commands' results. The grid can't see which files a
 program looks for. It learns only which folders the program has listed, and which names a failed
 command has printed.
+
+The job's plan (`plan.py`) has one line for each command. A `Key` identifies a task, and `key[1]` is
+the position of its command in the plan.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from grid.api.folders.effects import Read, Reading
 WARNINGS_MAX: Final = 3
 """The number of files that get a warning."""
 FAILURES_MAX: Final = 20
+"""Only this many failed commands have their stderr searched."""
 ERROR_BYTES_MAX: Final = 8 << 10
 """Names are sought in this many bytes at the end of the stderr of the first failed commands."""
 NOT_FOUND: Final = re.compile(r"(/[^\s:']+)/bin/[^\s/:]+: (not found|No such file|bad interpreter)")
@@ -87,6 +91,7 @@ class OwnFiles:
         best, best_end = "", ""
         for name in names:
             end = name if os.path.basename(name) in text else ""
+            # Drop leading folders until the rest occurs as a whole name, not inside a longer one.
             while end and not re.search(rf"(?<![\w.-]){re.escape(end)}(?![\w-]|\.\w)", text):
                 end = end.partition("/")[2]
             if len(end) > len(best_end):
@@ -94,7 +99,10 @@ class OwnFiles:
         return best
 
     def check_miss(self, name: str, is_pattern: bool, key: Key) -> None:
-        """Warn if the command at `key` has failed to find or to list another command's file."""
+        """Warn if the command at `key` has failed to find or to list another command's file.
+
+        `name` is the file's name or, with `is_pattern`, a folder's listing such as "data/*".
+        """
         if len(self._warned) >= WARNINGS_MAX or name in self._warned or key[1] >= len(self._lines):
             return
         if is_pattern:

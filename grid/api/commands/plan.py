@@ -85,6 +85,7 @@ class Call(NamedTuple):
         The runs of a Slurm array may all have the same arguments, so their index comes first.
         """
         words = [self.argv[0] or "python", *self.argv[1:]]
+        # `slurm[0]` is `Batch.variables`.
         is_array = self.slurm and "SLURM_ARRAY_TASK_COUNT" in self.slurm[0]
         return [f"SLURM_ARRAY_TASK_ID={int(self.item)}", *words] if is_array else words
 
@@ -107,7 +108,7 @@ def read_call(line: str) -> Call:
 
 
 def line_of(call: Call) -> str:
-    """Return a call's line of the plan."""
+    """Return a call's line of the plan, without the optional last fields that it doesn't use."""
     if not call.has_notice:
         call = call._replace(slurm=call.slurm[:NOTICE_FIELD])
     return json.dumps(call if call.slurm else call[:-1]) + "\n"

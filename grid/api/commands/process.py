@@ -92,6 +92,7 @@ class _Child:
     def reap(self) -> bool:
         """Reap all children that have ended, and return True if the command itself has."""
         while ended := processes.reap(lambda _: None):
+            # `ended` is (process id, exit status).
             if ended[0] == self.pid:
                 self.status = ended[1]
         return self.status is not None
@@ -131,6 +132,7 @@ class _Limit:
         if self._notice and age_s >= self._notice_s:
             name, _, is_for_script = self._notice
             self._notice = None
+            # A negative target is a process group. Each Slurm step (a run of srun) has its own.
             for target in [self._pid] if is_for_script else [-group for group in self._steps()]:
                 with contextlib.suppress(OSError, KeyError):
                     os.kill(target, int(name) if name.isdecimal() else signal.Signals[f"SIG{name}"])

@@ -1,9 +1,12 @@
 """Records in the folder of a job with `--in-place` which of its commands have begun and finished.
 
+With `--in-place`, commands work directly in a folder that the machines share, as over NFS, so
+running one twice would repeat its effects.
+
 The job's log knows which commands have finished, but after a network partition or a power cut, the
-job may go on from a log that lacks the latest of them. The folder is the one thing that all
-histories share. Each command therefore has a file in the job's marker folder, named after its
-position:
+job may go on from a log that lacks the latest of them. The shared folder is the same whichever log
+survives. Each command therefore has a file, named after its position, in a subfolder that the grid
+keeps there for the job (the marker folder):
 
 - The file is created, empty, before the command starts.
 - It gets the command's result once the command's own files are safely on the disk.

@@ -1,6 +1,8 @@
 """Maps a job's commands over the grid, counts their failures, and stops them if necessary.
 
-The job's `Pace` says how many commands may run at once, and whether a failure stops the job.
+This runs in the script of a batch job, such as `grid submit --each '*.txt' -- gzip {}`. The job's
+plan (`plan.py`) has one line for each command. Its `Pace` says how many commands may run at once
+(`--jobs`), and whether a failure stops the job (`--fail-fast`).
 
 The problem: A failed command is an ordinary result, because an exception can't carry all of its
 output and files. The leader never unpickles results, so only the script can tell that a command has
@@ -13,7 +15,8 @@ script looks at it, and then holds it until its turn. Output and files thus keep
   its successors therefore never have more commands than the limit, and none starts after a failure
   that stops the job.
 - Such a failure makes the job's output depend on the order in which results arrive. The stage is
-  then an unordered one, so that a replay gets the results in the same order.
+  then an unordered one, whose order of results is recorded. A replay, which is the script's rerun
+  after a failover, thus gets them in the same order.
 """
 
 from __future__ import annotations
@@ -54,6 +57,7 @@ class CommandStage(MapStage):
         """Under `--jobs`, sending a command takes one permit, and its result returns it."""
         self._held: dict[int, Arrived] = {}
         """The results that wait for their turn, by their first task."""
+        # `_next` is the position in the plan of the result whose turn it is.
         self._held_bytes = self._next = 0
         self._positions: deque[int] = deque()
         """The position in the plan of each result that `outcomes` is about to yield."""
@@ -73,6 +77,7 @@ class CommandStage(MapStage):
             segment_format.ONE,
             return_exceptions=True,
         )
+        # This generator blocks before each line until a permit is free.
         paced = (line for line in lines if self._permits.acquire())
         feed.start(self, (paced if pace.limit else lines,))
 

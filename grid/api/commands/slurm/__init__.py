@@ -85,7 +85,7 @@ def execute(call: plan.Call, argv: list[str], stdin: str, timeout_s: float) -> p
 
 
 def install_tools(folder: str) -> Variables:
-    """Put the stand-ins for one run into `folder`, and return the variables that lead to them."""
+    """Write our `srun` and `module` into `folder`. Return the variables that make them findable."""
     here = Path(__file__).parent
     os.mkdir(tools := f"{folder}/bin")
     os.mkdir(f"{folder}/{step.GROUPS}")

@@ -16,13 +16,17 @@ WIDTH_MAX: Final = 10
 TIME: Final = re.compile(
     r"(?:([0-9]{1,6})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})|infinite|unlimited|-1", re.IGNORECASE
 )
+"""Matches a time limit such as "30", "2:30:00" or "1-12". The groups are the days and the rest."""
 
 Variables: TypeAlias = dict[str, str]
 """Environment variables by name."""
 
 
 def file_name(pattern: str, variables: Variables) -> str:
-    """Return the name that a pattern stands for in the script or task with these variables."""
+    """Return the name that a pattern stands for in the script or task with these variables.
+
+    For example, "%x-%3a.out" gives "train-007.out" for index 7 of an array named "train".
+    """
     job, step = variables["SLURM_JOB_ID"], variables.get("SLURM_STEP_ID", "")
     numbers = {"j": job, "J": job, "n": "0", "s": step, "t": variables.get("SLURM_PROCID", "0")}
     numbers["A"] = variables.get("SLURM_ARRAY_JOB_ID", job)
@@ -45,6 +49,7 @@ def seconds(time: re.Match[str]) -> int:
     """Return the limit in a match of TIME, rounded up to whole minutes, or 0 if there is none."""
     days, clock = time.groups()
     parts = (clock or "0").split(":")
+    # Slurm reads "5:30" as minutes and seconds, but "1-5:30" as days, hours and minutes.
     units = (3600, 60, 1) if days or len(parts) == 3 else (60, 1)
     total = int(days or 0) * 86400 + sum(int(n) * s for n, s in zip(parts, units, strict=False))
     return math.ceil(total / 60) * 60

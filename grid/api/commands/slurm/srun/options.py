@@ -15,6 +15,7 @@ FOLLOWED: Final = (
     "exclusive", "exact",
     "quiet",
 )  # fmt: skip
+"""The options that this srun implements."""
 FLAGS: Final = """
     bcast compress contiguous disable-status exact exclusive help hold immediate kill-on-bad-exit
     label multi-prog nice no-allocate no-kill overcommit overlap oversubscribe preserve-env
@@ -55,6 +56,7 @@ def read(words: list[str]) -> tuple[dict[str, str], list[str]]:
     values = {name: os.environ[key] for key, name in VARIABLES.items() if os.environ.get(key)}
     ignored = []
     while words and words[0].startswith("-") and (written := words.pop(0)) != "--":
+        # Split combined short options: `-ln2` is `-l -n2`.
         if re.match(f"-[{SHORT_FLAGS}].", written):
             words.insert(0, f"-{written[2:]}")
             written = written[:2]

@@ -1,5 +1,8 @@
 """Runs the tasks of one step on this machine, and exits with the highest of their statuses.
 
+This emulates Slurm's `srun` inside a batch script. A step is one call of it: `srun -n 4 ./solve` is
+a step with four tasks, which are local processes.
+
 The steps of one run of a script share a folder, in which they keep three things:
 
 - The size of the file `steps` is the number of the next step.
@@ -69,6 +72,7 @@ def groups(folder: str) -> list[int]:
 
 
 def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
+    """Run `argv` as a step, and return its exit status. `values` has srun's options by name."""
     count = options.tasks(values)
     cpus = count * options.count("cpus-per-task", values.get("cpus-per-task", "1"))
     if not (limit := formats.TIME.fullmatch(values.get("time", "0"))):
@@ -164,6 +168,7 @@ def _process_group(folder: str) -> Iterator[tuple[int, list[int]]]:
     if not (guard := os.fork()):
         try:
             os.close(writer)
+            # Nothing is ever written, so this returns only when srun has died.
             os.read(reader, 1)
             os.unlink(f"{folder}/{GROUPS}/{os.getpid()}")
         finally:
