@@ -203,17 +203,17 @@ class Loop:
             return
         files, chunks = self._files.save() if self._files is not None else (None, [])
         calls = session.caller.calls
-        parts, size, in_state = self._pickle(state, files, calls)
-        needed, in_use = self._blobs(in_state)
-        needed += chunks
+        parts, size, state_blobs = self._pickle(state, files, calls)
+        needed_blobs, live_blobs = self._blobs(state_blobs)
+        needed_blobs += chunks
         if not self._saves:
             parts = []
         elif size > INLINE_BYTES_MAX:
-            stored = session.requests.put(parts, size)
-            needed.append(stored)
-            parts = [pickle.dumps((stored, size))]
-        lists = _hashes(needed), _hashes(in_use)
-        if max(map(len, lists)) > BLOBS_MAX:
+            checkpoint_blob = session.requests.put(parts, size)
+            needed_blobs.append(checkpoint_blob)
+            parts = [pickle.dumps((checkpoint_blob, size))]
+        hash_lists = _hashes(needed_blobs), _hashes(live_blobs)
+        if max(map(len, hash_lists)) > BLOBS_MAX:
             _warn_not_saved(
                 f"the script has more than {BLOBS_MAX} files and stored objects; "
                 "combine them, or call grid.discard on those that it no longer needs"
@@ -222,8 +222,10 @@ class Loop:
         spent.forget()
         # The checkpoint replaces the record from which a replay took its previews.
         session.stages.previews.clear()
-        span = self._first_call, calls
-        session.requests.ask(lambda number: wire.Checkpoint(number, *lists, span), *parts)
+        call_range = self._first_call, calls
+        session.requests.ask(
+            lambda number: wire.Checkpoint(number, *hash_lists, call_range), *parts
+        )
 
     def _pickle(
         self, state: object, files: Any, calls: int
@@ -243,11 +245,13 @@ class Loop:
         `in_state` lists the blobs that the checkpoint names. Their objects may name further ones.
         """
         unload_unused()
-        alive = self._reachable(_alive())
-        self._inside = {name: inside for name, inside in self._inside.items() if name in alive}
-        nested = self._reachable(alive[name] for name in in_state if name in alive)
+        live_refs = self._reachable(_alive())
+        self._inside = {
+            name: inner_refs for name, inner_refs in self._inside.items() if name in live_refs
+        }
+        nested_refs = self._reachable(live_refs[name] for name in in_state if name in live_refs)
         layers = folder.current.layer_builder.blobs() if folder.current is not None else []
-        return [*in_state, *nested], [*alive, *layers]
+        return [*in_state, *nested_refs], [*live_refs, *layers]
 
     def _restore(self, path: str) -> None:
         """Load a checkpoint from the file `path`.
@@ -261,12 +265,12 @@ class Loop:
         # script's own classes, so unpickling uses them instead of the copies.
         DEFINITIONS.capture()
         # The checkpoints of earlier releases may lack the number of calls to actors.
-        self.state, files, random, count, *calls = serialize.load_results(data)[0]
+        self.state, files, random_states, stage_count, *calls = serialize.load_results(data)[0]
         self._session.caller.calls = max([self._session.caller.calls, *calls])
-        self._session.stages.count = max(count, self._session.stages.count)
+        self._session.stages.count = max(stage_count, self._session.stages.count)
         if self._files is not None:
             self._files.restore(files)
-        restore_generators(random)
+        restore_generators(random_states)
 
     def _finish_calls(self) -> None:
         """Wait for submitted calls, close their stages, and flush all printed output."""
@@ -321,15 +325,15 @@ class Loop:
         The object behind a Ref can contain further Refs and Files. Those are included too, at any
         depth.
         """
-        found: dict[str, Any] = {}
-        left = list(holders)
-        while left:
-            holder = left.pop()
+        by_hash: dict[str, Any] = {}
+        stack = list(holders)
+        while stack:
+            holder = stack.pop()
             for name in _names([holder]):
-                if name not in found:
-                    found[name] = holder
-                    left += self._held_by(holder) if isinstance(holder, Ref) else ()
-        return found
+                if name not in by_hash:
+                    by_hash[name] = holder
+                    stack += self._held_by(holder) if isinstance(holder, Ref) else ()
+        return by_hash
 
     def _held_by(self, ref: Ref[Any]) -> tuple[Any, ...]:
         """Return the Refs and Files inside the object that `ref` stands for.
@@ -343,10 +347,12 @@ class Loop:
             with contextlib.suppress(GridError):
                 data = serialize.map_file(self._session.requests.fetch(ref.name, ref.size))
                 if _MAY_HOLD.search(data):
-                    before = dict(values.holders)
+                    existing_refs = dict(values.holders)
                     value = serialize.load_results(data)
                     self._inside[ref.name] = tuple(
-                        values.holders.pop(key) for key in list(values.holders) if key not in before
+                        values.holders.pop(key)
+                        for key in list(values.holders)
+                        if key not in existing_refs
                     )
                     del value
         return self._inside[ref.name]
@@ -395,8 +401,8 @@ def _attempt() -> Attempt | None:
             "an actor needs no checkpoints: the grid takes its snapshots by itself. "
             "Remove grid.resume and grid.checkpoint from its methods"
         )
-    of_task = current().attempt
-    return None if of_task is None else of_task()
+    get_attempt = current().attempt
+    return None if get_attempt is None else get_attempt()
 
 
 def _script_session() -> Session:

@@ -106,16 +106,16 @@ def connect(
         if current.wants_in_process():
             _connection = Connection(current.start(), home, network)
             return _connection
-        here = origin()
+        process_origin = origin()
         try:
             client = Client.open(home_folder(home))
             sock, notes = client.attach(
-                name=name or os.path.basename(here["script"]) or "session",
+                name=name or os.path.basename(process_origin["script"]) or "session",
                 python=platform.python_version(),
                 executable=sys.executable,
                 prefix=sys.prefix,
-                path=here["path"],
-                cwd=here["cwd"],
+                path=process_origin["path"],
+                cwd=process_origin["cwd"],
                 network=network,
                 library_path=os.pathsep.join(loader.library_path()),
             )

@@ -179,13 +179,17 @@ class Executor(concurrent.futures.Executor):
         self._limit_number, limit = -1, None
         if max_workers is not None:
             # Claim the lowest unused number. `setdefault` is atomic, so this needs no lock.
-            mine = object()
-            free = (each for each in itertools.count() if _limited.setdefault(each, mine) is mine)
-            self._limit_number = next(free)
+            claim = object()
+            free_numbers = (
+                number
+                for number in itertools.count()
+                if _limited.setdefault(number, claim) is claim
+            )
+            self._limit_number = next(free_numbers)
             limit = self._limit_number, int(min(max_workers, 1 << 30))
-        given = (options or call_options or DEFAULT)._options
+        base_options = (options or call_options or DEFAULT)._options
         key = os.getpid(), next(_executors)
-        self._calls = Options(msgspec.structs.replace(given, limit=limit, pool=key))
+        self._calls = Options(msgspec.structs.replace(base_options, limit=limit, pool=key))
         self._initializer = initializer
         self._initargs = initargs
         # Workers use this key to remember that they have run the initializer.
@@ -442,14 +446,14 @@ class Executor(concurrent.futures.Executor):
 
         After a streak of quick calls, `ahead()` calls beyond the limit may be sent too (see
         `AHEAD_MAX`). That requires `is_uniform`, which means that all calls in flight have the same
-        function. `first` is the number of the call with which that function began.
+        function. `first_call` is the number of the call with which that function began.
         """
         limit, setup, function = self._limit, session.setup, None
         assert limit is not None
         # A single worker promises the order of the calls even if one is retried. In a replay, calls
         # that have been answered quickly say nothing about the next ones.
         may_send_ahead = setup.limits_calls and limit > 1 and not (session.worker or setup.replay)
-        is_uniform, first = False, 0
+        is_uniform, first_call = False, 0
 
         def ahead() -> int:
             # The leader knows the order of the unfinished calls only if they have one function, and
@@ -475,10 +479,10 @@ class Executor(concurrent.futures.Executor):
                         break
                     if self._backlog[0].function is not function:
                         function, is_uniform, self._streak = self._backlog[0].function, False, 0
-                        first = self._backlog[0].future.number
+                        first_call = self._backlog[0].future.number
                     if not is_uniform and self._streak >= STREAK_MIN:
                         oldest: Any = next(iter(self._futures.values()))
-                        is_uniform = oldest.number >= first
+                        is_uniform = oldest.number >= first_call
                     if not has_room():
                         continue
                     call = self._backlog.popleft()
@@ -545,16 +549,16 @@ class Executor(concurrent.futures.Executor):
             return function
         key = identity_of(function)
         with self._lock:
-            known = self._prepared.get(key)
-            if known is None:
+            wrapper = self._prepared.get(key)
+            if wrapper is None:
                 if len(self._prepared) >= PREPARED_MAX:
                     self._prepared.clear()
                 if not self._number:
                     self._number = _number_initializer()
-                known = self._prepared[key] = _Prepared(
+                wrapper = self._prepared[key] = _Prepared(
                     function, self._number, self._initializer, self._initargs
                 )
-        return known
+        return wrapper
 
     def _break_if_initializer_failed(self, future: Future[Any]) -> None:
         if self._broken or future.cancelled():
@@ -610,13 +614,13 @@ class _Prepared:
                 initializer = initializer.func
             # A pickled function may come with its own copy of the globals. The initializer usually
             # sets globals, so it must run once for each copy.
-            values = getattr(initializer, "__globals__", globals())
-            self._done = values.setdefault(INITIALIZED, {})
+            namespace = getattr(initializer, "__globals__", globals())
+            self._done = namespace.setdefault(INITIALIZED, {})
             initializers.has_begun = True
             self._name = function_name(initializer)
-        done = self._done.get(self._number)
+        outcome = self._done.get(self._number)
         # Two executors may pass different arguments to an initializer that sets up a module.
-        if done is None or _latest.get(self._name) != self._number:
+        if outcome is None or _latest.get(self._name) != self._number:
             _latest[self._name] = self._number
             try:
                 self._done[self._number] = initializers.run(self._initializer, self._initargs)
@@ -624,10 +628,10 @@ class _Prepared:
                 reason = f"the initializer failed in a worker: {type(error).__name__}: {error}"
                 self._done[self._number] = reason
                 raise BrokenExecutor(reason) from error
-        elif isinstance(done, str):
-            raise BrokenExecutor(done)
+        elif isinstance(outcome, str):
+            raise BrokenExecutor(outcome)
         else:
-            done()
+            outcome()
         return self.func(*args, **kwargs)
 
 

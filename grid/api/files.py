@@ -209,10 +209,12 @@ class File(pathlib.PosixPath):
             return self._name
         if self._blob and not os.path.exists(text):
             name = self._name or manifest_name(text)
-            here = os.path.join(current().setup.inputs, name)
-            if not os.path.exists(here):
-                here = current().requests.ask(lambda number: wire.OpenInput(number, name)).path
-            return large_files.readable(here)
+            local_path = os.path.join(current().setup.inputs, name)
+            if not os.path.exists(local_path):
+                local_path = (
+                    current().requests.ask(lambda number: wire.OpenInput(number, name)).path
+                )
+            return large_files.readable(local_path)
         return (
             library_folder() + text[len(STDLIB) :]
             if text.startswith(STDLIB) and not self._blob
@@ -366,33 +368,36 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
         return _in_catalogue(text)
     session = attached()
     folder = script_folder()
-    submitted = session is not None and bool(session.setup.inputs)
+    is_submitted = session is not None and bool(session.setup.inputs)
     # The standard library may differ between machines. A submitted job therefore ignores this
     # machine's library files, and lists only those that were sent with the job.
-    of_library = text == STDLIB or text.startswith(STDLIB + "/")
-    found = {} if submitted and of_library else {str(file): file for file in _local(folder, text)}
-    if session is not None and submitted:
+    is_stdlib = text == STDLIB or text.startswith(STDLIB + "/")
+    files_by_path = (
+        {} if is_submitted and is_stdlib else {str(file): file for file in _local(folder, text)}
+    )
+    if session is not None and is_submitted:
         for file in _listed(session, folder, text):
             # If a file is both in the local folder and in the manifest, the local `File` is
             # normally used. The manifest's entry is used instead if other machines may lack the
             # local file. That is the case if the path is absolute, or if the local file is a link
             # or a copy of a fetched input.
             if (
-                str(file) not in found
+                str(file) not in files_by_path
                 or file.is_absolute()
                 or os.path.islink(str(file))
                 or _is_copy(session, file)
             ):
-                found[str(file)] = file
+                files_by_path[str(file)] = file
     # After `grid.connect`, tasks don't run in this process's working folder. A relative path would
     # not work there, so each `File` also records its absolute path.
     if session is not None and unsent_messages.is_session(session.setup):
-        found = {
-            text: File(text, file.size, "", os.path.abspath(file)) for text, file in found.items()
+        files_by_path = {
+            text: File(text, file.size, "", os.path.abspath(file))
+            for text, file in files_by_path.items()
         }
-    if not found:
+    if not files_by_path:
         raise FileNotFoundError(f"no file matches {text!r}: submit with --file {shlex.quote(text)}")
-    return sorted(found.values())
+    return sorted(files_by_path.values())
 
 
 def _near(blob: str, holders: Holders) -> Holders:
@@ -404,16 +409,18 @@ def _near(blob: str, holders: Holders) -> Holders:
 
 def _in_catalogue(pattern: str) -> list[File]:
     """Return the files in `grid://` that match `pattern`. Raises FileNotFoundError if none does."""
-    start = len(split(fs.normal(pattern))[0])
-    found = [
-        info for info in fs.glob(pattern).warn_if_stale() if "/." not in f"/{info.path[start:]}"
+    prefix_length = len(split(fs.normal(pattern))[0])
+    matches = [
+        info
+        for info in fs.glob(pattern).warn_if_stale()
+        if "/." not in f"/{info.path[prefix_length:]}"
     ]
-    if not found:
+    if not matches:
         raise FileNotFoundError(f"no file matches {pattern!r}: list the files with grid ls")
     if len(_holders) > HOLDERS_KNOWN_MAX:
         _holders.clear()
-    _holders.update((info.blob, tuple(map(sys.intern, info.holders))) for info in found)
-    return [StoredFile(info.url, info.extent) for info in found]
+    _holders.update((info.blob, tuple(map(sys.intern, info.holders))) for info in matches)
+    return [StoredFile(info.url, info.extent) for info in matches]
 
 
 def _is_copy(session: Session, file: File) -> bool:
@@ -423,10 +430,16 @@ def _is_copy(session: Session, file: File) -> bool:
         return False
     name = os.path.relpath(str(file), session.setup.code or ".")
     try:
-        own, fetched = os.stat(str(file)), os.stat(os.path.join(session.setup.base_snapshot, name))
+        local_stat, fetched_stat = (
+            os.stat(str(file)),
+            os.stat(os.path.join(session.setup.base_snapshot, name)),
+        )
     except OSError:
         return False
-    return (own.st_size, own.st_mtime_ns) == (fetched.st_size, fetched.st_mtime_ns)
+    return (local_stat.st_size, local_stat.st_mtime_ns) == (
+        fetched_stat.st_size,
+        fetched_stat.st_mtime_ns,
+    )
 
 
 def _local(folder: str, pattern: str) -> Iterator[File]:
@@ -477,8 +490,8 @@ def _manifest(session: Session) -> Inputs:
     # is left out here, and found in the job's folder instead.
     return [
         (plain_name(name), size, blob)
-        for name, size, blob, *more in rows
-        if size < PACK_BYTES or more[3:] in ([], [size])
+        for name, size, blob, *extra_fields in rows
+        if size < PACK_BYTES or extra_fields[3:] in ([], [size])
     ]
 
 

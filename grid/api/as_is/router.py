@@ -198,9 +198,9 @@ class Router:
         assigned = {
             variable for definition in definitions for variable in uses_of(definition).bound
         }
-        if lost_variables := {variable for _, variable in expected} & self._assigned - assigned:
+        if lost := {variable for _, variable in expected} & self._assigned - assigned:
             raise LostStateError(
-                f"{name} reads {min(lost_variables)}, which earlier calls of its pool have assigned in only "
+                f"{name} reads {min(lost)}, which earlier calls of its pool have assigned in only "
                 "some of the grid's workers: assign it in the pool's initializer, or omit --as-is"
             )
         self._assigned |= assigned

@@ -71,7 +71,7 @@ class Callbacks:
         self._arrived = threading.Condition(self.changed)  # type: ignore[arg-type]
         self._start_thread = start_thread
         self._thread: threading.Thread | None = None
-        self._running = 0
+        self._running_thread_id = 0
         """The identifier of the thread that runs callbacks at the moment, or 0."""
         self._stalled = False
         """True while a callback waits for another future (see `stalled`)."""
@@ -92,7 +92,7 @@ class Callbacks:
     @property
     def is_current(self) -> bool:
         """True if the calling thread is inside a callback."""
-        return self._running == threading.get_ident()
+        return self._running_thread_id == threading.get_ident()
 
     @property
     def idle(self) -> bool:
@@ -152,7 +152,7 @@ class Callbacks:
 
     def run_without_thread(self) -> None:
         """If Python refused to start the callback thread, run the queued callbacks right here."""
-        if self._queue and self._thread is None and not self._running:
+        if self._queue and self._thread is None and not self._running_thread_id:
             while self._queue:
                 self._run_next()
 
@@ -174,11 +174,11 @@ class Callbacks:
             if self._unsettled and self._unsettled[0] is entry:
                 self._unsettled.popleft()
                 future.settle(outcome)
-            self._running = threading.get_ident()
+            self._running_thread_id = threading.get_ident()
         try:
             future.run_callbacks()
         finally:
             with self.changed:
-                self._running = 0
+                self._running_thread_id = 0
                 self.ended += 1
                 self.changed.notify_all()

@@ -198,8 +198,8 @@ class Reading:
         if self.thread is None and self.pump(ready, math.inf if deadline is None else deadline):
             return True
         with condition:
-            left_s = None if deadline is None else deadline - time.monotonic()
-            return bool(condition.wait_for(ready, left_s))
+            remaining_s = None if deadline is None else deadline - time.monotonic()
+            return bool(condition.wait_for(ready, remaining_s))
 
     def pump(self, until: Ready, deadline: Deadline = None) -> bool:
         """Read messages in the calling thread until `until()` is true, and return whether it is.
@@ -211,9 +211,9 @@ class Reading:
         while not until():
             if self.thread is not None or self._session.error is not None:
                 return bool(until())
-            left_s = math.inf if deadline is None else deadline - time.monotonic()
-            step_s = min(PUMP_STEP_S, max(0.0, left_s))
-            if not self._read_one(until, step_s, deadline is None) and left_s <= 0:
+            remaining_s = math.inf if deadline is None else deadline - time.monotonic()
+            step_s = min(PUMP_STEP_S, max(0.0, remaining_s))
+            if not self._read_one(until, step_s, deadline is None) and remaining_s <= 0:
                 return bool(until())
         return True
 

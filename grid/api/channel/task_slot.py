@@ -77,20 +77,20 @@ class TaskSlot:
 
     def look(self) -> None:
         """Free the slot if the task seems to be waiting for its calls, or else reclaim the slot."""
-        now_s, busy_s = time.monotonic(), time.process_time()
-        (before_s, used_s), self._last_sample = self._last_sample, (now_s, busy_s)
-        if not before_s:
+        now_s, cpu_s = time.monotonic(), time.process_time()
+        (previous_time_s, previous_cpu_s), self._last_sample = self._last_sample, (now_s, cpu_s)
+        if not previous_time_s:
             return
         polled, self._polled = self._polled, False
         if self._stages.ended != self._last_progress[0] or not self._stages.busy():
             self._last_progress = self._stages.ended, now_s
-        idle = (
+        seems_waiting = (
             polled
-            or busy_s - used_s < IDLE_SHARE * (now_s - before_s)
+            or cpu_s - previous_cpu_s < IDLE_SHARE * (now_s - previous_time_s)
             or now_s - self._last_progress[1] > SPIN_S
         )
         with self._lock:
-            self._idle = idle and self._stages.busy()
+            self._idle = seems_waiting and self._stages.busy()
         self._report()
 
     def resume(self) -> None:

@@ -54,10 +54,10 @@ class OwnFiles:
     @functools.cached_property
     def _by_listing(self) -> dict[str, list[str]]:
         """The files and their folders, under the pattern of the listing that would show them."""
-        found: dict[str, list[str]] = {}
+        names_by_pattern: dict[str, list[str]] = {}
         for name in sorted(_with_folders(self.names)):
-            found.setdefault(f"{glob.escape(os.path.dirname(name))}/*", []).append(name)
-        return found
+            names_by_pattern.setdefault(f"{glob.escape(os.path.dirname(name))}/*", []).append(name)
+        return names_by_pattern
 
     def is_log(self, name: str, key: Key) -> bool:
         """Return True if a file holds what the Slurm script at `key` has printed."""
@@ -79,8 +79,8 @@ class OwnFiles:
                 f"the job can't see {match[1]}. If that is your virtual environment, add it to "
                 f"each machine's shares: grid set --share {shlex.quote(match[1])}"
             )
-        others = self.names.difference(self._names_in(self._lines[position]))
-        if name := self._named_in(text, sorted(others)):
+        other_inputs = self.names.difference(self._names_in(self._lines[position]))
+        if name := self._named_in(text, sorted(other_inputs)):
             self.check_miss(name, is_pattern=False, key=(0, position))
 
     def _named_in(self, text: str, names: Iterable[str]) -> str:
@@ -88,15 +88,15 @@ class OwnFiles:
 
         A program may have changed its folder, so the text may lack the beginning of a path.
         """
-        best, best_end = "", ""
+        best_name, best_suffix = "", ""
         for name in names:
-            end = name if os.path.basename(name) in text else ""
+            suffix = name if os.path.basename(name) in text else ""
             # Drop leading folders until the rest occurs as a whole name, not inside a longer one.
-            while end and not re.search(rf"(?<![\w.-]){re.escape(end)}(?![\w-]|\.\w)", text):
-                end = end.partition("/")[2]
-            if len(end) > len(best_end):
-                best, best_end = name, end
-        return best
+            while suffix and not re.search(rf"(?<![\w.-]){re.escape(suffix)}(?![\w-]|\.\w)", text):
+                suffix = suffix.partition("/")[2]
+            if len(suffix) > len(best_suffix):
+                best_name, best_suffix = name, suffix
+        return best_name
 
     def check_miss(self, name: str, is_pattern: bool, key: Key) -> None:
         """Warn if the command at `key` has failed to find or to list another command's file.
@@ -106,26 +106,28 @@ class OwnFiles:
         if len(self._warned) >= WARNINGS_MAX or name in self._warned or key[1] >= len(self._lines):
             return
         if is_pattern:
-            wanted = self._by_listing.get(name, [])
+            sought_names = self._by_listing.get(name, [])
         else:
-            wanted = [name] if name in self.names else []
-        had = _with_folders(self._names_in(self._lines[key[1]])) if wanted else ()
-        paths = (os.path.join(self._root, each) for each in wanted if each not in had)
-        if missed := next((path for path in paths if not os.path.lexists(path)), None):
+            sought_names = [name] if name in self.names else []
+        available_names = _with_folders(self._names_in(self._lines[key[1]])) if sought_names else ()
+        paths = (
+            os.path.join(self._root, each) for each in sought_names if each not in available_names
+        )
+        if missing_path := next((path for path in paths if not os.path.lexists(path)), None):
             self._warned.add(name)
-            shown = os.path.relpath(missed)
+            relative_path = os.path.relpath(missing_path)
             tell(
-                f"a command looked for {shown}, which is another command's input file: "
-                f"if all commands need that, add --file {shlex.quote(shown)}"
+                f"a command looked for {relative_path}, which is another command's input file: "
+                f"if all commands need that, add --file {shlex.quote(relative_path)}"
             )
 
 
 def _with_folders(names: Iterable[str]) -> set[str]:
     """Return these relative paths, and all folders above them."""
-    found: set[str] = set()
+    paths: set[str] = set()
     for start in names:
         name = start
-        while name and name not in found:
-            found.add(name)
+        while name and name not in paths:
+            paths.add(name)
             name = os.path.dirname(name)
-    return found
+    return paths

@@ -122,7 +122,8 @@ def runs(argv: Iterable[str], program: str) -> bool:
 def _words(argv: Iterable[str]) -> Iterable[str]:
     """Return a command's arguments, and the words within them."""
     return filter(
-        None, (word for each in argv for word in (each, *re.split(r"[\s;|&()<>]+", each)))
+        None,
+        (word for argument in argv for word in (argument, *re.split(r"[\s;|&()<>]+", argument))),
     )
 
 

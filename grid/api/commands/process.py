@@ -210,12 +210,12 @@ def execute(
     patches.original("_signal.signal")(signal.SIGTERM, lambda *_: None)
     tmp_hooks.hold_paths_in(argv)
     with contextlib.ExitStack() as stack:
-        source = stack.enter_context(FileIO(stdin))
+        stdin_file = stack.enter_context(FileIO(stdin))
         pipes = Pipes(stack, is_ordered=logs[0] is logs[1] is not None)
         try:
-            place = contextlib.chdir(folder) if folder else contextlib.nullcontext()
-            with pipes.writers[0] as stdout, pipes.writers[1] as stderr, place:
-                process = _Child(argv, [source, stdout, stderr], env)
+            in_start_folder = contextlib.chdir(folder) if folder else contextlib.nullcontext()
+            with pipes.writers[0] as stdout, pipes.writers[1] as stderr, in_start_folder:
+                process = _Child(argv, [stdin_file, stdout, stderr], env)
         except OSError as error:
             status = NOT_FOUND if error.errno == errno.ENOENT else NOT_RUNNABLE
             return Ended(status, f"{argv[0]} can't be started: {error.strerror}")
@@ -234,8 +234,8 @@ def execute(
 def _read(process: _Child, pipes: Pipes, captures: list[_Capture], limit: _Limit) -> None:
     """Read from the pipes until the command has ended, or has used up its time after SIGTERM."""
     began_s = time.monotonic()
-    due_s = math.inf
-    while (age_s := time.monotonic() - began_s) < due_s:
+    age_limit_s = math.inf
+    while (age_s := time.monotonic() - began_s) < age_limit_s:
         if age_s > LIVE_AFTER_S:
             for capture in captures:
                 capture.show()
@@ -243,14 +243,14 @@ def _read(process: _Child, pipes: Pipes, captures: list[_Capture], limit: _Limit
         if not has_ended:
             limit.apply(age_s)
         if limit.is_reached:
-            due_s = min(due_s, age_s + KILL_AFTER_S)
+            age_limit_s = min(age_limit_s, age_s + KILL_AFTER_S)
             # A shell without a trap ends at once, while its programs may still be saving.
             if has_ended and not (pipes.open or processes.children(os.getpid())):
                 return
         elif has_ended:
             if not pipes.open:
                 return
-            due_s = min(due_s, age_s + LINGER_S)
+            age_limit_s = min(age_limit_s, age_s + LINGER_S)
         elif not pipes.open:
             if not processes.wait_for_exit(process.pid, LOOK_S):
                 time.sleep(min(age_s, LOOK_S) / 2)
@@ -264,10 +264,10 @@ def _groups() -> list[int]:
 
     Programs such as timeout(1) start groups of their own. Without /proc, those are not found.
     """
-    groups, left = [], [os.getpid()]
-    while left:
-        pid = left.pop()
-        left += processes.children(pid)
+    groups, pending_pids = [], [os.getpid()]
+    while pending_pids:
+        pid = pending_pids.pop()
+        pending_pids += processes.children(pid)
         with contextlib.suppress(OSError):
             groups.append(os.getpgid(pid))
     return [*dict.fromkeys(groups)]

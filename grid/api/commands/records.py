@@ -53,7 +53,7 @@ def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
     session = current()
     folder, marker = session.setup.workdir, patterns.marker_name(session.setup.job)
     path = os.path.join(folder, marker, patterns.RECORDS, str(session.task[1]))
-    what = f"the item {plan.read_call(line).item!r}" if settings.has_items else "the command"
+    description = f"the item {plan.read_call(line).item!r}" if settings.has_items else "the command"
     is_in_doubt = False
     try:
         # Unlike a lookup, an exclusive creation is never answered from an NFS client's cache.
@@ -73,9 +73,9 @@ def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
         unlink(path)
         raise
     if is_in_doubt:
-        notice = f"{what} was run again, because it was not known to have finished"
+        notice = f"{description} was run again, because it was not known to have finished"
         result = result._replace(ended=_with_notice(result.ended, notice))
-    finished.append((path, what, result.ended))
+    finished.append((path, description, result.ended))
     return result
 
 
@@ -87,17 +87,19 @@ def _with_notice(ended: process.Ended, notice: str) -> process.Ended:
 def write(count: int) -> None:
     """Write the results of the first `count` finished commands, whose files are on the disk."""
     for _ in range(count):
-        path, what, ended = finished.popleft()
+        path, description, ended = finished.popleft()
         if len(ended.out) + len(ended.err) > OUTPUT_BYTES_MAX:
             continue
         if outside_writes.current.has_left_files:
-            lost = "but any files that it left in /tmp or ~ were lost with its machine"
-            ended = _with_notice(ended, f"{what} had finished before, {lost}")
+            loss_note = "but any files that it left in /tmp or ~ were lost with its machine"
+            ended = _with_notice(ended, f"{description} had finished before, {loss_note}")
         # Without its result, a command is merely in doubt.
         with suppress(OSError):
             # The file may belong to the user of another machine.
-            _create(new := f"{path}.{os.urandom(4).hex()}", msgpack.Encoder().encode(ended))
-            replace(new, path)
+            _create(
+                temporary_path := f"{path}.{os.urandom(4).hex()}", msgpack.Encoder().encode(ended)
+            )
+            replace(temporary_path, path)
 
 
 def _create(path: str, content: bytes) -> None:

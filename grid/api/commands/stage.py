@@ -78,8 +78,8 @@ class CommandStage(MapStage):
             return_exceptions=True,
         )
         # This generator blocks before each line until a permit is free.
-        paced = (line for line in lines if self._permits.acquire())
-        feed.start(self, (paced if pace.limit else lines,))
+        throttled_lines = (line for line in lines if self._permits.acquire())
+        feed.start(self, (throttled_lines if pace.limit else lines,))
 
     def outcomes(self) -> Iterator[tuple[int, task.Result | Exception]]:
         """Yield the position and the outcome of each command that has ended, in order."""
@@ -131,8 +131,8 @@ class CommandStage(MapStage):
             self.returned += arrived.tasks
             data = serialize.map_file(arrived.path) if arrived.path else arrived.body
             results = serialize.load_results(data, arrived.skip, arrived.skip + arrived.tasks)
-            if failed := sum(result.ended.status != 0 for result in results):
-                self.add_failures(failed)
+            if failure_count := sum(result.ended.status != 0 for result in results):
+                self.add_failures(failure_count)
             if arrived.body and self._held_bytes > HELD_BYTES_MAX:
                 arrived = arrived._replace(body=b"", path=self.session.requests.spool([data]))
         self._held[arrived.lo] = arrived

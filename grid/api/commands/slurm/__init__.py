@@ -67,18 +67,20 @@ def execute(call: plan.Call, argv: list[str], stdin: str, timeout_s: float) -> p
     # libraries reserve far more than their scripts ask for.
     processes.limit_allocations(0)
     with contextlib.ExitStack() as stack:
-        own = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
-        os.mkdir(temporary := f"{own}/tmp")
+        run_folder = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
+        os.mkdir(temporary := f"{run_folder}/tmp")
         env = {**variables, **os.environ, "TMPDIR": temporary, "SLURM_TMPDIR": temporary}
-        env |= install_tools(own)
+        env |= install_tools(run_folder)
         os.makedirs(batch.directory, exist_ok=True)
         out = stack.enter_context(_open(batch, batch.output, variables))
         err = stack.enter_context(_open(batch, batch.error, variables)) if batch.error else out
-        source = _path(batch, batch.input, variables) if batch.input else stdin
+        stdin_path = _path(batch, batch.input, variables) if batch.input else stdin
         notice = process.Notice(*batch.notice) if batch.notice else None
-        steps = partial(step.groups, own)
+        steps = partial(step.groups, run_folder)
         logs = out, err
-        ended = process.execute(argv, source, timeout_s, logs, notice, steps, env, batch.directory)
+        ended = process.execute(
+            argv, stdin_path, timeout_s, logs, notice, steps, env, batch.directory
+        )
         if ended.why:
             err.write(os.fsencode(f"grid: {ended.why}\n"))
         return ended
@@ -86,14 +88,14 @@ def execute(call: plan.Call, argv: list[str], stdin: str, timeout_s: float) -> p
 
 def install_tools(folder: str) -> Variables:
     """Write our `srun` and `module` into `folder`. Return the variables that make them findable."""
-    here = Path(__file__).parent
+    package_folder = Path(__file__).parent
     os.mkdir(tools := f"{folder}/bin")
     os.mkdir(f"{folder}/{step.GROUPS}")
-    scripts = {tool.name: tool.read_text() for tool in (here / "bin").iterdir()}
+    scripts = {tool.name: tool.read_text() for tool in (package_folder / "bin").iterdir()}
     # Debian's sh would drop the functions that a script exports to its steps. With -p, bash passes
     # them on, and reads no startup file.
     shell = "/bin/bash -p" if os.path.exists("/bin/bash") else "/bin/sh"
-    srun = shlex.join([sys.executable, "-I", "-S", "-c", SRUN, str(here), folder])
+    srun = shlex.join([sys.executable, "-I", "-S", "-c", SRUN, str(package_folder), folder])
     scripts["srun"] = f'#!{shell}\nexec {srun} "$@"\n'
     env = {"PATH": os.pathsep.join([tools, *os.get_exec_path()])}
     for name, text in scripts.items():
@@ -131,15 +133,18 @@ def report_loss(call: plan.Call, position: int, why: str) -> None:
 
 def _variables(call: plan.Call, position: int) -> Variables:
     """Return the SLURM_* variables of the command at this position in the plan."""
-    first = FIRST_ID + int(current().setup.job[:7], 16)
-    found = Batch(*call.slurm).variables | {"SLURM_SUBMIT_DIR": os.getcwd()}
-    found |= dict.fromkeys(("SLURM_JOB_ID", "SLURM_JOBID"), str(first + position))
+    first_job_id = FIRST_ID + int(current().setup.job[:7], 16)
+    variables = Batch(*call.slurm).variables | {"SLURM_SUBMIT_DIR": os.getcwd()}
+    variables |= dict.fromkeys(("SLURM_JOB_ID", "SLURM_JOBID"), str(first_job_id + position))
     # MPI's launchers compare these with the host's name, and would try to reach any other node.
-    nodes = "SLURMD_NODENAME", "SLURM_NODELIST", "SLURM_JOB_NODELIST"
-    found |= dict.fromkeys(nodes, os.uname().nodename.partition(".")[0])
-    if "SLURM_ARRAY_TASK_COUNT" in found:
-        found |= {"SLURM_ARRAY_JOB_ID": str(first), "SLURM_ARRAY_TASK_ID": str(int(call.item))}
-    return found
+    node_variables = "SLURMD_NODENAME", "SLURM_NODELIST", "SLURM_JOB_NODELIST"
+    variables |= dict.fromkeys(node_variables, os.uname().nodename.partition(".")[0])
+    if "SLURM_ARRAY_TASK_COUNT" in variables:
+        variables |= {
+            "SLURM_ARRAY_JOB_ID": str(first_job_id),
+            "SLURM_ARRAY_TASK_ID": str(int(call.item)),
+        }
+    return variables
 
 
 def _path(batch: Batch, pattern: str, variables: Variables) -> str:

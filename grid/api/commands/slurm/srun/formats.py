@@ -61,11 +61,11 @@ def exported(text: str) -> Variables:
     As in Slurm, `ALL,NAME=VALUE` prefers the value that NAME has in the environment.
     """
     words = [word.partition("=") for word in text.split(",")]
-    here = [
+    inherited_names = [
         name for name, equals, _ in words if name in os.environ and (has_all(text) or not equals)
     ]
-    given = {name: value for name, equals, value in words if name and equals}
-    return given | {name: os.environ[name] for name in here}
+    explicit_values = {name: value for name, equals, value in words if name and equals}
+    return explicit_values | {name: os.environ[name] for name in inherited_names}
 
 
 def has_all(text: str) -> bool:

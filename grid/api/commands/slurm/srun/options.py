@@ -55,24 +55,28 @@ def read(words: list[str]) -> tuple[dict[str, str], list[str]]:
     """
     values = {name: os.environ[key] for key, name in VARIABLES.items() if os.environ.get(key)}
     ignored = []
-    while words and words[0].startswith("-") and (written := words.pop(0)) != "--":
+    while words and words[0].startswith("-") and (option_text := words.pop(0)) != "--":
         # Split combined short options: `-ln2` is `-l -n2`.
-        if re.match(f"-[{SHORT_FLAGS}].", written):
-            words.insert(0, f"-{written[2:]}")
-            written = written[:2]
-        if written.startswith("--"):
-            name, has_value, value = written[2:].partition("=")
+        if re.match(f"-[{SHORT_FLAGS}].", option_text):
+            words.insert(0, f"-{option_text[2:]}")
+            option_text = option_text[:2]
+        if option_text.startswith("--"):
+            name, has_value, value = option_text[2:].partition("=")
             # A long option may be abbreviated, as long as only one option begins that way.
-            longer = {each for each in (*FOLLOWED, *FLAGS, "nodes") if each.startswith(name)}
-            name = longer.pop() if len(longer) == 1 else name
+            completions = {each for each in (*FOLLOWED, *FLAGS, "nodes") if each.startswith(name)}
+            name = completions.pop() if len(completions) == 1 else name
         else:
-            name, has_value, value = SHORT.get(written[1:2], ""), written[2:], written[2:]
+            name, has_value, value = (
+                SHORT.get(option_text[1:2], ""),
+                option_text[2:],
+                option_text[2:],
+            )
         if words and not has_value and name not in FLAGS:
             value = words.pop(0)
-            written += f" {value}"
+            option_text += f" {value}"
         values[name] = value
         if name not in FOLLOWED and not SATISFIED.fullmatch(f"{name}={value}"):
-            ignored.append(written)
+            ignored.append(option_text)
     return values, ignored
 
 

@@ -73,9 +73,9 @@ def groups(folder: str) -> list[int]:
 
 def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
     """Run `argv` as a step, and return its exit status. `values` has srun's options by name."""
-    count = options.tasks(values)
-    cpus = count * options.count("cpus-per-task", values.get("cpus-per-task", "1"))
-    if not (limit := formats.TIME.fullmatch(values.get("time", "0"))):
+    task_count = options.tasks(values)
+    cpus = task_count * options.count("cpus-per-task", values.get("cpus-per-task", "1"))
+    if not (time_match := formats.TIME.fullmatch(values.get("time", "0"))):
         raise ValueError(f"--time={values['time']} is not valid: write it as in 30 or 2:30:00")
     # A step within a step would wait for the processors that its own parent holds, and the second
     # step in `srun A | srun B` for those of a step that can't end without it.
@@ -84,22 +84,24 @@ def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
         total = int(os.environ.get("SLURM_CPUS_ON_NODE", "1"))
         _wait_for_cpus(folder, total if "whole" in values else min(cpus, total), total)
 
-    shared = _variables(folder, values, count)
-    variables = [shared | {"SLURM_PROCID": str(n), "SLURM_LOCALID": str(n)} for n in range(count)]
+    step_env = _variables(folder, values, task_count)
+    task_envs = [
+        step_env | {"SLURM_PROCID": str(n), "SLURM_LOCALID": str(n)} for n in range(task_count)
+    ]
     output = values.get("output", "all")
     modes = values.get("input", "all"), output, values.get("error", output)
     appends = values.get("open-mode", "").lower().startswith("a")
     # All files are opened first, so that none is emptied after a task has written to it.
-    files = [
-        [streams.connect(fd, mode, each, appends=appends) for fd, mode in enumerate(modes)]
-        for each in variables
+    task_fds = [
+        [streams.connect(fd, mode, task_env, appends=appends) for fd, mode in enumerate(modes)]
+        for task_env in task_envs
     ]
     os.chdir(values.get("chdir", "."))
-    shares_stdin = sum(fds[0] == 0 for fds in files) > 1
+    shares_stdin = sum(fds[0] == 0 for fds in task_fds) > 1
 
     with _process_group(folder) as (group, signals):
         tasks, labellers = [], []
-        for rank, (env, fds) in enumerate(zip(variables, files, strict=True)):
+        for rank, (env, fds) in enumerate(zip(task_envs, task_fds, strict=True)):
             stdin = subprocess.PIPE if shares_stdin else fds[0]
             out, err = (subprocess.PIPE, subprocess.PIPE) if "label" in values else fds[1:]
             try:
@@ -108,7 +110,7 @@ def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
                 _say(f"{argv[0]} can't be started: {error.strerror}")
                 return 127 if error.errno == errno.ENOENT else 126
             tasks.append(task)
-            prefix = f"{rank:{len(str(count - 1))}}: "
+            prefix = f"{rank:{len(str(task_count - 1))}}: "
             for pipe, fd in ((task.stdout, fds[1]), (task.stderr, fds[2])):
                 if pipe:
                     labellers.append(Thread(target=streams.label, args=(pipe, fd, prefix)))
@@ -117,7 +119,9 @@ def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
             pipes = [task.stdin for task in tasks]
             Thread(target=streams.broadcast, args=(pipes,), daemon=True).start()
         kills = values.get("kill-on-bad-exit", "0") != "0"
-        _watch(tasks, labellers, group, signals, formats.seconds(limit), kills_on_failure=kills)
+        _watch(
+            tasks, labellers, group, signals, formats.seconds(time_match), kills_on_failure=kills
+        )
     return max(128 - task.returncode if task.returncode < 0 else task.returncode for task in tasks)
 
 
@@ -125,14 +129,14 @@ def _wait_for_cpus(folder: str, needed: int, total: int) -> None:
     """Take `needed` of the job's `total` processors, and hold them until this process ends."""
     fd = os.open(f"{folder}/cpus", os.O_WRONLY | os.O_CREAT, 0o600)
     fcntl.lockf(fd, fcntl.LOCK_EX, 1)
-    held: set[int] = set()
+    locked_cpus: set[int] = set()
     note_s = time.monotonic() + NOTE_AFTER_S
     while True:
         for cpu in range(1, total + 1):
             with contextlib.suppress(BlockingIOError, PermissionError):
                 fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, cpu)
-                held.add(cpu)
-            if len(held) == needed:
+                locked_cpus.add(cpu)
+            if len(locked_cpus) == needed:
                 fcntl.lockf(fd, fcntl.LOCK_UN, 1)
                 return
         if time.monotonic() > note_s:
@@ -147,16 +151,16 @@ def _variables(folder: str, values: dict[str, str], count: int) -> dict[str, str
         steps.write(b".")
         number = steps.tell() - 1
     export = values.get("export", "ALL")
-    kept = "" if formats.has_all(export) else ("SLURM", "TMPDIR")
-    found = {name: value for name, value in os.environ.items() if name.startswith(kept)}
-    found |= formats.exported(export)
-    found |= dict.fromkeys(("SLURM_STEP_ID", "SLURM_STEPID"), str(number))
-    found |= dict.fromkeys(("SLURM_NTASKS", "SLURM_NPROCS", "SLURM_STEP_NUM_TASKS"), str(count))
+    exported_prefixes = "" if formats.has_all(export) else ("SLURM", "TMPDIR")
+    env = {name: value for name, value in os.environ.items() if name.startswith(exported_prefixes)}
+    env |= formats.exported(export)
+    env |= dict.fromkeys(("SLURM_STEP_ID", "SLURM_STEPID"), str(number))
+    env |= dict.fromkeys(("SLURM_NTASKS", "SLURM_NPROCS", "SLURM_STEP_NUM_TASKS"), str(count))
     if "cpus-per-task" in values:
-        found["SLURM_CPUS_PER_TASK"] = values["cpus-per-task"]
+        env["SLURM_CPUS_PER_TASK"] = values["cpus-per-task"]
     if "chdir" in values:
-        found["PWD"] = os.path.abspath(values["chdir"])
-    return found
+        env["PWD"] = os.path.abspath(values["chdir"])
+    return env
 
 
 @contextlib.contextmanager
@@ -212,16 +216,16 @@ def _watch(
     kills_on_failure: bool,
 ) -> None:
     """Send the group the signals that are due, until all tasks and their output have ended."""
-    due_s = time.monotonic() + (limit_s or math.inf)
-    is_late = has_term = False
+    deadline_s = time.monotonic() + (limit_s or math.inf)
+    has_timed_out = has_sent_sigterm = False
     while True:
         statuses = [task.poll() for task in tasks]
         if None not in statuses and not any(map(Thread.is_alive, labellers)):
             return
-        if (kills_on_failure and any(statuses)) or time.monotonic() > due_s + KILL_AFTER_S:
+        if (kills_on_failure and any(statuses)) or time.monotonic() > deadline_s + KILL_AFTER_S:
             signals.append(signal.SIGKILL)
-        elif time.monotonic() > due_s and not is_late:
-            is_late = True
+        elif time.monotonic() > deadline_s and not has_timed_out:
+            has_timed_out = True
             _say(
                 f"the step is stopped at its time limit of {limit_s} s: "
                 "to allow more, raise srun's --time"
@@ -231,10 +235,10 @@ def _watch(
             number = signals.pop(0)
             # At the job's time limit, a script's trap often repeats the SIGTERM that srun has had.
             # Many programs take a second one as the order to end without saving.
-            if number != signal.SIGTERM or not has_term:
+            if number != signal.SIGTERM or not has_sent_sigterm:
                 with contextlib.suppress(OSError):
                     os.killpg(group, number)
-            has_term |= number == signal.SIGTERM
+            has_sent_sigterm |= number == signal.SIGTERM
         time.sleep(LOOK_S)
 
 
