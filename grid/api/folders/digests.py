@@ -17,7 +17,11 @@ import time
 from typing import Final
 
 FOLDER: Final = ".digests"
-"""The folder, beside the processes' copies, that has one record for each shared file."""
+"""The folder, beside the processes' copies, that has one record for each shared file.
+
+A record is "DIGEST CTIME": the file's first digest, and the ctime at which it last matched. That is
+0 if the ctime was too recent to rule out a further edit (see `TICK_NS`).
+"""
 TICK_NS: Final = 100_000_000
 """File systems have coarse clocks, so a further edit may get the same change time for this long."""
 

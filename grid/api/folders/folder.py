@@ -97,6 +97,7 @@ SHOWN_MAX: Final = 5
 _SHARED: Final = DEFERRED + 1
 """A worker's own kind for a `DEFERRED` file that it hard-links instead of copying."""
 _PLAIN_APPENDS: Final = Basis.NONE, Basis.ASSUMED_FIRST_LINE
+"""An append with one of these bases is always sent inside the result, and never as a blob."""
 
 
 class Folder:
@@ -215,8 +216,8 @@ class Folder:
             opens.forget()
             return TaskEffects([*damaged.values()], reads)
         changed, closing = self._open_denied_folders(events, changed)
-        # Describe each change. `known` has the files that the task is known to have read or opened,
-        # `kept` those that are still open, and `times` the mtimes of the closed ones.
+        # Describe each change. A file that the task is not known to have read or opened may only
+        # seem edited in place, which `kinds.compared` decides below.
         held = open_inodes(self.copy.root)
         read = self._read_first(events, changed)
         known = {name for name in changed if name in read or self.copy.path(name) in opens.opened}
@@ -227,6 +228,7 @@ class Folder:
             old, path = self._base.get(name), self.copy.path(name)
             if state is None or name in damaged:
                 continue
+            # A new file that went to `grid.store`, and has not changed since, is not returned too.
             if stored and old is None and stored.get(os.path.realpath(path)) == state:
                 continue
             if old is not None and replaces_folder(old, state):
@@ -303,6 +305,7 @@ class Folder:
         found: dict[str, FileChange] = {}
         if not large_files.has_shared():
             return found
+        # The key `watcher.FOLDERS` means that any file may have changed.
         for name in self._base if watcher.FOLDERS in events else {**events, **changed}:
             if (old := self._base.get(name)) is None:
                 continue
@@ -478,6 +481,7 @@ class Folder:
         for name in self.copy.changed(self.copy.since_task, self._base):
             self._adopt(name)
         held = writers(f"{self.copy.root}/") if self._left_open else {}
+        # Count the leading layers that stay. `[:2]` is a layer's blob, without the fingerprint.
         common = 0
         while (
             common < min(len(layers), len(self._layers))
@@ -609,6 +613,7 @@ class Folder:
 
         Those are the files in `outdated`, and those that don't fit into `EAGER_BYTES_MAX`.
         """
+        # The `data` of such a change is its blob's (hash, size).
         held = filter(self._is_in_blob, self._layered.keys() - {each.name for each in layer})
         room = EAGER_BYTES_MAX - sum(self._layered[name][-1].data[1] for name in held)
         marked = []
@@ -629,6 +634,7 @@ def _outdated(layers: list[list[Change]]) -> list[set[str]]:
     for layer in reversed(layers):
         found.append({each.name for each in layer if each.kind == DEFERRED} & replaced)
         replaced.update(each.name for each in layer)
+        # An append needs the earlier contents, so it doesn't make them outdated.
         replaced.difference_update(each.name for each in layer if each.kind == APPENDED)
     return found[::-1]
 

@@ -121,10 +121,12 @@ class LayerBuilder:
         """One record for each layer that this process has added. Those layers end `_layers`."""
         self._next = _LayerFacts()
         self._bytes = 0
+        """The size of the files inside this process's layers, which `EAGER_BYTES_MAX` limits."""
         self._own: _Fingerprints = {}
         """The fingerprint of each file that this process itself has changed, by name."""
         self._all: _Fingerprints = {}
         """The fingerprint of each name in this process's layers, whoever has changed it."""
+        # The XORs of the fingerprints in `_all`: one for folders, and one for all other names.
         self._files = self._folders = 0
         self._folder_names: set[str] = set()
         self.contents: tuple[Layers, int, int] = layers, 0, 0
@@ -246,6 +248,7 @@ class LayerBuilder:
             self._copy.adapt(self._states)
         if len(self._records) >= LAYERS_MAX and not self._unsent:
             earlier = self._drop_newest_layers(earlier)
+            # A name that was both created and removed within the merged layers needs no change.
             changed = {
                 name: self._states.get(name)
                 for name in sorted(earlier)
@@ -306,8 +309,9 @@ class LayerBuilder:
     def _describe(self, name: str, state: State, is_own: bool) -> Change:
         """Return a change that recreates the file, link or folder `name` in its current state.
 
-        A stub that this process has changed itself, such as by renaming it, is read. Its
-        fingerprint must equal that of a run in which the file arrived with its contents.
+        A stub is a placeholder for a file that is not downloaded yet, and is normally sent as a
+        reference to its blob. If this process has changed it (`is_own`), such as by renaming it,
+        it is read instead. Its fingerprint must equal that of a run in which it was no stub.
         """
         path = self._copy.path(name)
         if state.is_folder:

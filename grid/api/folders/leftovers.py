@@ -222,6 +222,7 @@ class Leftovers:
                 (call, changes.now_ns()), self._removals.pop(name, (call, 0))
             )
             if len(self._removals) > REMOVALS_MAX:
+                # Apply the removals to the copies before the older half is forgotten.
                 self._remaining()
                 self._removals = dict([*self._removals.items()][REMOVALS_MAX // 2 :])
 
@@ -344,8 +345,10 @@ class Leftovers:
             self._cleanup.close()
 
     def _deliver(self, own: dict[str, str], workdir: str) -> None:
+        """Choose the copies of each file to keep, write them, and report what is incomplete."""
         found = {name: [path] for name, path in own.items() if exists(path)}
         several, cut, lost = set[str](), set[str](), set[str]()
+        # The largest and most complete copies go first, so that their prefixes can be recognized.
         for copy in sorted(
             self._remaining(),
             key=lambda copy: (-copy.version.size, -sum(end - start for start, end in copy.arrived)),
@@ -366,6 +369,7 @@ class Leftovers:
             # the task ran again on another machine, so nothing is lost.
             elif copy.version.size not in map(os.path.getsize, paths):
                 lost.add(name)
+        # Keep the smallest files that fit into the limit together.
         room_bytes = BYTES_MAX
         for size, name in sorted(
             (sum(map(os.path.getsize, paths)), name) for name, paths in found.items()
@@ -407,6 +411,7 @@ def _copy_out(found: dict[str, list[str]], workdir: str) -> None:
 
     A file gets a suffix such as `.~1~` if its name is taken by another machine's file or folder.
     """
+    # `.config` becomes `_.config`, and `_.config` becomes `__.config`, so the two can't collide.
     shown = {re.sub(r"/(?=_*\.)", "/_", f"{FOLDER}/{name}"): paths for name, paths in found.items()}
     taken = {name[: slash.start()] for name in shown for slash in re.finditer("/", name)}
     # A job's own file may be called NAME.~1~. In reverse order, that file gets its name before the

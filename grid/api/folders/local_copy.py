@@ -8,7 +8,11 @@ submits tasks, such as `grid.map`. A name is a path relative to the root of the 
 The copy may hold a million files. The time to find changes must therefore depend on the number of
 changes, not on the size of the folder. Only the names that the kernel has reported are examined. A
 new folder has no inotify watch yet, so it is scanned once and then watched. The whole copy is
-scanned only if events were missed.
+scanned only if events were missed, which the key `watcher.FOLDERS` among the events indicates.
+
+A large file may be a *stub*, a placeholder that is filled when it is first opened, or a *shared*
+file, a hard link to the machine's single copy. A process makes a shared file *private*, by copying
+it, before writing to it (see `large_files.py`). Neither filling nor copying counts as a change.
 """
 
 from __future__ import annotations
@@ -156,7 +160,7 @@ class LocalCopy:
         opens.forget()
         self.since_task, self.since_call = {}, {}
         self._private: set[str] = set()
-        """The names that `relink` has been given since then."""
+        """The names that `relink` has been given since the last `settle`."""
         self.since_ns = changes.now_ns()
         """The time of the last `settle`. Any file that is written afterwards gets at least this
         timestamp.

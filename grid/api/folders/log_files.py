@@ -32,6 +32,7 @@ def find(root: str) -> tuple[str, ...]:
         return ()
     from grid.api.settings.loggers import read_logging
 
+    # `read_logging()[2]` maps each logger's name to its settings, which end with its handlers.
     handlers = (each for _, (*_, own) in sorted(read_logging()[2].items()) for each in own)
     paths = (each.baseFilename for each in handlers if _writes_below(each, root))
     names = tuple(path[len(root) + 1 :] for path in paths)

@@ -173,6 +173,7 @@ class Arrivals:
         at = bisect(pieces, key, key=lambda piece: piece.key)
         later = pieces[at:]
         kind, length = change.kind, 0
+        # A stored change's `data` is (blob, size). The kinds up to `EDIT` are those with contents.
         if change.is_stored:
             length = change.data[1] - change.header_bytes
         elif kind <= EDIT:
@@ -188,6 +189,7 @@ class Arrivals:
         elif kind == WHOLE and any(_is_rival(piece, key) for piece in pieces):
             self._warn_overwritten(change.name)
         is_edit = kind == EDIT and not change.is_stored
+        # An edit's conflict doesn't matter if a later task has overwritten the whole file anyway.
         is_final_edit = is_edit and all(piece.kind != WHOLE for piece in later)
         if (is_final_edit and not self._check(change, path)) or is_superseded:
             return

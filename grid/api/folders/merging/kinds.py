@@ -10,6 +10,11 @@ on which other tasks' data depends, the change is marked as `UNSURE`, and no ver
 
 It also matters whether the task has looked for a file before creating it. That is known only for
 Python's own calls, so another program is assumed to have looked.
+
+The evidence comes from two tables. `opens.opened[path]` holds the flags of the task's first open
+for writing, and the union of the flags of all such opens. `opens.seen[kind, path]` holds a number
+for each kind of event in `grid.platform.open_log`. For `APPENDED` and `KEPT` (any other open that
+keeps the contents), that is the file's size at the first such open.
 """
 
 from __future__ import annotations
@@ -42,12 +47,14 @@ def classify(
     """
     if old is None:
         opens.recall_appends(path)
+        # The task tried to remove the file first, so it would not have built on another version.
         if (open_log.REMOVED, path) in opens.seen:
             return change
     if old is None or not old.size:
         basis, size = _header(path, state, old)
         if basis is not Basis.NONE:
             return change._replace(kind=APPENDED, basis=basis, header_bytes=size)
+    # The task found the file missing, so what it wrote may depend on that, as after a read.
     if old is None and path in opens.missing:
         return change._replace(kind=EDIT)
     kind = _by_flags(path, state, old, is_read)
@@ -61,6 +68,7 @@ def classify(
 
 def _has_looked(path: str) -> bool:
     """Return True if what the task did may depend on a file having been absent."""
+    # 0 means that the job's own code looked, and not a library. `UNREAD` is a failed read.
     return opens.seen.get((open_log.SOUGHT, path)) == 0 or (open_log.UNREAD, path) in opens.seen
 
 

@@ -89,8 +89,11 @@ def receive(effects: TaskEffects) -> None:
     for report, before, data in effects.temporaries:
         name, _, identity = report.partition(" ")
         path, own_identity = _own.get(name, ("", identity))
+        # Nothing is lost if the name is not the script's, the task used the very same file, or the
+        # script has removed the file.
         if identity == own_identity or not exists(path):
             continue
+        # Either the copy can't be returned, or the task started from other contents than ours.
         if not before or (before != _OVERWRITTEN and before != _hash(_read(path))):
             outside_writes.current.fail(
                 f"tasks on another machine used their own copy of the temporary {path}, "
@@ -112,6 +115,7 @@ class Entries:
         self._folder = os.path.abspath(os.environ.get("TMPDIR") or "/tmp")
         self._since_ns = since_ns
         self._version: tuple[int, int] | None = None
+        """The folder's mtime and link count when `new` last listed it."""
         self._known: set[str] = set()
         self._pid = os.getpid()
         # A name from `tempfile` has a prefix and eight random characters. Allowing any prefix
