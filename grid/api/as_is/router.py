@@ -59,7 +59,10 @@ def say_local(reason: Exception | str) -> None:
         reason = f"its calls can't be sent ({type(reason).__name__}: {reason})"
     line = str(reason).partition("\n")[0]
     if len(_told) < REASONS_MAX:
-        _tell_once(f"a process pool stays local, on one machine, because {line}")
+        _tell_once(
+            f"a process pool stays local, on one machine, because {line}. "
+            "Its calls still run, so this affects only their speed"
+        )
 
 
 def _tell_once(line: str) -> None:

@@ -166,5 +166,8 @@ def attach(requests: Requests | None) -> None:
 def current() -> Requests:
     """Return the requests of this process's session. Raises GridError if it has none."""
     if _current is None:
-        raise GridError("this process has no connection to the grid")
+        raise GridError(
+            "this process has no connection to the grid: use Refs and Files only in "
+            "the script or the tasks of the job that made them"
+        )
     return _current

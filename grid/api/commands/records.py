@@ -73,7 +73,10 @@ def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
         unlink(path)
         raise
     if is_in_doubt:
-        notice = f"{description} was run again, because it was not known to have finished"
+        notice = (
+            f"{description} was run again, because it was not known to have finished: "
+            "if it appends to files, check them for repeated data"
+        )
         result = result._replace(ended=_with_notice(result.ended, notice))
     finished.append((path, description, result.ended))
     return result
@@ -91,7 +94,10 @@ def write(count: int) -> None:
         if len(ended.out) + len(ended.err) > OUTPUT_BYTES_MAX:
             continue
         if outside_writes.current.has_left_files:
-            loss_note = "but any files that it left in /tmp or ~ were lost with its machine"
+            loss_note = (
+                "but any files that it left in /tmp or ~ were lost with its machine: "
+                "if you need them, submit it again"
+            )
             ended = _with_notice(ended, f"{description} had finished before, {loss_note}")
         # Without its result, a command is merely in doubt.
         with suppress(OSError):

@@ -719,7 +719,8 @@ def report_end(beside: str) -> None:
     if names := [os.path.relpath(path, beside) for path in current.removed()]:
         tell(
             f"the script removed {first_few(names, SHOWN_MAX)}, but only from the job's "
-            "copy: a job never removes files from the folder that it was submitted from"
+            "copy: a job never removes files from the folder that it was submitted from. "
+            "If they should go there too, remove them yourself"
         )
 
 

@@ -339,7 +339,8 @@ class Leftovers:
             self._deliver(own, workdir)
         except OSError as error:
             raise GridError(
-                f"the files that the job left in /tmp or ~ can't be put into {FOLDER}/: {error}"
+                f"the files that the job left in /tmp or ~ can't be put into {FOLDER}/: {error}. "
+                "Check the free space and the permissions of that folder"
             ) from error
         finally:
             self._cleanup.close()
@@ -387,7 +388,8 @@ class Leftovers:
         if several:
             tell(
                 f"several machines each wrote their own version of {listed(several)}; "
-                "copies that differ are kept as NAME.~1~ and so on"
+                "copies that differ are kept as NAME.~1~ and so on. "
+                "To avoid that, give each task its own file"
             )
         if cut:
             tell(

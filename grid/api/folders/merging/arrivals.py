@@ -102,13 +102,17 @@ class Arrivals:
                     data = changes.read_blob(left[0].data)
                     left[0] = left[0]._replace(data=data)
         except OSError as error:
-            raise GridError(f"a task's file can't be written: {error}") from error
+            raise GridError(
+                f"a task's file can't be written: {error}. "
+                "Check the free space and the permissions of that folder"
+            ) from error
 
     def _try(self, change: FileChange, key: Key, keep_links: bool) -> bool:
         """Apply a change, or return False if the contents of its blob are needed for that."""
         if not change.name.startswith(self.below):
             raise GridError(
-                f"a task wrote a file outside this process's working folder: {change.name!r}"
+                f"a task wrote a file outside this process's working folder: {change.name!r}. "
+                "Have tasks write only below that folder"
             )
         name = change.name.removeprefix(self.below)
         path = changes.path_of(self.root, name)
@@ -349,7 +353,10 @@ class Arrivals:
                 "have each task return its data, and write the file in the script"
             )
         name = name if name.isprintable() else repr(name)
-        self.conflicts.append(f"its change to {name} is lost: another command changed that file")
+        self.conflicts.append(
+            f"its change to {name} is lost: another command changed that file; "
+            "give each command its own file"
+        )
         return False
 
     def _refuse_damaged(self, change: FileChange) -> None:
