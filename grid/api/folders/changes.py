@@ -204,17 +204,17 @@ def state_of(path: str) -> State | None:
     Special files, and SQLite's auxiliary files that hold no data, are treated as absent.
     """
     try:
-        found = os.lstat(path)
+        status = os.lstat(path)
     except OSError:
         return None
-    if stat.S_ISDIR(found.st_mode):
-        return State(found.st_mode)
-    is_file = stat.S_ISREG(found.st_mode) and not sqlite_wal.holds_no_data(path, found.st_size)
-    if is_file or stat.S_ISLNK(found.st_mode):
-        touched_ns = found.st_ctime_ns if compares_ctime and found.st_nlink == 1 else 0
+    if stat.S_ISDIR(status.st_mode):
+        return State(status.st_mode)
+    is_file = stat.S_ISREG(status.st_mode) and not sqlite_wal.holds_no_data(path, status.st_size)
+    if is_file or stat.S_ISLNK(status.st_mode):
+        touched_ns = status.st_ctime_ns if compares_ctime and status.st_nlink == 1 else 0
         content = large_files.content_of(path) if compares_ctime else None
         return State(
-            found.st_mode, found.st_size, found.st_mtime_ns, found.st_ino, touched_ns, content
+            status.st_mode, status.st_size, status.st_mtime_ns, status.st_ino, touched_ns, content
         )
     return None
 
@@ -227,8 +227,8 @@ def explicit_mtime_ns(path: str, since_ns: int) -> int:
     `since_ns` and the inode's change time, so a time outside that range must have been set
     explicitly.
     """
-    found = os.lstat(path)
-    return 0 if since_ns <= found.st_mtime_ns <= found.st_ctime_ns else found.st_mtime_ns
+    status = os.lstat(path)
+    return 0 if since_ns <= status.st_mtime_ns <= status.st_ctime_ns else status.st_mtime_ns
 
 
 def backdate(path: str) -> None:
@@ -238,9 +238,9 @@ def backdate(path: str) -> None:
     one that a task writes within the same tick of the clock.
     """
     with contextlib.suppress(OSError):
-        found = os.lstat(path)
-        if stat.S_ISREG(found.st_mode) and found.st_mtime_ns == found.st_ctime_ns:
-            os.utime(path, ns=(found.st_atime_ns, found.st_mtime_ns - 1))
+        status = os.lstat(path)
+        if stat.S_ISREG(status.st_mode) and status.st_mtime_ns == status.st_ctime_ns:
+            os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns - 1))
 
 
 def now_ns() -> int:
@@ -262,22 +262,26 @@ def scan(
     may have the states in its lower layer, which then need not be read. Raises OSError if the
     process has run out of descriptors.
     """
-    found: States = {}
-    left = [below]
-    while left:
-        folder = left.pop()
+    states: States = {}
+    pending_folders = [below]
+    while pending_folders:
+        folder = pending_folders.pop()
         if entering is not None:
             entering(folder)
         with skipping_unreadable(), os.scandir(os.path.join(root, folder)) as entries:
-            own = large_files.upper_names(os.path.join(root, folder)) if lower else ()
+            upper_names = large_files.upper_names(os.path.join(root, folder)) if lower else ()
             for entry in entries:
                 name = os.path.join(folder, entry.name)
-                state = lower.get(name) if lower and entry.name not in own else state_of(entry.path)
+                state = (
+                    lower.get(name)
+                    if lower and entry.name not in upper_names
+                    else state_of(entry.path)
+                )
                 if state is not None and entry.name != CACHE_FOLDER:
-                    found[name] = state
+                    states[name] = state
                     if state.is_folder:
-                        left.append(name)
-    return found
+                        pending_folders.append(name)
+    return states
 
 
 @contextlib.contextmanager
@@ -397,8 +401,8 @@ def _links_out(root: str, name: str) -> bool:
     if not is_behind_link(root, name):
         return False
     parent = os.path.realpath(os.path.dirname(os.path.join(root, name)))
-    home = os.path.realpath(root)
-    return parent != home and not parent.startswith(home + os.sep)
+    real_root = os.path.realpath(root)
+    return parent != real_root and not parent.startswith(real_root + os.sep)
 
 
 def is_behind_link(root: str, name: str) -> bool:
@@ -477,9 +481,9 @@ def _keep_order(path: str, time_ns: int) -> None:
     """
     global _made_ns
     if not time_ns:
-        noted = os.stat(path).st_mtime_ns
-        _made_ns = max(noted, _made_ns + STEP_NS)
-        if noted == _made_ns:
+        mtime_ns = os.stat(path).st_mtime_ns
+        _made_ns = max(mtime_ns, _made_ns + STEP_NS)
+        if mtime_ns == _made_ns:
             return
         time_ns = _made_ns
     os.utime(path, ns=(time_ns, time_ns))

@@ -203,76 +203,85 @@ class Folder:
         events, self.copy.since_task = self.copy.since_task, {}
         touches.current.add_events(events, self._layered)
         changed = self.copy.changed(events, self._base)
-        stored, self._stored = self._stored, {}
+        stored_states, self._stored = self._stored, {}
         opens.complete()
         reads = self._review(events)
         damaged = self._damaged(events, changed)
         # Without inotify, only the kernel's log shows which stubs may have been filled.
-        start = len(self.copy.root) + 1
-        used = {path[start:]: 0 for kind, path in opens.seen if kind == open_log.READ} | events
+        root_length = len(self.copy.root) + 1
+        accessed_names = {
+            path[root_length:]: 0 for kind, path in opens.seen if kind == open_log.READ
+        } | events
         if not changed:
-            if self._empty_stubs(used):
+            if self._empty_stubs(accessed_names):
                 self._settle()
             opens.forget()
             return TaskEffects([*damaged.values()], reads)
-        changed, closing = self._open_denied_folders(events, changed)
+        changed, restrictive_modes = self._open_denied_folders(events, changed)
         # Describe each change. A file that the task is not known to have read or opened may only
         # seem edited in place, which `kinds.compared` decides below.
-        held = open_inodes(self.copy.root)
-        read = self._read_first(events, changed)
-        known = {name for name in changed if name in read or self.copy.path(name) in opens.opened}
-        kept: States = {}
-        found: list[FileChange] = []
-        times: dict[str, int] = {}
+        writing_inodes = open_inodes(self.copy.root)
+        read_names = self._read_first(events, changed)
+        observed_names = {
+            name for name in changed if name in read_names or self.copy.path(name) in opens.opened
+        }
+        still_open: States = {}
+        file_changes: list[FileChange] = []
+        closed_mtimes: dict[str, int] = {}
         for name, state in changed.items():
             old, path = self._base.get(name), self.copy.path(name)
             if state is None or name in damaged:
                 continue
             # A new file that went to `grid.store`, and has not changed since, is not returned too.
-            if stored and old is None and stored.get(os.path.realpath(path)) == state:
+            if stored_states and old is None and stored_states.get(os.path.realpath(path)) == state:
                 continue
             if old is not None and replaces_folder(old, state):
                 old = None
             if state.is_folder:
                 if old is None or old.mode != state.mode:
-                    found.append(FileChange(name, FOLDER, state.mode))
+                    file_changes.append(FileChange(name, FOLDER, state.mode))
             elif state.is_link:
-                found.append(
+                file_changes.append(
                     FileChange(name, LINK, state.mode, changes.target_of(path, self.copy.root))
                 )
-            elif state.inode in held:
-                found.append(self._open_file_change(name, state, old))
-                kept[name] = state
+            elif state.inode in writing_inodes:
+                file_changes.append(self._open_file_change(name, state, old))
+                still_open[name] = state
             else:
                 is_moved = bool(events.get(name, 0) & MOVED)
                 whole = FileChange(name, WHOLE, state.mode)
                 if kinds.is_dumb_database(name, changed):
                     change = whole._replace(kind=EDIT)
                 else:
-                    change = kinds.classify(whole, path, state, old, name in read, is_moved)
-                found.append(self._with_data(change, state.size, is_new=old is None))
-                times[name] = state.changed_ns
-        found.sort(key=lambda change: times.get(change.name, 0))
-        edited = [
-            at
-            for at, change in enumerate(found)
-            if change.kind == EDIT and change.name in times and not change.is_stored
+                    change = kinds.classify(whole, path, state, old, name in read_names, is_moved)
+                file_changes.append(self._with_data(change, state.size, is_new=old is None))
+                closed_mtimes[name] = state.changed_ns
+        file_changes.sort(key=lambda change: closed_mtimes.get(change.name, 0))
+        edit_indices = [
+            index
+            for index, change in enumerate(file_changes)
+            if change.kind == EDIT and change.name in closed_mtimes and not change.is_stored
         ]
-        gone = [FileChange(each.name, REMOVED) for each in removals(changed, self._base)]
+        removal_changes = [FileChange(each.name, REMOVED) for each in removals(changed, self._base)]
         # Undo the changes. Open files and their parent folders stay for the next task.
-        for name in list(kept):
+        for name in list(still_open):
             while name := os.path.dirname(name):
-                kept[name] = changed.get(name) or self._base[name]
-        self._base.update(kept)
-        self._left_open.update(kept)
-        self._restore(name for name in changed if name not in kept)
+                still_open[name] = changed.get(name) or self._base[name]
+        self._base.update(still_open)
+        self._left_open.update(still_open)
+        self._restore(name for name in changed if name not in still_open)
         # The old contents are back on disk, so files that seem edited can be compared with them.
-        for at in edited:
-            name = found[at].name
-            found[at] = kinds.compared(found[at], self.copy.path(name), name in known)
-        self._empty_stubs(used)
+        for index in edit_indices:
+            name = file_changes[index].name
+            file_changes[index] = kinds.compared(
+                file_changes[index], self.copy.path(name), name in observed_names
+            )
+        self._empty_stubs(accessed_names)
         self._settle()
-        return TaskEffects([*gone, *found, *reversed(closing), *damaged.values()], reads)
+        return TaskEffects(
+            [*removal_changes, *file_changes, *reversed(restrictive_modes), *damaged.values()],
+            reads,
+        )
 
     def _review(self, events: Events) -> list[Read]:
         """Warn of lookups of files that were not uploaded, and return the tasks' reads.
@@ -282,19 +291,25 @@ class Folder:
         review_lookups()
         if opens.has_run_programs:
             touches.current.give_up()
-        start = len(self.copy.root) + 1
-        read = self._read_first(events, events) | {path[start:] for path in opens.read_first}
+        root_length = len(self.copy.root) + 1
+        read_names = self._read_first(events, events) | {
+            path[root_length:] for path in opens.read_first
+        }
         # inotify reports no read of an empty file, but it shows that a reader has closed the file.
-        closed, self.copy.watch.closed = self.copy.watch.closed, set()
-        read.update(name for name in closed if name in self._base and not self._base[name].size)
-        files = {name for name in read if name in self._base and not self._base[name].is_folder}
+        closed_names, self.copy.watch.closed = self.copy.watch.closed, set()
+        read_names.update(
+            name for name in closed_names if name in self._base and not self._base[name].size
+        )
+        files = {
+            name for name in read_names if name in self._base and not self._base[name].is_folder
+        }
         # A task that reads a file to which it appends would see the rows of earlier tasks.
         for kind, path in opens.seen:
-            is_read_later = kind == open_log.APPENDED and events.get(path[start:], 0) & READ
+            is_read_later = kind == open_log.APPENDED and events.get(path[root_length:], 0) & READ
             if is_read_later or kind == open_log.READ_BACK:
-                files.add(path[start:])
+                files.add(path[root_length:])
         reads = [Read(Reading.READ, name) for name in sorted(files)]
-        reads += [Read(kind, path[start:]) for kind, path in lookups.in_vain()]
+        reads += [Read(kind, path[root_length:]) for kind, path in lookups.in_vain()]
         if opens.has_run_programs and not self.copy.watch.active:
             reads.append(Read(Reading.READ_ANY))
         # A dependent call has seen the files of some other tasks, which its caller doesn't track.
@@ -302,9 +317,9 @@ class Folder:
 
     def _damaged(self, events: Events, changed: Changed) -> dict[str, FileChange]:
         """Return a report on each shared file that the tasks have used, and that was changed."""
-        found: dict[str, FileChange] = {}
+        reports: dict[str, FileChange] = {}
         if not large_files.has_shared():
-            return found
+            return reports
         # The key `watcher.FOLDERS` means that any file may have changed.
         for name in self._base if watcher.FOLDERS in events else {**events, **changed}:
             if (old := self._base.get(name)) is None:
@@ -313,8 +328,8 @@ class Folder:
             is_written = is_same_file and bool(events.get(name, 0) & MODIFY)
             if large_files.is_damaged(old.inode, is_written):
                 machine = outside_writes.current.machine
-                found[name] = FileChange(name, EDIT, old.mode, machine, basis=Basis.DAMAGED)
-        return found
+                reports[name] = FileChange(name, EDIT, old.mode, machine, basis=Basis.DAMAGED)
+        return reports
 
     def _with_data(self, change: FileChange, size: int, is_new: bool) -> FileChange:
         """Return a change with the bytes of its closed file, or with their blob."""
@@ -338,13 +353,13 @@ class Folder:
             self._filled.pop(name, None)
             self._filled[name] = self._base[name].size
         kept_bytes_max = min(EAGER_BYTES_MAX, large_files.share_bytes)
-        excess, emptied = sum(self._filled.values()) - kept_bytes_max, []
-        for name in list(self._filled) if excess > 0 and large_files.may_defer() else ():
-            if excess > 0 and name not in events:
-                excess -= self._filled.pop(name)
-                emptied.append(name)
-        self._restore(filter(self._is_filled, emptied))
-        return bool(emptied)
+        excess_bytes, evicted_names = sum(self._filled.values()) - kept_bytes_max, []
+        for name in list(self._filled) if excess_bytes > 0 and large_files.may_defer() else ():
+            if excess_bytes > 0 and name not in events:
+                excess_bytes -= self._filled.pop(name)
+                evicted_names.append(name)
+        self._restore(filter(self._is_filled, evicted_names))
+        return bool(evicted_names)
 
     def _is_filled(self, name: str) -> bool:
         """Return True if a file takes room, and `_restore` would make it a stub again."""
@@ -367,17 +382,17 @@ class Folder:
         Returns `changed` with the contents of those folders, and the changes that set their
         restrictive modes again, outermost first. Such a folder may contain another one.
         """
-        closing: dict[str, FileChange] = {}
+        restrictive_modes: dict[str, FileChange] = {}
         while denied := {
             name: state
             for name, state in changed.items()
-            if state and state.denies_owner and name not in closing
+            if state and state.denies_owner and name not in restrictive_modes
         }:
             for name, folder in denied.items():
                 os.chmod(self.copy.path(name), folder.mode | stat.S_IRWXU)
-                closing[name] = FileChange(name, FOLDER, folder.mode)
+                restrictive_modes[name] = FileChange(name, FOLDER, folder.mode)
             changed = self.copy.changed({**events, watcher.FOLDERS: 0}, self._base)
-        return changed, [*closing.values()]
+        return changed, [*restrictive_modes.values()]
 
     def _read_first(self, events: Events, names: Iterable[str]) -> set[str]:
         """Return those of `names` that were read before they were written."""
@@ -401,11 +416,11 @@ class Folder:
             return FileChange(
                 name, APPENDED, state.mode, data if old is None else changes.read(path, old.size)
             )
-        before = self._digests.get(name, b"")
-        if old is not None and not before:
-            before = changes.digest(os.path.join(self.copy.base_snapshot, name))
+        old_digest = self._digests.get(name, b"")
+        if old is not None and not old_digest:
+            old_digest = changes.digest(os.path.join(self.copy.base_snapshot, name))
         self._digests[name] = changes.digest(path)
-        return FileChange(name, EDIT, state.mode, data, digest=before)
+        return FileChange(name, EDIT, state.mode, data, digest=old_digest)
 
     def _restore(self, names: Iterable[str]) -> None:
         """Reset the files and folders with these names to their state at the start of a task."""
@@ -456,15 +471,21 @@ class Folder:
 
         A removed folder is listed without its contents.
         """
-        gone = {name: None for name in self.copy.first if not os.path.lexists(self.copy.path(name))}
-        return [self.copy.path(name) for name in gone if os.path.dirname(name) not in gone]
+        missing_names = {
+            name: None for name in self.copy.first if not os.path.lexists(self.copy.path(name))
+        }
+        return [
+            self.copy.path(name)
+            for name in missing_names
+            if os.path.dirname(name) not in missing_names
+        ]
 
     def is_written(self, name: str) -> bool:
         """Return True if a file exists, and differs from the submitted one in its size or time."""
-        state, first = changes.state_of(self.copy.path(name)), self.copy.first.get(name)
-        if state is None or first is None:
+        state, submitted_state = changes.state_of(self.copy.path(name)), self.copy.first.get(name)
+        if state is None or submitted_state is None:
             return state is not None
-        return (state.size, state.changed_ns) != (first.size, first.changed_ns)
+        return (state.size, state.changed_ns) != (submitted_state.size, submitted_state.changed_ns)
 
     def enter(self, layers: Layers) -> None:
         """Make this copy match the folder of the caller that has sent `layers`.
@@ -480,26 +501,30 @@ class Folder:
         # won't be imported again to recreate those files, so keep them for later tasks.
         for name in self.copy.changed(self.copy.since_task, self._base):
             self._adopt(name)
-        held = writers(f"{self.copy.root}/") if self._left_open else {}
+        open_paths = writers(f"{self.copy.root}/") if self._left_open else {}
         # Count the leading layers that stay. `[:2]` is a layer's blob, without the fingerprint.
-        common = 0
+        common_count = 0
         while (
-            common < min(len(layers), len(self._layers))
-            and layers[common][:2] == self._layers[common][:2]
+            common_count < min(len(layers), len(self._layers))
+            and layers[common_count][:2] == self._layers[common_count][:2]
         ):
-            common += 1
-        replaced = {
-            name: self._layered[name][-1] for each in self._layer_names[common:] for name in each
+            common_count += 1
+        undone_changes = {
+            name: self._layered[name][-1]
+            for layer_names in self._layer_names[common_count:]
+            for name in layer_names
         }
-        self._undo_layers(common)
-        loaded = [Ref[list[Change]](*layer[:2]).get() for layer in layers[common:]]
-        for layer, found, outdated in zip(layers[common:], loaded, _outdated(loaded), strict=True):
-            self._apply_layer(found, outdated)
+        self._undo_layers(common_count)
+        new_layers = [Ref[list[Change]](*layer[:2]).get() for layer in layers[common_count:]]
+        for layer, layer_changes, outdated in zip(
+            layers[common_count:], new_layers, _outdated(new_layers), strict=True
+        ):
+            self._apply_layer(layer_changes, outdated)
             self._layers = *self._layers, layer
         self._layers = layers
-        touches.current.note_changed(self._changed_since(replaced, common))
+        touches.current.note_changed(self._changed_since(undone_changes, common_count))
         large_files.drop_unused(self.copy.root)
-        for fd, path in held.items():
+        for fd, path in open_paths.items():
             self._reopen(fd, os.path.relpath(path, self.copy.root))
         # Tasks may have left files open, and a layer may have removed the folders of those files.
         # Read the state of those files again.
@@ -509,12 +534,12 @@ class Folder:
         touches.current.refresh_finders()
         self._settle()
 
-    def _changed_since(self, replaced: dict[str, Change], staying: int) -> Iterator[str]:
+    def _changed_since(self, replaced: dict[str, Change], kept_count: int) -> Iterator[str]:
         """Yield the names that `enter` has changed. `replaced` has the changes that it has undone.
 
         Merged layers repeat earlier changes, which don't count.
         """
-        added = (name for layer in self._layer_names[staying:] for name in layer)
+        added = (name for layer in self._layer_names[kept_count:] for name in layer)
         for name in dict.fromkeys((*replaced, *added)):
             if name not in self._layered or self._layered[name][-1] != replaced.get(name):
                 yield name
@@ -529,15 +554,15 @@ class Folder:
         if name in self._left_open and not is_removed:
             with contextlib.suppress(OSError):
                 flags = os.O_WRONLY | os.O_CREAT | fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND
-                new = os.open(self.copy.path(name), flags, 0o666)
-                os.lseek(new, 0, os.SEEK_END)
-                os.dup2(new, fd, inheritable=os.get_inheritable(fd))
-                os.close(new)
+                new_fd = os.open(self.copy.path(name), flags, 0o666)
+                os.lseek(new_fd, 0, os.SEEK_END)
+                os.dup2(new_fd, fd, inheritable=os.get_inheritable(fd))
+                os.close(new_fd)
 
-    def _undo_layers(self, staying: int) -> None:
-        """Undo all layers after the first `staying`, including one that was only partly applied."""
-        names = [name for layer in self._layer_names[staying:] for name in layer]
-        self._layers, self._layer_names = self._layers[:staying], self._layer_names[:staying]
+    def _undo_layers(self, kept_count: int) -> None:
+        """Undo all layers after the first `kept_count`, including one that was only partly applied."""
+        names = [name for layer in self._layer_names[kept_count:] for name in layer]
+        self._layers, self._layer_names = self._layers[:kept_count], self._layer_names[:kept_count]
         for name in names:
             self._layered[name].pop()
         names = list(dict.fromkeys(names))
@@ -546,10 +571,10 @@ class Folder:
                 kind = versions[-1].kind
             else:
                 del self._layered[name]
-                first = self.copy.first.get(name)
-                if first is None:
+                submitted_state = self.copy.first.get(name)
+                if submitted_state is None:
                     kind = REMOVED
-                elif first.is_folder:
+                elif submitted_state.is_folder:
                     kind = FOLDER
                 else:
                     kind = WHOLE
@@ -585,8 +610,8 @@ class Folder:
     def _as_whole(self, change: Change) -> Change:
         """Return the whole file that an append results in, so that it can be restored later."""
         path = self.copy.path(change.name)
-        before = changes.read(path) if os.path.isfile(path) else b""
-        return change._replace(kind=WHOLE, data=b"".join((before, change.data)))
+        old_data = changes.read(path) if os.path.isfile(path) else b""
+        return change._replace(kind=WHOLE, data=b"".join((old_data, change.data)))
 
     def _index_special_file(self, name: str) -> None:
         """Update the tables of databases and logs after a layer changed `name`."""
@@ -614,29 +639,35 @@ class Folder:
         Those are the files in `outdated`, and those that don't fit into `EAGER_BYTES_MAX`.
         """
         # The `data` of such a change is its blob's (hash, size).
-        held = filter(self._is_in_blob, self._layered.keys() - {each.name for each in layer})
-        room = EAGER_BYTES_MAX - sum(self._layered[name][-1].data[1] for name in held)
-        marked = []
+        other_large_files = filter(
+            self._is_in_blob, self._layered.keys() - {each.name for each in layer}
+        )
+        room_bytes = EAGER_BYTES_MAX - sum(
+            self._layered[name][-1].data[1] for name in other_large_files
+        )
+        new_layer = []
         for change in layer:
             if change.kind == DEFERRED:
-                if change.data[1] > room or change.name in outdated:
+                if change.data[1] > room_bytes or change.name in outdated:
                     change = change._replace(kind=_SHARED)
                 else:
-                    room -= change.data[1]
-            marked.append(change)
-        return marked
+                    room_bytes -= change.data[1]
+            new_layer.append(change)
+        return new_layer
 
 
 def _outdated(layers: list[list[Change]]) -> list[set[str]]:
     """Return, for each layer, the names of its large files that a later layer replaces."""
-    found: list[set[str]] = []
+    outdated_by_layer: list[set[str]] = []
     replaced: set[str] = set()
     for layer in reversed(layers):
-        found.append({each.name for each in layer if each.kind == DEFERRED} & replaced)
-        replaced.update(each.name for each in layer)
+        outdated_by_layer.append(
+            {change.name for change in layer if change.kind == DEFERRED} & replaced
+        )
+        replaced.update(change.name for change in layer)
         # An append needs the earlier contents, so it doesn't make them outdated.
-        replaced.difference_update(each.name for each in layer if each.kind == APPENDED)
-    return found[::-1]
+        replaced.difference_update(change.name for change in layer if change.kind == APPENDED)
+    return outdated_by_layer[::-1]
 
 
 def review_lookups() -> None:
@@ -673,11 +704,11 @@ def enter_inherited(layers: Layers) -> None:
     """Make the worker's copy consist of the caller's `layers` and the layers in `inherited`."""
     assert current is not None
     if inherited:
-        fingerprint, more = written(layers), []
+        fingerprint, extra_layers = written(layers), []
         for blob, size in inherited:
             fingerprint ^= int(blob[:32], 16)
-            more.append((blob, size, fingerprint))
-        layers = (*layers, *more)
+            extra_layers.append((blob, size, fingerprint))
+        layers = (*layers, *extra_layers)
     current.enter(layers)
 
 

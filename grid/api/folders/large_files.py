@@ -115,13 +115,13 @@ def readable(path: str) -> str:
     spool = os.path.dirname(requests.current().spool_path())
     key = hashlib.sha256(os.fsencode(path)).hexdigest()
     folder = f"{spool}/input-{key}"
-    own = f"{folder}/{os.path.basename(path)}"
+    copy_path = f"{folder}/{os.path.basename(path)}"
     with locked(folder):
-        if not exists(own):
+        if not exists(copy_path):
             os.makedirs(folder, exist_ok=True)
             _copy(path, partial := f"{folder}.partial")
-            os.rename(partial, own)
-    return own
+            os.rename(partial, copy_path)
+    return copy_path
 
 
 def stored_as(path: str) -> Blob | None:
@@ -301,12 +301,12 @@ def make_private(path: str, root: str, keeps_content: bool) -> None:
     if not path.startswith(f"{root}/") or not is_shared(status.st_ino):
         return
     # The copy is made outside the folder, so that it is not taken for a change by the task.
-    own = f"{os.path.dirname(root)}/.copy-{os.path.basename(root)}"
-    _copy(_shared[status.st_ino].path if keeps_content else os.devnull, own)
-    os.chmod(own, stat.S_IMODE(status.st_mode))
+    copy_path = f"{os.path.dirname(root)}/.copy-{os.path.basename(root)}"
+    _copy(_shared[status.st_ino].path if keeps_content else os.devnull, copy_path)
+    os.chmod(copy_path, stat.S_IMODE(status.st_mode))
     if any(inode == status.st_ino for _, inode, _ in open_files(path)):
         warn_of_stale_reader(path)
-    os.rename(own, path)
+    os.rename(copy_path, path)
     on_private(path, status.st_ino)
 
 

@@ -216,29 +216,33 @@ class LayerBuilder:
         ):
             return []
         self._copy.poll()
-        held = open_inodes(self._copy.root)
-        shared = open_inodes(self._copy.root, os.O_RDWR) if held else {}
-        self._shared = tuple(shared.values())
+        writing_inodes = open_inodes(self._copy.root)
+        read_write_inodes = open_inodes(self._copy.root, os.O_RDWR) if writing_inodes else {}
+        self._shared = tuple(read_write_inodes.values())
         events = {**dict.fromkeys(self._shared, 0), **self._copy.since_call}
         self._copy.since_call = {}
         if events == {}:
             return []
-        held = {inode: name for inode, name in held.items() if inode not in shared}
+        writing_inodes = {
+            inode: name for inode, name in writing_inodes.items() if inode not in read_write_inodes
+        }
         changed = self._copy.changed(events, self._states)
         changed = {
             name: state
             for name, state in changed.items()
-            if state is None or state.inode not in held
+            if state is None or state.inode not in writing_inodes
         }
-        arrived = self._copy.arrivals.made
+        task_file_states = self._copy.arrivals.made
         # A change is this process's own unless the file is exactly as a task's result left it.
-        own = {name: None for name, state in changed.items() if arrived.get(name, ()) != state}
+        own_names = {
+            name: None for name, state in changed.items() if task_file_states.get(name, ()) != state
+        }
         if not changed:
             return []
         if not self._owns_states:
             self._states, self._owns_states = dict(self._states), True
-        fresh = list(changed)
-        earlier = {name: self._states.get(name) for name in changed}
+        newly_changed = list(changed)
+        old_states = {name: self._states.get(name) for name in changed}
         for name, state in changed.items():
             if state is None:
                 self._states.pop(name, None)
@@ -247,64 +251,64 @@ class LayerBuilder:
         if not self._copy.is_worker:
             self._copy.adapt(self._states)
         if len(self._records) >= LAYERS_MAX and not self._unsent:
-            earlier = self._drop_newest_layers(earlier)
+            old_states = self._drop_newest_layers(old_states)
             # A name that was both created and removed within the merged layers needs no change.
             changed = {
                 name: self._states.get(name)
-                for name in sorted(earlier)
-                if earlier[name] or name in self._states
+                for name in sorted(old_states)
+                if old_states[name] or name in self._states
             }
-        before = {name: state for name, state in earlier.items() if state is not None}
-        self._next.before = {name: earlier[name] for name in changed} | self._next.before
-        layer = removals(changed, before)
-        there = [(name, state) for name, state in changed.items() if state is not None]
+        old_existing = {name: state for name, state in old_states.items() if state is not None}
+        self._next.before = {name: old_states[name] for name in changed} | self._next.before
+        layer = removals(changed, old_existing)
+        existing = [(name, state) for name, state in changed.items() if state is not None]
         layer += [
-            self._describe(name, state, name in own)
-            for name, state in sorted(there, key=lambda each: each[1].changed_ns)
+            self._describe(name, state, name in own_names)
+            for name, state in sorted(existing, key=lambda each: each[1].changed_ns)
         ]
         by_name = {change.name: change for change in layer}
-        for name in fresh:
-            self._count(by_name.get(name) or Change(name, changes.REMOVED), name in own)
-        for name in own:
-            new = self._all[name] if name in by_name else 0
-            self._written ^= self._own.get(name, 0) ^ new
-            self._own[name] = new
+        for name in newly_changed:
+            self._count(by_name.get(name) or Change(name, changes.REMOVED), name in own_names)
+        for name in own_names:
+            fingerprint = self._all[name] if name in by_name else 0
+            self._written ^= self._own.get(name, 0) ^ fingerprint
+            self._own[name] = fingerprint
         return layer
 
     def _count(self, change: Change, is_own: bool) -> None:
         """Replace a name's fingerprint in `_all`, and in the XOR of its kind."""
-        name, new = change.name, _fingerprint(change, is_own)
+        name, fingerprint = change.name, _fingerprint(change, is_own)
         if name in self._folder_names:
             self._folders ^= self._all[name]
             self._folder_names.remove(name)
         else:
             self._files ^= self._all.get(name, 0)
-        self._all[name] = new
+        self._all[name] = fingerprint
         if change.kind == FOLDER:
-            self._folders ^= new
+            self._folders ^= fingerprint
             self._folder_names.add(name)
         else:
-            self._files ^= new
+            self._files ^= fingerprint
 
-    def _drop_newest_layers(self, earlier: Changed) -> Changed:
+    def _drop_newest_layers(self, old_states: Changed) -> Changed:
         """Drop the newest layers, which are about to be merged into a new layer.
 
-        `earlier` maps each name in the new layer to its previous state. The result also covers the
+        `old_states` maps each name in the new layer to its previous state. The result also covers the
         names in the dropped layers. It gives each name's state before the oldest dropped layer.
         """
         sizes = [len(record.before) for record in self._records]
-        joins = (
-            at
-            for at, size in enumerate(sizes)
-            if size <= max(SMALL_LAYER_NAMES, sum(sizes[at + 1 :]) + len(earlier))
+        merge_starts = (
+            index
+            for index, size in enumerate(sizes)
+            if size <= max(SMALL_LAYER_NAMES, sum(sizes[index + 1 :]) + len(old_states))
         )
-        first = next(joins, 0)
+        first = next(merge_starts, 0)
         dropped, self._records = self._records[first:], self._records[:first]
         self._layers = self._layers[: -len(dropped)]
         for record in reversed(dropped):
-            earlier |= record.before
+            old_states |= record.before
             self._bytes -= record.eager_bytes
-        return earlier
+        return old_states
 
     def _describe(self, name: str, state: State, is_own: bool) -> Change:
         """Return a change that recreates the file, link or folder `name` in its current state.

@@ -311,14 +311,14 @@ class Leftovers:
                 for copy in sorted(self._remaining(), key=lambda copy: copy.version.size)
                 if copy.arrived == tuple(RangeSet([(0, copy.version.size)]))
             }
-            if found := {
+            if paths_by_name := {
                 name: [copy.path]
                 for name, copy in largest.items()
                 if self._previewed.get(name) != copy.version
             }:
-                _copy_out(found, workdir)
-                self._previewed |= {name: largest[name].version for name in found}
-                tell(f"what tasks left in their sandbox is in {FOLDER}/: {listed(found)}")
+                _copy_out(paths_by_name, workdir)
+                self._previewed |= {name: largest[name].version for name in paths_by_name}
+                tell(f"what tasks left in their sandbox is in {FOLDER}/: {listed(paths_by_name)}")
 
     def deliver(self, own: dict[str, str], workdir: str) -> None:
         """Place all files in `grid-outside/` below `workdir`, and print a summary.
@@ -330,8 +330,8 @@ class Leftovers:
         try:
             _close(own.values())
             # Python's streams are closed, so any file that is still open belongs to C code.
-            held = {f"/{name}" for name in open_inodes("/").values()}
-            if names := [name for name, path in own.items() if path in held]:
+            open_paths = {f"/{name}" for name in open_inodes("/").values()}
+            if names := [name for name, path in own.items() if path in open_paths]:
                 tell(
                     f"the script didn't close {listed(names)}: the returned copy may be "
                     "incomplete. Close such files before the script ends"
@@ -347,64 +347,64 @@ class Leftovers:
 
     def _deliver(self, own: dict[str, str], workdir: str) -> None:
         """Choose the copies of each file to keep, write them, and report what is incomplete."""
-        found = {name: [path] for name, path in own.items() if exists(path)}
-        several, cut, lost = set[str](), set[str](), set[str]()
+        paths_by_name = {name: [path] for name, path in own.items() if exists(path)}
+        duplicate_names, incomplete_names, lost_names = set[str](), set[str](), set[str]()
         # The largest and most complete copies go first, so that their prefixes can be recognized.
         for copy in sorted(
             self._remaining(),
             key=lambda copy: (-copy.version.size, -sum(end - start for start, end in copy.arrived)),
         ):
             name = copy.version.name
-            paths = found.get(name, [])
+            paths = paths_by_name.get(name, [])
             if paths:
-                several.add(name)
+                duplicate_names.add(name)
             may_be_redundant = not copy.held or copy.version.size in map(os.path.getsize, paths)
             if may_be_redundant and any(map(copy.begins, paths)):
                 # The copy is a duplicate, or the partial output of an interrupted run.
                 continue
             if copy.named == copy.arrived:
-                found[name] = [*paths, copy.path]
+                paths_by_name[name] = [*paths, copy.path]
                 if copy.close_gaps():
-                    cut.add(name)
+                    incomplete_names.add(name)
             # Some bytes are missing. If there is a complete file of the same size, we assume that
             # the task ran again on another machine, so nothing is lost.
             elif copy.version.size not in map(os.path.getsize, paths):
-                lost.add(name)
+                lost_names.add(name)
         # Keep the smallest files that fit into the limit together.
         room_bytes = BYTES_MAX
         for size, name in sorted(
-            (sum(map(os.path.getsize, paths)), name) for name, paths in found.items()
+            (sum(map(os.path.getsize, paths)), name) for name, paths in paths_by_name.items()
         ):
             room_bytes -= size
             if room_bytes < 0:
-                lost.add(name)
-                del found[name]
-        _copy_out(found, workdir)
-        if found:
+                lost_names.add(name)
+                del paths_by_name[name]
+        _copy_out(paths_by_name, workdir)
+        if paths_by_name:
             tell(
                 "a sandbox has its own /tmp and ~, which start empty; "
-                f"what the job left there is in {FOLDER}/: {listed(found)}"
+                f"what the job left there is in {FOLDER}/: {listed(paths_by_name)}"
             )
-        if several:
+        if duplicate_names:
             tell(
-                f"several machines each wrote their own version of {listed(several)}; "
+                f"several machines each wrote their own version of {listed(duplicate_names)}; "
                 "copies that differ are kept as NAME.~1~ and so on. "
                 "To avoid that, give each task its own file"
             )
-        if cut:
+        if incomplete_names:
             tell(
-                f"{listed(cut)} may have parts missing, "
+                f"{listed(incomplete_names)} may have parts missing, "
                 "because tasks that appended to the file ran again, or the script resumed: "
                 "check the contents, and use a relative path next time"
             )
-        if lost:
-            how = (
+        if lost_names:
+            remedy = (
                 "Write results to a relative path. Remove temporary files before the task ends, "
                 "or create them with the tempfile module"
             )
             raise GridError(
-                f"{listed(lost)} stayed in a sandbox and could not be returned to you. Each such "
-                f"file is too large, or is on a machine that is no longer reachable. {how}"
+                f"{listed(lost_names)} stayed in a sandbox and could not be returned to you. Each such "
+                f"file is too large, or is on a machine that is no longer reachable. {remedy}"
             )
 
 
@@ -414,15 +414,19 @@ def _copy_out(found: dict[str, list[str]], workdir: str) -> None:
     A file gets a suffix such as `.~1~` if its name is taken by another machine's file or folder.
     """
     # `.config` becomes `_.config`, and `_.config` becomes `__.config`, so the two can't collide.
-    shown = {re.sub(r"/(?=_*\.)", "/_", f"{FOLDER}/{name}"): paths for name, paths in found.items()}
-    taken = {name[: slash.start()] for name in shown for slash in re.finditer("/", name)}
+    sources_by_target = {
+        re.sub(r"/(?=_*\.)", "/_", f"{FOLDER}/{name}"): paths for name, paths in found.items()
+    }
+    used_names = {
+        name[: slash.start()] for name in sources_by_target for slash in re.finditer("/", name)
+    }
     # A job's own file may be called NAME.~1~. In reverse order, that file gets its name before the
     # copies of NAME can take it.
-    for name, paths in sorted(shown.items(), reverse=True):
-        names = (f"{name}.~{number}~" if number else name for number in itertools.count())
+    for name, paths in sorted(sources_by_target.items(), reverse=True):
+        candidates = (f"{name}.~{number}~" if number else name for number in itertools.count())
         for path in paths:
-            taken.add(free := next(each for each in names if each not in taken))
-            target = changes.path_of(workdir, free)
+            used_names.add(free_name := next(each for each in candidates if each not in used_names))
+            target = changes.path_of(workdir, free_name)
             os.makedirs(os.path.dirname(target), exist_ok=True)
             changes.remove(target)
             shutil.copy2(path, target)
@@ -446,13 +450,13 @@ def _close(paths: Iterable[str]) -> None:
             is_stream = issubclass(type(thing), io.IOBase)
             if is_stream and thing.fileno() > 2 and path_of(thing.fileno()) in wanted:
                 streams.append(thing)
-    layers: dict[type, int] = {
+    closing_order: dict[type, int] = {
         io.TextIOWrapper: 0,
         io.BufferedWriter: 2,
         io.BufferedRandom: 2,
         io.FileIO: 3,
     }
-    for stream in sorted(streams, key=lambda stream: layers.get(type(stream), 1)):
+    for stream in sorted(streams, key=lambda stream: closing_order.get(type(stream), 1)):
         stream.close()
     # The script may have redirected its output to one of the files that were just closed.
     if streams:

@@ -85,13 +85,13 @@ class LocalCopy:
 
     def _lower_states(self) -> States:
         """Return the states in a new overlay. One worker scans the snapshot for all others."""
-        saved = f"{os.path.dirname(self.root)}/.states-{changes.compares_ctime}"
+        cache_path = f"{os.path.dirname(self.root)}/.states-{changes.compares_ctime}"
         with large_files.locked(self.root):
-            if not exists(saved):
-                with open(f"{saved}.partial", "wb") as partial:
+            if not exists(cache_path):
+                with open(f"{cache_path}.partial", "wb") as partial:
                     pickle.dump(changes.scan(self.base_snapshot), partial)
-                os.rename(partial.name, saved)
-        return dict(pickle.loads(changes.read(saved)))
+                os.rename(partial.name, cache_path)
+        return dict(pickle.loads(changes.read(cache_path)))
 
     def adapt(self, states: States) -> None:
         """Fall back on comparing ctimes, if inotify has run out of watches.
@@ -103,9 +103,9 @@ class LocalCopy:
         changes.compares_ctime, large_files.unwatched_root = True, self.root
         large_files.reveal_edits()
         for name, state in changes.scan(self.root).items():
-            for known in (states, self.first):
-                if name in known and _looks_same(known[name], state):
-                    known[name] = state
+            for table in (states, self.first):
+                if name in table and _looks_same(table[name], state):
+                    table[name] = state
 
     def _too_large(self, submitted: States, room_bytes: int) -> set[str]:
         """Return the inputs to hard-link. The others, smallest first, fit into `room_bytes`."""
@@ -138,18 +138,20 @@ class LocalCopy:
         The job may have made hard links to the shared file, and a write must reach those too.
         """
         self.poll()
-        recent = self.since_task if self.is_worker else self.since_call
+        events = self.since_task if self.is_worker else self.since_call
         # A task may make thousands of files private, and each of those is renamed into its place.
-        self._private.add(own := os.path.relpath(path, self.root))
-        new = (name for name in recent.keys() - self._private if recent[name] & (CREATE | MOVED))
-        created = {name: recent[name] for name in sorted(new)}
+        self._private.add(private_name := os.path.relpath(path, self.root))
+        new_names = (
+            name for name in events.keys() - self._private if events[name] & (CREATE | MOVED)
+        )
+        created = {name: events[name] for name in sorted(new_names)}
         created[os.path.relpath(large_files.placed_at(inode), self.root)] = 0
-        found = self._scan("") if watcher.FOLDERS in recent else self._examine(created)
-        names = [name for name, state in found.items() if state.inode == inode]
+        states = self._scan("") if watcher.FOLDERS in events else self._examine(created)
+        names = [name for name, state in states.items() if state.inode == inode]
         for name in names:
             os.unlink(self.path(name))
             os.link(path, self.path(name))
-        return [*names, own]
+        return [*names, private_name]
 
     def settle(self) -> None:
         """Discard all pending events, so that later changes are measured from the current state."""
@@ -207,22 +209,25 @@ class LocalCopy:
         """
         if watcher.FOLDERS in events or _may_hide_link(events):
             large_files.reveal_edits()
-            now = self._scan("")
-            names: Iterable[str] = now.keys() | before.keys()
+            current_states = self._scan("")
+            names: Iterable[str] = current_states.keys() | before.keys()
         else:
-            now = self._examine(events)
-            names = {*events, *now, *_in_moved_folders(events, before)}
+            current_states = self._examine(events)
+            names = {*events, *current_states, *_in_moved_folders(events, before)}
         if large_files.table is not None:
-            for name, state in now.items():
+            for name, state in current_states.items():
                 if before.get(name, state) != state:
                     before[name] = self._updated(name, before[name], state)
-        found = {
-            name: now.get(name)
+        differences = {
+            name: current_states.get(name)
             for name in sorted(names)
-            if now.get(name) != before.get(name)
-            or (name in now and self._has_new_content(name, now[name], events.get(name, 0)))
+            if current_states.get(name) != before.get(name)
+            or (
+                name in current_states
+                and self._has_new_content(name, current_states[name], events.get(name, 0))
+            )
         }
-        return self._with_other_names(found, before)
+        return self._with_other_names(differences, before)
 
     def _updated(self, name: str, old: State, state: State) -> State:
         """Return a file's `old` state, without the differences that the job has not caused.
@@ -250,8 +255,8 @@ class LocalCopy:
         The inode's number doesn't reveal every replacement. A file system may hand a freed number
         out again, so a file that is replaced twice can end with the number that it began with.
         """
-        written = CLOSE_WRITE | (MODIFY if self.is_worker else 0)
-        if mask & written == written:
+        write_mask = CLOSE_WRITE | (MODIFY if self.is_worker else 0)
+        if mask & write_mask == write_mask:
             return True
         is_replaced = bool(mask & (CREATE | MOVED)) and name not in self._private
         return is_replaced and stat.S_ISREG(state.mode)
@@ -261,17 +266,21 @@ class LocalCopy:
 
         The kernel reports a write only under the name by which the file was opened.
         """
-        linked = {
+        name_by_inode = {
             state.inode: name for name, state in found.items() if state and self._has_links(name)
         }
-        if not linked:
+        if not name_by_inode:
             return found
-        for name, known in (before | found).items():
-            if known is None or known.inode not in linked or linked[known.inode] == name:
+        for name, known_state in (before | found).items():
+            if (
+                known_state is None
+                or known_state.inode not in name_by_inode
+                or name_by_inode[known_state.inode] == name
+            ):
                 continue
             if (state := changes.state_of(self.path(name))) != before.get(name):
                 found[name] = state
-            large_files.warn_of_links(self.path(name), self.path(linked[known.inode]))
+            large_files.warn_of_links(self.path(name), self.path(name_by_inode[known_state.inode]))
         return dict(sorted(found.items()))
 
     def _has_links(self, name: str) -> bool:
@@ -289,7 +298,7 @@ class LocalCopy:
 
     def _examine(self, events: Events) -> States:
         """Return the states of the names in `events`, and of the contents of changed folders."""
-        now: States = {}
+        states: States = {}
         scanned: set[str] = set()
         for name in sorted(events):
             # Skip names inside a folder that this loop has already handled. If that folder still
@@ -301,12 +310,12 @@ class LocalCopy:
                 continue
             state = changes.state_of(self.path(name))
             if state is not None:
-                now[name] = state
+                states[name] = state
             if events[name] & IS_FOLDER and events[name] & watcher.FINISHED:
                 scanned.add(name)
                 if state is not None and state.is_folder:
-                    now |= self._scan(name)
-        return now
+                    states |= self._scan(name)
+        return states
 
     def _scan(self, below: str) -> States:
         """Scan a folder recursively, and watch every folder in it.

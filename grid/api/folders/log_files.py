@@ -33,8 +33,12 @@ def find(root: str) -> tuple[str, ...]:
     from grid.api.settings.loggers import read_logging
 
     # `read_logging()[2]` maps each logger's name to its settings, which end with its handlers.
-    handlers = (each for _, (*_, own) in sorted(read_logging()[2].items()) for each in own)
-    paths = (each.baseFilename for each in handlers if _writes_below(each, root))
+    handlers = (
+        handler
+        for _, (*_, logger_handlers) in sorted(read_logging()[2].items())
+        for handler in logger_handlers
+    )
+    paths = (handler.baseFilename for handler in handlers if _writes_below(handler, root))
     names = tuple(path[len(root) + 1 :] for path in paths)
     _latest = names or _latest
     return names
@@ -55,9 +59,10 @@ def unnamed(root: str) -> Any:
             vars(handler).update(baseFilename="", stream=None, mode="a")
         return handler
 
-    *general, loggers = read_logging()
-    return *general, {
-        name: (*rest, tuple(map(without_name, own))) for name, (*rest, own) in loggers.items()
+    *global_settings, loggers = read_logging()
+    return *global_settings, {
+        name: (*rest, tuple(map(without_name, handlers)))
+        for name, (*rest, handlers) in loggers.items()
     }
 
 
@@ -74,6 +79,6 @@ def redirect(effects: TaskEffects, root: str) -> None:
         number, _, name = text.partition(":")
         is_known = kind == Reading.LOGGED and int(number) < len(_latest)
         if is_known and not exists(os.path.join(root, name)):
-            for at, change in enumerate(effects.files):
+            for index, change in enumerate(effects.files):
                 if (change.name, change.kind) == (name, APPENDED):
-                    effects.files[at] = change._replace(name=_latest[int(number)])
+                    effects.files[index] = change._replace(name=_latest[int(number)])

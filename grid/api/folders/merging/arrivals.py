@@ -89,25 +89,25 @@ class Arrivals:
 
         Raises GridError if a file can't be written or if the changes conflict with another task's.
         """
-        left = deque(found)
+        queue = deque(found)
         try:
-            while left:
+            while queue:
                 # Several threads may read results at once.
                 with self.lock:
-                    while left and self._try(left[0], key, keep_links):
-                        left.popleft()
+                    while queue and self._try_apply(queue[0], key, keep_links):
+                        queue.popleft()
                 # No thread may wait for the peer while it holds the lock, because the thread that
                 # reads the peer's replies may need the lock too.
-                if left:
-                    data = changes.read_blob(left[0].data)
-                    left[0] = left[0]._replace(data=data)
+                if queue:
+                    data = changes.read_blob(queue[0].data)
+                    queue[0] = queue[0]._replace(data=data)
         except OSError as error:
             raise GridError(
                 f"a task's file can't be written: {error}. "
                 "Check the free space and the permissions of that folder"
             ) from error
 
-    def _try(self, change: FileChange, key: Key, keep_links: bool) -> bool:
+    def _try_apply(self, change: FileChange, key: Key, keep_links: bool) -> bool:
         """Apply a change, or return False if the contents of its blob are needed for that."""
         if not change.name.startswith(self.below):
             raise GridError(
@@ -174,41 +174,43 @@ class Arrivals:
         tasks 0 and 2 have arrived, that of task 1 is inserted between them.
         """
         pieces = self._pieces.setdefault(change.name, [])
-        at = bisect(pieces, key, key=lambda piece: piece.key)
-        later = pieces[at:]
+        index = bisect(pieces, key, key=lambda piece: piece.key)
+        later_pieces = pieces[index:]
         kind, length = change.kind, 0
         # A stored change's `data` is (blob, size). The kinds up to `EDIT` are those with contents.
         if change.is_stored:
             length = change.data[1] - change.header_bytes
         elif kind <= EDIT:
             length = memoryview(change.data).nbytes
-        is_superseded = any(piece.kind != APPENDED for piece in later)
-        tail = sum(piece.size for piece in later)
+        is_superseded = any(piece.kind != APPENDED for piece in later_pieces)
+        tail_bytes = sum(piece.size for piece in later_pieces)
         if kind == WHOLE and self._may_lose_data(change, path):
             if is_superseded:
                 self._keep_version(change, key)
-            elif os.path.isfile(path) and os.path.getsize(path) > tail:
-                earlier = FileChange(change.name, WHOLE, os.stat(path).st_mode, changes.read(path))
-                self._keep_version(earlier, pieces[at - 1].key if at else None)
+            elif os.path.isfile(path) and os.path.getsize(path) > tail_bytes:
+                old_version = FileChange(
+                    change.name, WHOLE, os.stat(path).st_mode, changes.read(path)
+                )
+                self._keep_version(old_version, pieces[index - 1].key if index else None)
         elif kind == WHOLE and any(_is_rival(piece, key) for piece in pieces):
             self._warn_overwritten(change.name)
         is_edit = kind == EDIT and not change.is_stored
         # An edit's conflict doesn't matter if a later task has overwritten the whole file anyway.
-        is_final_edit = is_edit and all(piece.kind != WHOLE for piece in later)
+        is_final_edit = is_edit and all(piece.kind != WHOLE for piece in later_pieces)
         if (is_final_edit and not self._check(change, path)) or is_superseded:
             return
-        if tail and kind <= EDIT and os.path.isfile(path):
-            self._insert(change, path, tail)
+        if tail_bytes and kind <= EDIT and os.path.isfile(path):
+            self._insert(change, path, tail_bytes)
         else:
             changes.make(self.root, change)
         if kind != APPENDED:
-            pieces[:at] = [_Piece(key, kind, length)]
-        elif at and pieces[at - 1][:2] == ((key[0], key[1] - 1), APPENDED):
+            pieces[:index] = [_Piece(key, kind, length)]
+        elif index and pieces[index - 1][:2] == ((key[0], key[1] - 1), APPENDED):
             # The previous piece was appended by the task just before this one. No other task's
             # bytes can belong between the two, so they are merged into one piece.
-            pieces[at - 1] = _Piece(key, APPENDED, pieces[at - 1].size + length)
+            pieces[index - 1] = _Piece(key, APPENDED, pieces[index - 1].size + length)
         else:
-            pieces.insert(at, _Piece(key, kind, length))
+            pieces.insert(index, _Piece(key, kind, length))
 
     def _may_lose_data(self, change: FileChange, path: str) -> bool:
         """Return True if a whole file might, in a plain loop, have built on another version.
@@ -220,16 +222,16 @@ class Arrivals:
             return changes.digest(path) != hashlib.blake2b(change.data).digest()[:32]
         return change.basis is Basis.UNSURE or change.name in self.inputs
 
-    def _insert(self, change: FileChange, path: str, tail: int) -> None:
-        """Apply a change before the last `tail` bytes of a file, which later tasks have added."""
+    def _insert(self, change: FileChange, path: str, tail_bytes: int) -> None:
+        """Apply a change before the last `tail_bytes` bytes of a file, which later tasks have added."""
         size = os.path.getsize(path)
         with open(path, "r+b") as file:
-            file.seek(max(0, size - tail))
-            after = file.read()
-            file.seek(-len(after), os.SEEK_END)
+            file.seek(max(0, size - tail_bytes))
+            tail_data = file.read()
+            file.seek(-len(tail_data), os.SEEK_END)
             file.truncate()
         changes.make(self.root, change)
-        changes.make(self.root, FileChange(change.name, APPENDED, change.mode, after))
+        changes.make(self.root, FileChange(change.name, APPENDED, change.mode, tail_data))
 
     def _without_header(self, change: FileChange, path: str) -> FileChange:
         """Handle the possible header of an append, and return the change that remains to be merged.
@@ -323,9 +325,9 @@ class Arrivals:
 
         The file's name replaces the first "{}", and the folder of its versions the second.
         """
-        told = self._told.setdefault(text, [])
-        if name not in told and len(told) < TOLD_FILES_MAX:
-            told.append(name)
+        warned_names = self._told.setdefault(text, [])
+        if name not in warned_names and len(warned_names) < TOLD_FILES_MAX:
+            warned_names.append(name)
             versions = os.path.join(os.path.dirname(name), VERSIONS)
             tell(text.format(repr(self.shown(name)), self.shown(versions)))
 
@@ -339,10 +341,10 @@ class Arrivals:
         they produce identical contents. For example, both may have raised a counter from 5 to 6,
         and one of the two increments would be lost.
         """
-        now = changes.digest(path) if changes.state_of(path) else b""
-        if now == change.digest:
+        current_digest = changes.digest(path) if changes.state_of(path) else b""
+        if current_digest == change.digest:
             return True
-        if not change.digest and now == hashlib.blake2b(change.data).digest()[:32]:
+        if not change.digest and current_digest == hashlib.blake2b(change.data).digest()[:32]:
             self._warn_overwritten(change.name)
             return True
         name = self.shown(change.name)

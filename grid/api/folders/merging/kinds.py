@@ -83,23 +83,25 @@ def _by_flags(path: str, state: State, old: State | None, is_read: bool) -> int:
     If no flags were recorded, a database is an `EDIT`, and so is an existing file that was read
     first or has kept its inode. The arguments are those of `classify`.
     """
-    first, together = opens.opened.get(path, (0, 0))
-    if not first:
+    first_flags, all_flags = opens.opened.get(path, (0, 0))
+    if not first_flags:
         is_in_place = old is not None and (is_read or old.inode == state.inode)
         return EDIT if is_in_place or is_database(changes.read(path)) else WHOLE
-    if first & os.O_APPEND:
+    if first_flags & os.O_APPEND:
         # The task may have emptied or replaced the file before appending to it.
         if old is None:
             is_emptied = opens.seen.get((open_log.APPENDED, path)) == 0 and not _was_touched(path)
         else:
-            is_emptied = bool(first & opens.WAS_EMPTY and old.size) or old.inode != state.inode
-        together |= os.O_TRUNC if is_emptied else 0
-    if together & os.O_TRUNC and (old is not None or first & os.O_CREAT):
+            is_emptied = (
+                bool(first_flags & opens.WAS_EMPTY and old.size) or old.inode != state.inode
+            )
+        all_flags |= os.O_TRUNC if is_emptied else 0
+    if all_flags & os.O_TRUNC and (old is not None or first_flags & os.O_CREAT):
         return EDIT if is_read and old is not None else WHOLE
-    if first & os.O_APPEND and old is None:
+    if first_flags & os.O_APPEND and old is None:
         return APPENDED
     # An append to an existing file is confirmed by `compared`, since the task may have done more.
-    return WHOLE if first & os.O_EXCL else EDIT
+    return WHOLE if first_flags & os.O_EXCL else EDIT
 
 
 def _header(path: str, state: State, old: State | None) -> tuple[Basis, int]:
@@ -156,26 +158,26 @@ def compared(change: FileChange, path: str, is_sure: bool) -> FileChange:
     """
     if not os.path.isfile(path):
         return change
-    before, data = memoryview(changes.read(path)), memoryview(change.data)
+    old_data, data = memoryview(changes.read(path)), memoryview(change.data)
     # A program that keeps the old contents must have opened the file while it had the old size.
     is_appended = bool(opens.opened.get(path, (0, 0))[0] & os.O_APPEND)
-    is_appended |= opens.seen.get((open_log.APPENDED, path)) == before.nbytes
+    is_appended |= opens.seen.get((open_log.APPENDED, path)) == old_data.nbytes
     # Every file begins with the contents of an empty one, so that alone proves no append.
-    is_kept = 0 < before.nbytes == opens.seen.get((open_log.KEPT, path))
+    is_kept = 0 < old_data.nbytes == opens.seen.get((open_log.KEPT, path))
     may_be_appended = not is_sure and (is_kept or not opens.sees_programs)
-    has_grown = data.nbytes > before.nbytes
-    if (is_appended or (has_grown and may_be_appended)) and _begins_with(data, before):
-        return change._replace(kind=APPENDED, data=pickle.PickleBuffer(data[before.nbytes :]))
+    has_grown = data.nbytes > old_data.nbytes
+    if (is_appended or (has_grown and may_be_appended)) and _begins_with(data, old_data):
+        return change._replace(kind=APPENDED, data=pickle.PickleBuffer(data[old_data.nbytes :]))
     if is_sure or is_database(data):
         return change._replace(digest=changes.digest(path))
-    return change._replace(kind=WHOLE, basis=Basis.NONE if before.nbytes else Basis.UNSURE)
+    return change._replace(kind=WHOLE, basis=Basis.NONE if old_data.nbytes else Basis.UNSURE)
 
 
 def _begins_with(data: memoryview, start: memoryview) -> bool:
     # Comparing views takes a step for each byte, whereas bytes are compared in bulk.
-    for at in range(0, len(start), COMPARED_BYTES):
-        piece = bytes(start[at : at + COMPARED_BYTES])
-        if piece != bytes(data[at : at + len(piece)]):
+    for offset in range(0, len(start), COMPARED_BYTES):
+        piece = bytes(start[offset : offset + COMPARED_BYTES])
+        if piece != bytes(data[offset : offset + len(piece)]):
             return False
     return True
 

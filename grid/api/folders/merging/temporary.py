@@ -86,15 +86,17 @@ def watch_script() -> None:
 
 def receive(effects: TaskEffects) -> None:
     """Fill the script's temporary files from a task's copies. Raises GridError if data is lost."""
-    for report, before, data in effects.temporaries:
-        name, _, identity = report.partition(" ")
-        path, own_identity = _own.get(name, ("", identity))
+    for report, initial_hash, data in effects.temporaries:
+        name_hash, _, identity = report.partition(" ")
+        path, own_identity = _own.get(name_hash, ("", identity))
         # Nothing is lost if the name is not the script's, the task used the very same file, or the
         # script has removed the file.
         if identity == own_identity or not exists(path):
             continue
         # Either the copy can't be returned, or the task started from other contents than ours.
-        if not before or (before != _OVERWRITTEN and before != _hash(_read(path))):
+        if not initial_hash or (
+            initial_hash != _OVERWRITTEN and initial_hash != _hash(_read(path))
+        ):
             outside_writes.current.fail(
                 f"tasks on another machine used their own copy of the temporary {path}, "
                 "so the script can't see their data: create it in the job's folder, "
@@ -164,19 +166,23 @@ class Entries:
 
     def take(self) -> list[Temporary]:
         """Return the copies that the finished task has opened."""
-        found = []
+        copies = []
         while opened:
-            path, before = opened.popitem()
+            path, initial_hash = opened.popitem()
             folder, name = os.path.split(path)
             with contextlib.suppress(OSError):
                 status, data = lstat(path), _read(path)
                 report = f"{_hash(name)} {_identity(status)}"
                 if len(data) > BYTES_MAX or status.st_ino in open_inodes(os.path.realpath(folder)):
-                    found.append(Temporary(report))
+                    copies.append(Temporary(report))
                 else:
-                    found.append(Temporary(report, before, None if _hash(data) == before else data))
+                    copies.append(
+                        Temporary(
+                            report, initial_hash, None if _hash(data) == initial_hash else data
+                        )
+                    )
                 self._mark(name, status.st_ctime_ns)
-        return found
+        return copies
 
     def new(self) -> list[Temporary]:
         """Return a report on each new entry, except for the copies that `take` accounts for."""
@@ -187,9 +193,9 @@ class Entries:
             self._version, names = version, listdir(self._folder)
         except OSError:
             return []
-        known, self._known = self._known, {*names}
+        previous_names, self._known = self._known, {*names}
         reports = []
-        for name in sorted(self._known - known):
+        for name in sorted(self._known - previous_names):
             with contextlib.suppress(OSError):
                 entry = lstat(f"{self._folder}/{name}")
                 marker = self._marker(name)
