@@ -560,7 +560,7 @@ class Folder:
                 os.close(new_fd)
 
     def _undo_layers(self, kept_count: int) -> None:
-        """Undo all layers after the first `kept_count`, including one that was only partly applied."""
+        """Undo all layers after the first `kept_count`, including a partly applied one."""
         names = [name for layer in self._layer_names[kept_count:] for name in layer]
         self._layers, self._layer_names = self._layers[:kept_count], self._layer_names[:kept_count]
         for name in names:

@@ -293,8 +293,8 @@ class LayerBuilder:
     def _drop_newest_layers(self, old_states: Changed) -> Changed:
         """Drop the newest layers, which are about to be merged into a new layer.
 
-        `old_states` maps each name in the new layer to its previous state. The result also covers the
-        names in the dropped layers. It gives each name's state before the oldest dropped layer.
+        `old_states` maps each name in the new layer to its previous state. The result also covers
+        the names in the dropped layers. It gives each name's state before the oldest dropped layer.
         """
         sizes = [len(record.before) for record in self._records]
         merge_starts = (

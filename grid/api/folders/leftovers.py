@@ -403,8 +403,9 @@ class Leftovers:
                 "or create them with the tempfile module"
             )
             raise GridError(
-                f"{listed(lost_names)} stayed in a sandbox and could not be returned to you. Each such "
-                f"file is too large, or is on a machine that is no longer reachable. {remedy}"
+                f"{listed(lost_names)} stayed in a sandbox and could not be returned to you. "
+                "Each such file is too large, or is on a machine that is no longer reachable. "
+                f"{remedy}"
             )
 
 

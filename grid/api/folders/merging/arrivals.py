@@ -223,7 +223,7 @@ class Arrivals:
         return change.basis is Basis.UNSURE or change.name in self.inputs
 
     def _insert(self, change: FileChange, path: str, tail_bytes: int) -> None:
-        """Apply a change before the last `tail_bytes` bytes of a file, which later tasks have added."""
+        """Apply a change before the last `tail_bytes` of a file, which later tasks have added."""
         size = os.path.getsize(path)
         with open(path, "r+b") as file:
             file.seek(max(0, size - tail_bytes))
