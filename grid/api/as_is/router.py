@@ -61,7 +61,7 @@ def say_local(reason: Exception | str) -> None:
     if len(_told) < REASONS_MAX:
         _tell_once(
             f"a process pool stays local, on one machine, because {line}. "
-            "Its calls still run, so this affects only their speed"
+            "It works as it would without the grid, so this affects only its speed"
         )
 
 
