@@ -51,34 +51,36 @@ def observe(within_s: float) -> Activity:
 
 def was_typed_at(terminals: Iterable[str], within_s: float) -> bool:
     """Return True if one of these terminals had input lately, and no task of ours has opened it."""
-    recent: dict[str, os.stat_result] = {}
+    recently_used: dict[str, os.stat_result] = {}
     for path in terminals:
         with suppress(OSError):
-            if abs(time.time() - (found := os.stat(path)).st_atime) < within_s:
-                recent[path] = found
+            if abs(time.time() - (status := os.stat(path)).st_atime) < within_s:
+                recently_used[path] = status
     # Our tasks run as our user. Other users' processes may be hidden, and need not be searched.
-    if any(found.st_uid != os.getuid() for found in recent.values()):
+    if any(status.st_uid != os.getuid() for status in recently_used.values()):
         return True
-    if not recent:
+    if not recently_used:
         return False
-    devices = {*recent, *(found.st_rdev for found in recent.values())}
-    ours = {child.pid for child in psutil.Process().children(recursive=True)}
-    return any(terminal in devices and pid not in ours for pid, terminal in _terminals().items())
+    devices = {*recently_used, *(status.st_rdev for status in recently_used.values())}
+    descendant_pids = {child.pid for child in psutil.Process().children(recursive=True)}
+    return any(
+        terminal in devices and pid not in descendant_pids for pid, terminal in _terminals().items()
+    )
 
 
 def _terminals() -> dict[int, int | str]:
     """Return each process's controlling terminal, as a device number or a path."""
     # psutil lists the terminals only once, and would not know those that were opened later.
-    found: dict[int, int | str] = {}
+    terminal_by_pid: dict[int, int | str] = {}
     if HAS_PROC:
         for name in filter(str.isdecimal, os.listdir("/proc")):
             if fields := stat_fields(name):
-                found[int(name)] = int(fields[4])
+                terminal_by_pid[int(name)] = int(fields[4])
     else:
         listing = _output("ps", "-A", "-o", "pid=", "-o", "tty=")
         for pid, terminal in re.findall(r"^ *(\d+) +(\S+)", listing, re.MULTILINE):
-            found[int(pid)] = f"/dev/{terminal}"
-    return found
+            terminal_by_pid[int(pid)] = f"/dev/{terminal}"
+    return terminal_by_pid
 
 
 def has_active_desktop(within_s: float) -> bool:
@@ -92,11 +94,15 @@ def has_active_desktop(within_s: float) -> bool:
     names = [os.path.basename(path) for path in glob.glob(f"{SESSIONS}/*")]
     if not (ids := sorted(filter(str.isalnum, names))):
         return False
-    in_use = {"Class=user", "Active=yes", "IdleHint=no", "LockedHint=no"}
+    in_use_properties = {"Class=user", "Active=yes", "IdleHint=no", "LockedHint=no"}
     sessions = [
-        set(each.splitlines()) for each in _output("loginctl", "show-session", *ids).split("\n\n")
+        set(session.splitlines())
+        for session in _output("loginctl", "show-session", *ids).split("\n\n")
     ]
-    return any(in_use <= each and each & {"Type=x11", "Type=wayland"} for each in sessions)
+    return any(
+        in_use_properties <= session and session & {"Type=x11", "Type=wayland"}
+        for session in sessions
+    )
 
 
 def is_on_battery() -> bool:
@@ -108,10 +114,14 @@ def is_on_battery() -> bool:
         {name: read_kernel_file(f"{path}/{name}").strip() for name in ("scope", "status", "online")}
         for path in glob.glob(f"{SUPPLIES}/*")
     ]
-    own = [each for each in supplies if each["scope"] != b"Device"]
+    machine_supplies = [supply for supply in supplies if supply["scope"] != b"Device"]
     # A battery may discharge a little while the machine is plugged in.
-    is_plugged_in = any(each["online"] == b"1" and not each["status"] for each in own)
-    return not is_plugged_in and any(each["status"] == b"Discharging" for each in own)
+    is_plugged_in = any(
+        supply["online"] == b"1" and not supply["status"] for supply in machine_supplies
+    )
+    return not is_plugged_in and any(
+        supply["status"] == b"Discharging" for supply in machine_supplies
+    )
 
 
 def _output(*command: str) -> str:

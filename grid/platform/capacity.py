@@ -86,18 +86,18 @@ def _cgroups(controller: str) -> list[str]:
     A machine may use both versions of cgroups at once. Version 2 has a single hierarchy, which is
     named "" here. Version 1 has one hierarchy for each controller, such as "cpu" or "memory".
     """
-    own: dict[str, str] = {}
+    path_by_hierarchy: dict[str, str] = {}
     for line in os.fsdecode(read_kernel_file("/proc/self/cgroup")).splitlines():
         controllers, _, path = line.partition(":")[2].partition(":")
-        own |= dict.fromkeys(controllers.split(","), path)
+        path_by_hierarchy |= dict.fromkeys(controllers.split(","), path)
     folders: dict[str, None] = {}
     for hierarchy, root, mount_point in _mounts(controller):
         # A container's mount shows only the part of the hierarchy below `root`.
-        below = os.path.relpath(own.get(hierarchy) or "/", root).split("/")
-        if below[0] in (".", ".."):
-            below = []
+        path_parts = os.path.relpath(path_by_hierarchy.get(hierarchy) or "/", root).split("/")
+        if path_parts[0] in (".", ".."):
+            path_parts = []
         folders |= dict.fromkeys(
-            "/".join([mount_point, *below[:depth]]) for depth in range(len(below) + 1)
+            "/".join([mount_point, *path_parts[:depth]]) for depth in range(len(path_parts) + 1)
         )
     return list(folders)
 

@@ -31,9 +31,9 @@ def limit() -> int:
 
 def set_limit(soft: int) -> int:
     """Set this process's soft limit on open files, and return the previous one."""
-    before, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    previous_soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    return before
+    return previous_soft
 
 
 def raise_limit() -> int:

@@ -179,13 +179,13 @@ def open_files(prefix: str) -> Iterator[tuple[str, int, int]]:
 
 def writers(prefix: str) -> dict[int, str]:
     """Return the path of each descriptor that can only write, to a regular file below `prefix`."""
-    found = {}
+    paths = {}
     for fd in descriptors():
         with contextlib.suppress(OSError):
             is_writer = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY
             if is_writer and stat.S_ISREG(os.fstat(fd).st_mode):
-                found[fd] = path_of(fd)
-    return {fd: path for fd, path in found.items() if path.startswith(prefix)}
+                paths[fd] = path_of(fd)
+    return {fd: path for fd, path in paths.items() if path.startswith(prefix)}
 
 
 def names_descriptor(path: str) -> bool:

@@ -41,15 +41,15 @@ def machine_id() -> str:
 
     # On macOS the host name changes with the network, so we use the hardware UUID.
     if get_uuid := c_function("gethostuuid"):
-        found, no_timeout = ctypes.create_string_buffer(16), (ctypes.c_long * 2)()
-        if get_uuid(found, no_timeout) == 0:
-            return found.raw.hex()
-    card = uuid.getnode()
+        uuid_buffer, no_timeout = ctypes.create_string_buffer(16), (ctypes.c_long * 2)()
+        if get_uuid(uuid_buffer, no_timeout) == 0:
+            return uuid_buffer.raw.hex()
+    mac_address = uuid.getnode()
     # If `getnode` finds no network card, it returns a random address with the multicast bit set.
     # Such an address changes in each run, so it is left out.
-    stable_card = "" if card >> 40 & 1 else f"{card:x}"
+    stable_address = "" if mac_address >> 40 & 1 else f"{mac_address:x}"
     return hashlib.blake2b(
-        f"{socket.gethostname()}/{stable_card}".encode(), digest_size=16
+        f"{socket.gethostname()}/{stable_address}".encode(), digest_size=16
     ).hexdigest()
 
 

@@ -26,14 +26,14 @@ def started_with() -> dict[str, str]:
 
     The `PYTHON*` variables are left out if the interpreter ignores them (`python -E`).
     """
-    found = {
+    environment = {
         os.fsdecode(name): os.fsdecode(value)
         for name, value in initial_environment().items()
         if name
     }
     if sys.flags.ignore_environment:
-        return {name: value for name, value in found.items() if not name.startswith("PYTHON")}
-    return found
+        return {name: value for name, value in environment.items() if not name.startswith("PYTHON")}
+    return environment
 
 
 def restarting_environment() -> dict[str, str]:
@@ -43,10 +43,10 @@ def restarting_environment() -> dict[str, str]:
     their original values. A script may have changed or removed those variables for the programs
     that it runs.
     """
-    now = {
+    current_variables = {
         name: value for name, value in os.environ.items() if not name.startswith(_NEEDED_TO_START)
     }
-    return now | {
+    return current_variables | {
         name: value for name, value in started_with().items() if name.startswith(_NEEDED_TO_START)
     }
 

@@ -82,9 +82,9 @@ def open_shared(path: str, bytes_max: int, pid: int | None = None) -> int:
     A sandboxed process sees a different process id for itself than we do. In that case pass `pid`,
     the id that we see, to replace the id in the path.
     """
-    named = re.fullmatch(r"/proc/[0-9]+/fd/([0-9]+)", path)
-    if named is not None and has_memfd():
-        handle = os.open(path if pid is None else f"/proc/{pid}/fd/{named[1]}", O_PATH)
+    path_match = re.fullmatch(r"/proc/[0-9]+/fd/([0-9]+)", path)
+    if path_match is not None and has_memfd():
+        handle = os.open(path if pid is None else f"/proc/{pid}/fd/{path_match[1]}", O_PATH)
         try:
             if (
                 os.readlink(f"/proc/self/fd/{handle}").startswith("/memfd:")

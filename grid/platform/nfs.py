@@ -40,9 +40,9 @@ def refresh(folder: str, skipped: str) -> None:
     begins with `skipped`. A folder that is not on NFS is left alone.
     """
     mounts = mount_table.read()
-    if (own := mount_table.holding(folder, mounts)).kind not in mount_table.NFS:
+    if (mount := mount_table.holding(folder, mounts)).kind not in mount_table.NFS:
         return
-    options = dict(option.partition("=")[::2] for option in own.options)
+    options = dict(option.partition("=")[::2] for option in mount.options)
     cache_s = max(int(options.get(name, CACHE_S)) for name in ("acregmax", "acdirmax"))
     expiry_s = time.monotonic() + cache_s
     # Opening a file would do too, but closing it would release the process's locks on it.
@@ -64,8 +64,12 @@ def refresh(folder: str, skipped: str) -> None:
                 ]
             elif stat.S_ISLNK(statx_result[_MODE_INDEX]):
                 target = os.path.normpath(os.path.join(os.path.dirname(path), readlink(path)))
-                found = mount_table.holding(target, mounts)
+                target_mount = mount_table.holding(target, mounts)
                 is_new = target not in roots and not target.startswith(f"{folder}/")
-                if is_new and found.kind in mount_table.NFS and found.options[0] == "rw":
+                if (
+                    is_new
+                    and target_mount.kind in mount_table.NFS
+                    and target_mount.options[0] == "rw"
+                ):
                     roots.add(target)
                     pending.append(target)

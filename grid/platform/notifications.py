@@ -77,11 +77,11 @@ class Notifications:
                 data = os.read(self._fd, _READ_BYTES)
             except BlockingIOError:
                 return
-            at = 0
-            while at < len(data):
-                number, kinds, _, length = _EVENT.unpack_from(data, at)
-                at += _EVENT.size + length
-                yield number, kinds, os.fsdecode(data[at - length : at].rstrip(b"\0"))
+            offset = 0
+            while offset < len(data):
+                number, kinds, _, length = _EVENT.unpack_from(data, offset)
+                offset += _EVENT.size + length
+                yield number, kinds, os.fsdecode(data[offset - length : offset].rstrip(b"\0"))
 
     def close(self) -> None:
         """End all watches."""

@@ -112,12 +112,12 @@ class Watched(NamedTuple):
 def _may_work() -> bool:
     # From level 2 on, Yama keeps even an ancestor from reading a process's memory.
     can_read = read_kernel_file("/proc/sys/kernel/yama/ptrace_scope") < b"2"
-    is_known = ABI is not None and sys.maxsize > _WORD and KERNEL_VERSION >= KERNEL_MIN
-    return HAS_PROC and can_read and is_known
+    is_supported_system = ABI is not None and sys.maxsize > _WORD and KERNEL_VERSION >= KERNEL_MIN
+    return HAS_PROC and can_read and is_supported_system
 
 
 @functools.cache
-def _own_code() -> range:
+def _libc_addresses() -> range:
     """Return the addresses of the C library's code, in the fork server and in all its forks.
 
     A program that one of them executes loads the library at another, random address.
@@ -296,7 +296,7 @@ def _rule(call: Call, is_wide: bool) -> _Program:
         return [_NOTIFY]
     # Patches see the removals of the worker's own code, which is told apart by its address. BPF
     # compares 32 bits at a time. If the code crosses a multiple of 4 GiB, more calls are paused.
-    high, start = divmod(_own_code().start, _WORD)
-    end = min(start + len(_own_code()), _WORD - 1)
+    high, start = divmod(_libc_addresses().start, _WORD)
+    end = min(start + len(_libc_addresses()), _WORD - 1)
     rule = [(_LOAD, 0, 0, _ADDRESS_AT + 4), (_EQUAL, 0, 4, high), (_LOAD, 0, 0, _ADDRESS_AT)]
     return [*rule, (_AT_LEAST, 0, 2, start), (_AT_LEAST, 1, 0, end), _ALLOW, _NOTIFY]

@@ -143,28 +143,32 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
     on an earlier version in some other way. `REPLACED` and `SENT` mean that neither is the case.
     Nothing is known of a file that the log doesn't name, because C code or a program wrote it.
     """
-    found: dict[str, str] = {}
-    missed: set[str] = set()  # The script has seen that these files don't exist.
+    origin_by_name: dict[str, str] = {}
+    seen_missing: set[str] = set()  # The script has seen that these files don't exist.
     removed: set[str] = set()  # No earlier version counts for anything at or below these paths.
     for kind, name, number in entries:
-        so_far = found.get(name)
-        if so_far == SENT:
+        earlier_origin = origin_by_name.get(name)
+        if earlier_origin == SENT:
             continue
         if kind == REMOVED:
             removed.add(name)
         elif removed and _lies_in(name, removed):
-            found[name] = REPLACED
-        elif kind in (SENT, CONTINUED) or (kind == KEPT and number <= 0 and so_far != CONTINUED):
-            found[name] = kind
+            origin_by_name[name] = REPLACED
+        elif kind in (SENT, CONTINUED) or (
+            kind == KEPT and number <= 0 and earlier_origin != CONTINUED
+        ):
+            origin_by_name[name] = kind
         elif kind == UNREAD or (kind == SOUGHT and not number):
-            missed.add(name)
-        elif kind == APPENDED and (name in missed or (number == ABSENT and so_far != REPLACED)):
-            found[name] = CONTINUED
+            seen_missing.add(name)
+        elif kind == APPENDED and (
+            name in seen_missing or (number == ABSENT and earlier_origin != REPLACED)
+        ):
+            origin_by_name[name] = CONTINUED
         elif kind == REPLACED:
             # The new content may have been computed from the file, or depend on its absence.
-            is_derived = so_far in (CONTINUED, KEPT) or name in missed
-            found[name] = KEPT if is_derived else REPLACED
-    return found
+            is_derived = earlier_origin in (CONTINUED, KEPT) or name in seen_missing
+            origin_by_name[name] = KEPT if is_derived else REPLACED
+    return origin_by_name
 
 
 def _lies_in(name: str, places: set[str]) -> bool:

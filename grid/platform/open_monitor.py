@@ -85,9 +85,9 @@ class OpenMonitor:
             if events & select.POLLHUP:
                 self._close(descriptor)
         elif descriptor == self.socket.fileno():
-            message, sent, _, _ = socket.recv_fds(self.socket, MESSAGE_BYTES_MAX, 1)
-            for each in sent:
-                self._receive(*open_filter.parse(message), each)
+            message, descriptors, _, _ = socket.recv_fds(self.socket, MESSAGE_BYTES_MAX, 1)
+            for received_descriptor in descriptors:
+                self._receive(*open_filter.parse(message), received_descriptor)
         else:
             return False
         return True
@@ -124,9 +124,9 @@ class OpenMonitor:
         if call.flags & CHECK_FLAGS != CHECK_FLAGS:
             self._answer(call, process, 0)
             return
-        for waiting, owner, _ in self._waiting.values():
+        for waiting_call, owner, _ in self._waiting.values():
             with owner.noting_interruption():
-                waiting.check()
+                waiting_call.check()
         call.fail(errno.ECANCELED if process.was_interrupted else errno.ENOENT)
 
     def _receive(self, kind: str, watched: Watched, descriptor: int) -> None:
@@ -138,8 +138,8 @@ class OpenMonitor:
             return
         with contextlib.suppress(OSError), socket.socket(fileno=descriptor) as asker:
             if kind == open_filter.AT_START or not self._has_programs(watched.pid):
-                for listener, earlier in list(self._listeners.items()):
-                    if earlier.watched == watched:
+                for listener, process in list(self._listeners.items()):
+                    if process.watched == watched:
                         self._close(listener)
                 asker.send(b"1")
 
@@ -157,14 +157,14 @@ class OpenMonitor:
 
     def _answer(self, call: PausedCall, process: _Process, fills: int) -> None:
         with process.noting_interruption():
-            missing = process.answer(call)
-            if missing and fills == FILLS_PER_CALL_MAX:
+            stub_path = process.answer(call)
+            if stub_path and fills == FILLS_PER_CALL_MAX:
                 call.fail(errno.EIO)
-            elif missing:
+            elif stub_path:
                 keeps_inode = call.program in COPYING_PROGRAMS
                 self._asked += 1
                 self._waiting[self._asked] = call, process, fills + 1
-                self._ask(self._asked, os.fsencode(missing), keeps_inode)
+                self._ask(self._asked, os.fsencode(stub_path), keeps_inode)
 
 
 class _Process:
@@ -198,28 +198,28 @@ class _Process:
 
     def answer(self, call: PausedCall) -> str:
         """Answer a call, unless it needs a stub's content. Then return that file's path."""
-        needs_help = self.watched.is_overlay and call.purpose in (LINK, RENAME)
+        is_overlay_move = self.watched.is_overlay and call.purpose in (LINK, RENAME)
         needs_content = self._table is not None and call.purpose in (OPEN, USE)
         try:
-            if needs_help:
+            if is_overlay_move:
                 self._rename_or_link(call)
                 return ""
             call.read_path()
-            file, missing = call.find()
+            file, missing_suffix = call.find()
             try:
                 path = os.readlink(f"/proc/self/fd/{file}")
                 if f"{path}/".startswith(f"{self.watched.root}/"):
-                    self._describe(call, file, path, missing)
-                if needs_content and not missing:
+                    self._describe(call, file, path, missing_suffix)
+                if needs_content and not missing_suffix:
                     return self._open(call, file, path)
             finally:
                 os.close(file)
         except (OSError, OverflowError) as error:
             # The call would usually fail with the same error, but it may also mean a stub.
             # An append that went unlogged for lack of descriptors would count as an overwrite.
-            number = getattr(error, "errno", None) or errno.EFAULT
-            if needs_content or needs_help or number in (errno.EMFILE, errno.ENFILE):
-                call.fail(number)
+            error_number = getattr(error, "errno", None) or errno.EFAULT
+            if needs_content or is_overlay_move or error_number in (errno.EMFILE, errno.ENFILE):
+                call.fail(error_number)
                 return ""
         call.resume()
         return ""
@@ -233,20 +233,22 @@ class _Process:
         assert self._overlays is not None
         root, is_link = self.watched.root, call.purpose == LINK
         source, target = paths = [*call.both_paths()]
-        inside = [path for path in paths if path.startswith(f"{root}/")]
-        if is_link and source in inside:
+        overlay_paths = [path for path in paths if path.startswith(f"{root}/")]
+        if is_link and source in overlay_paths:
             open_log.ask_for_scan(root)
-        if source in inside and self._overlays.is_lower(source):
+        if source in overlay_paths and self._overlays.is_lower(source):
             # A lower folder is rebuilt, which would strand a process that works in it.
             for pid in (call.pid, self.watched.pid):
                 folder = os.readlink(f"/proc/{pid}/cwd")
                 self.was_interrupted |= f"{folder}/".startswith(f"{source}/")
             self._overlays.prepare(source)
-        if target in inside and call.options & _RENAME_EXCHANGE:
+        if target in overlay_paths and call.options & _RENAME_EXCHANGE:
             self._overlays.prepare(target)
-        crosses = len(inside) == 1 and all(path.startswith(self._overlays.work) for path in paths)
+        crosses_mount = len(overlay_paths) == 1 and all(
+            path.startswith(self._overlays.work) for path in paths
+        )
         # The kernel refuses the call if it must not simply replace an existing target.
-        if crosses and not ((is_link or call.options) and os.path.lexists(target)):
+        if crosses_mount and not ((is_link or call.options) and os.path.lexists(target)):
             self._overlays.cross(root, source, target, is_link)
             call.fail(0)
         else:
@@ -292,7 +294,7 @@ class _Process:
         If the peer must fill a stub first, leave the call paused and return that stub's path.
         """
         assert self._table is not None
-        inputs, own = self.watched.inputs, f"/proc/self/fd/{file}"
+        inputs, fd_path = self.watched.inputs, f"/proc/self/fd/{file}"
         is_shared = bool(inputs) and path.startswith(f"{inputs}/")
         is_exclusive = call.flags & os.O_EXCL and call.flags & os.O_CREAT
         content = self._table.content_of(file)
@@ -304,7 +306,7 @@ class _Process:
             self._overlays.copy_entries_up(path)
         if content is None:  # The file is not a stub.
             if is_shared and _only_reads(call):
-                _answer_with_file(call, own)
+                _answer_with_file(call, fd_path)
             else:
                 if call.outdates:
                     self._redirect_readers(call, path)
@@ -317,19 +319,19 @@ class _Process:
                 self._table.copy(path, second_stub)
             if not _only_reads(call):
                 raise OSError(errno.EROFS, os.strerror(errno.EROFS))
-            return self._share(call, own, second_stub)
+            return self._share(call, fd_path, second_stub)
         # The stub is in the process's own folder. Either the machine's shared copy is read in its
         # place, or the stub itself must be filled.
         name = os.path.relpath(path, self.watched.script_folder)
-        shared = f"{inputs}/{name}"
+        shared_path = f"{inputs}/{name}"
         if content.origin == stubs.origin_of(name) and self._should_share(call, file):
-            return self._share(call, own, shared)
-        if shared in self._shared and not _only_reads(call):
-            call.outdates = shared
+            return self._share(call, fd_path, shared_path)
+        if shared_path in self._shared and not _only_reads(call):
+            call.outdates = shared_path
         self._table.adopt(file)
         if call.flags & os.O_TRUNC and not call.flags & O_PATH:
             # The old content is not needed.
-            os.truncate(own, 0)
+            os.truncate(fd_path, 0)
             self._table.unmark(file)
             return self._open(call, file, path)
         return path
@@ -386,12 +388,12 @@ class _Process:
 
 def _descriptors(pid: int, path: str) -> list[int]:
     """Return the descriptors by which a process has a file open."""
-    found = []
+    numbers = []
     for number in os.listdir(f"/proc/{pid}/fd"):
         with contextlib.suppress(OSError):
             if os.readlink(f"/proc/{pid}/fd/{number}").removesuffix(" (deleted)") == path:
-                found.append(int(number))
-    return found
+                numbers.append(int(number))
+    return numbers
 
 
 def _only_reads(call: PausedCall) -> bool:

@@ -137,27 +137,29 @@ class PausedCall:
         of the last folder that exists, and the rest of the path. The caller closes the descriptor.
         Raises OSError for any other failure.
         """
-        left, links = self.path.split("/")[::-1], 0
-        here = os.open(self._start(), O_PATH)
+        remaining_names, links_followed = self.path.split("/")[::-1], 0
+        current_fd = os.open(self._start(), O_PATH)
         try:
-            while left:
-                if (name := left.pop()) in ("", "."):
+            while remaining_names:
+                if (name := remaining_names.pop()) in ("", "."):
                     continue
                 try:
-                    found = os.open(name, O_PATH | os.O_NOFOLLOW, dir_fd=here)
+                    next_fd = os.open(name, O_PATH | os.O_NOFOLLOW, dir_fd=current_fd)
                 except FileNotFoundError:
-                    return os.dup(here), "/".join([name, *reversed(left)])
-                if stat.S_ISLNK(os.fstat(found).st_mode) and (left or self._follows_last):
-                    os.close(found)
-                    if (links := links + 1) > LINKS_MAX:
+                    return os.dup(current_fd), "/".join([name, *reversed(remaining_names)])
+                if stat.S_ISLNK(os.fstat(next_fd).st_mode) and (
+                    remaining_names or self._follows_last
+                ):
+                    os.close(next_fd)
+                    if (links_followed := links_followed + 1) > LINKS_MAX:
                         raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
-                    found, names = self._follow(here, name)
-                    left += reversed(names)
-                os.close(here)
-                here = found
-            return os.dup(here), ""
+                    next_fd, names = self._follow(current_fd, name)
+                    remaining_names += reversed(names)
+                os.close(current_fd)
+                current_fd = next_fd
+            return os.dup(current_fd), ""
         finally:
-            os.close(here)
+            os.close(current_fd)
 
     def both_paths(self) -> Iterator[str]:
         """Yield the real paths of the source and the target of a rename or a link.

@@ -230,11 +230,21 @@ class OwnUsage:
         The system keeps only the peak of a process's whole life. The second value is therefore 0
         unless that peak was reached since the last call.
         """
-        own = resource.getrusage(resource.RUSAGE_SELF)
-        ended = resource.getrusage(resource.RUSAGE_CHILDREN)
-        cpu_us = int((own.ru_utime + own.ru_stime + ended.ru_utime + ended.ru_stime) * 1e6)
+        self_usage = resource.getrusage(resource.RUSAGE_SELF)
+        children_usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+        cpu_us = int(
+            (
+                self_usage.ru_utime
+                + self_usage.ru_stime
+                + children_usage.ru_utime
+                + children_usage.ru_stime
+            )
+            * 1e6
+        )
         # macOS counts bytes, and other systems count KiB.
-        peak_bytes = max(own.ru_maxrss, ended.ru_maxrss) << (0 if sys.platform == "darwin" else 10)
+        peak_bytes = max(self_usage.ru_maxrss, children_usage.ru_maxrss) << (
+            0 if sys.platform == "darwin" else 10
+        )
         used = cpu_us - self._cpu_us, peak_bytes if peak_bytes > self._peak_bytes else 0
         self._cpu_us, self._peak_bytes = cpu_us, peak_bytes
         return used

@@ -41,16 +41,16 @@ def waits(
     `tell` gets one line for the user if `what` is slow to start. At most `processes` processes
     count: `pid` itself, then its children, and so on.
     """
-    began_s = moved_s = time.monotonic()
-    seen: list[bytes] = []
-    is_told = False
-    while (now_s := time.monotonic()) < min(moved_s + STILL_S, began_s + TOTAL_S_MAX):
-        if now_s > began_s + NOTICE_S and not is_told:
-            is_told = True
+    began_s = last_progress_s = time.monotonic()
+    last_counters: list[bytes] = []
+    has_told_user = False
+    while (now_s := time.monotonic()) < min(last_progress_s + STILL_S, began_s + TOTAL_S_MAX):
+        if now_s > began_s + NOTICE_S and not has_told_user:
+            has_told_user = True
             tell(f"{what} is still starting, because this machine is slow or busy")
         yield LOOK_S
-        if (counters := _counters(pid, processes)) != seen:
-            seen, moved_s = counters, time.monotonic()
+        if (counters := _counters(pid, processes)) != last_counters:
+            last_counters, last_progress_s = counters, time.monotonic()
 
 
 def _counters(root: int, processes: int) -> list[bytes]:

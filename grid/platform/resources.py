@@ -155,18 +155,18 @@ def proportional_bytes(pids: Iterable[int]) -> tuple[int, int]:
             f"/proc/{thread}/smaps_rollup"
         )
         sizes[pid] = {key: int(number) for key, number in _NUMBER.findall(text)}
-    own = mapped = 0
+    private_kib = shared_kib = 0
     # If a process ended during the measurement, its share of the pages moved to the other
     # processes. We skip the ended process so that those pages don't count twice.
     for pid, _ in living(sizes):
         kib = sizes[pid]
-        own += (
+        private_kib += (
             kib.get(b"Pss_Anon", kib.get(b"RssAnon", 0))
             + kib.get(b"SwapPss", kib.get(b"VmSwap", 0))
             + kib.get(b"VmPTE", 0)
         )
-        mapped += kib.get(b"Pss_Shmem", kib.get(b"RssShmem", 0))
-    return own << 10, mapped << 10
+        shared_kib += kib.get(b"Pss_Shmem", kib.get(b"RssShmem", 0))
+    return private_kib << 10, shared_kib << 10
 
 
 def living(pids: Iterable[int]) -> Iterator[tuple[int, int]]:
@@ -208,8 +208,8 @@ def listening_ports() -> set[tuple[int, int]]:
             for version in ("", "6")
             for port in _LISTENING.findall(read_kernel_file(f"/proc/net/{name}{version}"))
         }
-    found = []
+    connections = []
     for process in psutil.process_iter():
         with suppress(psutil.Error, OSError):
-            found += process.net_connections()
-    return {(each.type, each.laddr.port) for each in found if each.laddr and not each.raddr}
+            connections += process.net_connections()
+    return {(each.type, each.laddr.port) for each in connections if each.laddr and not each.raddr}

@@ -70,8 +70,12 @@ def can_exist_in(folder: os.PathLike[str]) -> bool:
     import ctypes
 
     statfs = c_function("statfs")
-    facts = (ctypes.c_long * 32)()
-    if statfs is None or statfs(os.fsencode(folder), facts) or facts[0] not in _FILE_SYSTEMS:
+    statfs_result = (ctypes.c_long * 32)()
+    if (
+        statfs is None
+        or statfs(os.fsencode(folder), statfs_result)
+        or statfs_result[0] not in _FILE_SYSTEMS
+    ):
         return False
     try:
         return bool(_handle(os.fspath(folder)))

@@ -127,12 +127,12 @@ def read(method: str, data: bytes) -> Any:
     try:
         parsed = json.loads(data)
         _check_plain(parsed)
-        found = msgspec.convert(parsed, _SHAPES[method])
+        answer = msgspec.convert(parsed, _SHAPES[method])
     except (ValueError, RecursionError, msgspec.MsgspecError) as error:
         raise CodecError(f"the answer to {method!r} is invalid: {error}") from None
-    if method == "poll" and found.final and not found.outcome:
+    if method == "poll" and answer.final and not answer.outcome:
         raise CodecError("the answer reports that the job has ended, but has no outcome")
-    return list(filter(None, map(valid_row, found))) if method == "jobs" else found
+    return list(filter(None, map(valid_row, answer))) if method == "jobs" else answer
 
 
 def valid_row(row: object) -> JobRow | None:

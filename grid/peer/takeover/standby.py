@@ -38,12 +38,12 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
     The wait also ends if no voter can become ready, if the job ends, or after `STANDBY_S`. Return a
     warning and the lines that explain it. The warning is "" if this machine may be switched off.
     """
-    held = candidates.jobs.hosted.get(job)
-    if held is None or (replica := held.replica) is None:
+    hosted = candidates.jobs.hosted.get(job)
+    if hosted is None or (replica := hosted.replica) is None:
         return "", []
     search = Search(candidates, replica)
     with trio.move_on_after(STANDBY_S):
-        while held.output.outcome is None:
+        while hosted.output.outcome is None:
             await search.ask()
             if search.ready_voters:
                 note_startable(replica)
@@ -51,12 +51,12 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
             # Even if no candidate is left, wait until the job has started on this machine. If the
             # start fails, the user then sees the error. A queued job may not start for days.
             run = candidates.jobs.led.get(job)
-            is_failing = isinstance(run, ReplicatedRun) and run.search is not None
-            is_waiting = held.life.phase in WAITING and not is_failing
-            if search.is_exhausted and (held.state == RUNNING or is_waiting):
+            cannot_start_here = isinstance(run, ReplicatedRun) and run.search is not None
+            is_waiting = hosted.life.phase in WAITING and not cannot_start_here
+            if search.is_exhausted and (hosted.state == RUNNING or is_waiting):
                 break
             await search.pause()
-    if held.output.outcome is not None:
+    if hosted.output.outcome is not None:
         return "", []
     reasons = [reason.text for reason in search.explain()]
     return "leave this machine on: no other machine has shown that it can run the job", reasons

@@ -160,14 +160,14 @@ class Search:
                 by_answer.setdefault(answer, []).append(peer)
         reasons = []
         for answer, peers in list(by_answer.items())[:REASONS_MAX]:
-            who, why = (
+            machines, cause = (
                 names_or_count(peers, jobs.names),
                 " ".join(answer.reason[:REASON_CHARS_MAX].split()),
             )
             if answer.state == "unable":
-                reasons.append(Reason("cannot-start", f"{who} can't start the job: {why}"))
+                reasons.append(Reason("cannot-start", f"{machines} can't start the job: {cause}"))
             else:
-                text = f"the job's Python and packages are being prepared on {who}"
+                text = f"the job's Python and packages are being prepared on {machines}"
                 reasons.append(Reason("preparing", text))
         return reasons
 

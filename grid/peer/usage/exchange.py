@@ -82,7 +82,7 @@ class LedgerExchange:
     def declare(self, wiring: Wiring) -> None:
         """Keep the ledgers, exchange them with other peers, and handle `grid usage`."""
         wiring.request(messages.UsageWanted, lambda peer, message: self._answer(message.since_s))
-        wiring.request(messages.KeepUsage, self._keep)
+        wiring.request(messages.KeepUsage, self._keep_copy)
         wiring.methods(self.usage)
         wiring.task(self.run)
 
@@ -93,14 +93,14 @@ class LedgerExchange:
         try:
             for turn in itertools.count():
                 await trio.sleep(SAVE_S)
-                self._update()
+                self._record_new_usage()
                 await trio.to_thread.run_sync(self._store.save, turn % COPIES_SAVE_TURNS == 0)
                 await self.send()
         finally:
-            self._update()
+            self._record_new_usage()
             self._store.save(copies=True)
 
-    def _update(self) -> None:
+    def _record_new_usage(self) -> None:
         if used := self.profile.slots.meter.take(trio.current_time()):
             self._store.enter(used, self.wall_s(), self._owner_name)
 
@@ -110,7 +110,7 @@ class LedgerExchange:
 
     async def send(self) -> None:
         """Give this machine's ledger to those of its holders that lack it. Failures are ignored."""
-        self._update()
+        self._record_new_usage()
         ledger, now_s = self._store.own, self.wall_s()
         ranks = {
             peer: placement.rank(hello.info, now_s)
@@ -132,7 +132,7 @@ class LedgerExchange:
 
     # ---- answering other machines ----
 
-    def _keep(self, peer: PeerId, message: messages.KeepUsage) -> messages.Usage:
+    def _keep_copy(self, peer: PeerId, message: messages.KeepUsage) -> messages.Usage:
         ledger = message.ledger
         if ledger.machine != peer:
             raise RefusedError(f"{short_id(peer)} sent the ledger of {short_id(ledger.machine)}")
@@ -141,10 +141,10 @@ class LedgerExchange:
         return messages.Usage()
 
     def _answer(self, since_s: float) -> messages.Usage:
-        self._update()
-        copies = (each.since(since_s) for each in self._store.copies.values())
-        own = self._store.own.since(since_s)
-        return messages.Usage((own, *usage.newest(copies, ANSWER_BYTES_MAX)))
+        self._record_new_usage()
+        copies = (copy.since(since_s) for copy in self._store.copies.values())
+        own_ledger = self._store.own.since(since_s)
+        return messages.Usage((own_ledger, *usage.newest(copies, ANSWER_BYTES_MAX)))
 
     # ---- the command ----
 
@@ -155,27 +155,27 @@ class LedgerExchange:
         since_s = usage.period_start(now_s - period_s, now_s)
         answers, outdated = await self._ask_all(since_s)
         # A machine's own ledger sorts after all copies of it, and so replaces them.
-        ranked = sorted(
-            ((each.machine == peer, each) for peer, found in answers.items() for each in found),
+        by_preference = sorted(
+            ((each.machine == peer, each) for peer, answer in answers.items() for each in answer),
             key=lambda pair: (pair[0], pair[1].at_s),
         )
-        ledgers = {PeerId(each.machine): each for _, each in ranked}
+        ledgers = {PeerId(each.machine): each for _, each in by_preference}
         names = {
             peer_id(key): each.name
             for key, each in self.members.directory.machines().items()
             if peer_id(key) not in self.members.out
         }
         names |= {peer: each.name for peer, each in ledgers.items() if each.entries}
-        missing = []
+        uncounted = []
         for peer, name in sorted(names.items(), key=lambda pair: pair[::-1]):
             if peer not in answers:
                 why = "outdated" if peer in outdated else "silent"
                 at_s = ledgers[peer].at_s if peer in ledgers else None
-                missing.append(Uncounted(peer.hex(), name or short_id(peer), why, at_s))
+                uncounted.append(Uncounted(peer.hex(), name or short_id(peer), why, at_s))
         rows = _by_owner(ledgers.values())
         for row in rows:
             row.owner_label = self.profile.jobs.owners.label(row.owner, row.owner_name)
-        return Usage(since_s, rows, missing)
+        return Usage(since_s, rows, uncounted)
 
     async def _ask_all(self, since_s: float) -> tuple[dict[PeerId, Sequence[Ledger]], set[PeerId]]:
         """Return the machines' answers, and the machines whose release is too old to answer."""
@@ -185,17 +185,21 @@ class LedgerExchange:
 
         async def ask(peer: PeerId) -> None:
             with suppress(TransportError):
-                await mesh.connect(peer, peers[peer])
+                await mesh.connect(peer, addresses[peer])
             if (hello := mesh.hello(peer)) is None:
                 return
             if features.USAGE not in hello.features:
                 outdated.add(peer)
-            elif (found := await self._request(peer, messages.UsageWanted(since_s))) is not None:
-                answers[peer] = found
+            elif (ledgers := await self._request(peer, messages.UsageWanted(since_s))) is not None:
+                answers[peer] = ledgers
 
-        peers: dict[PeerId, list[Address]] = {peer: [] for peer in mesh.connected()}
-        peers |= {each.id: [each.address] for each in await self.node.crawl() if each.id != mesh.id}
-        await for_each(ask, list(peers)[:ASKED_MAX], ASK_S)
+        addresses: dict[PeerId, list[Address]] = {peer: [] for peer in mesh.connected()}
+        addresses |= {
+            contact.id: [contact.address]
+            for contact in await self.node.crawl()
+            if contact.id != mesh.id
+        }
+        await for_each(ask, list(addresses)[:ASKED_MAX], ASK_S)
         return answers, outdated
 
 

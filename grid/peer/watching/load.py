@@ -34,19 +34,21 @@ class LoadMeter:
         now_s = trio.current_time()
         if now_s < self._due_s:
             return self._load
-        then_s, old, old_traffic = self._last
-        new, traffic = self._counters(), self._traffic()
-        self._last, self._due_s = (now_s, new, traffic), now_s + INTERVAL_S
-        seconds, cpu_s = max(now_s - then_s, INTERVAL_S), new.cpu_s - old.cpu_s
-        busy = _share(cpu_s - (new.idle_s - old.idle_s), cpu_s)
+        then_s, old_counters, old_traffic = self._last
+        counters, traffic = self._counters(), self._traffic()
+        self._last, self._due_s = (now_s, counters, traffic), now_s + INTERVAL_S
+        seconds, cpu_s = max(now_s - then_s, INTERVAL_S), counters.cpu_s - old_counters.cpu_s
+        busy_share = _share(cpu_s - (counters.idle_s - old_counters.idle_s), cpu_s)
         load = Load(
-            busy,
-            new.memory_used,
-            new.memory_total,
+            busy_share,
+            counters.memory_used,
+            counters.memory_total,
             round((traffic.sent_bytes - old_traffic.sent_bytes) / seconds),
             round((traffic.received_bytes - old_traffic.received_bytes) / seconds),
-            min(busy, _share(new.own_s - old.own_s, cpu_s)) if new.own_s else None,
-            new.disk_free,
+            min(busy_share, _share(counters.own_s - old_counters.own_s, cpu_s))
+            if counters.own_s
+            else None,
+            counters.disk_free,
         )
         self._load = load if seconds <= STALE_S else None
         return self._load

@@ -65,31 +65,33 @@ class Polls:
         with the stalest row first, and "newest_s", the latest time of submission. It gets the rows
         that may have changed.
         """
-        due = self._due(call.params.get("unfinished", ()), call.params.get("newest_s", math.inf))
+        jobs_by_peer = self._due(
+            call.params.get("unfinished", ()), call.params.get("newest_s", math.inf)
+        )
         rows: list[JobRow] = []
-        gone = {peer.hex() for peer in self.job_list.presence.gone()}
+        gone_peers = {peer.hex() for peer in self.job_list.presence.gone()}
 
         async def ask(peer: PeerId) -> None:
             with trio.move_on_after(JOB_S), suppress(ControlError):
-                found = await self._rows(peer, due[peer])
-                wanted = (row for row in found if bytes.fromhex(row.id) in due[peer])
-                rows.extend(self.job_list.name_machines(row, gone) for row in wanted)
+                peer_rows = await self._rows(peer, jobs_by_peer[peer])
+                wanted = (row for row in peer_rows if bytes.fromhex(row.id) in jobs_by_peer[peer])
+                rows.extend(self.job_list.name_machines(row, gone_peers) for row in wanted)
 
         async with trio.open_nursery() as nursery:
-            for peer in due:
+            for peer in jobs_by_peer:
                 nursery.start_soon(ask, peer)
             occupancies = await self.inventory.survey(REQUESTS_PER_S)
         loads, changes = {}, {}
-        for peer, each in occupancies.items():
-            if each is None:
+        for peer, occupancy in occupancies.items():
+            if occupancy is None:
                 continue
-            changes[peer.hex()] = change_of(each)
-            if each.load:
-                runs: Counter[str] = Counter()
-                for holder in each.holders:
-                    runs[holder.job.hex()] += holder.slots
-                loads[peer.hex()] = MachineLoad(**asdict(each.load), runs=dict(+runs))
-        return Pulse(loads, changes, rows, self.is_paused(), sorted(gone))
+            changes[peer.hex()] = change_of(occupancy)
+            if occupancy.load:
+                slots_by_job: Counter[str] = Counter()
+                for holder in occupancy.holders:
+                    slots_by_job[holder.job.hex()] += holder.slots
+                loads[peer.hex()] = MachineLoad(**asdict(occupancy.load), runs=dict(+slots_by_job))
+        return Pulse(loads, changes, rows, self.is_paused(), sorted(gone_peers))
 
     def _due(self, unfinished: list[str], newest_s: float) -> dict[PeerId, list[JobId]]:
         """Choose the jobs whose rows one pulse refreshes, grouped by the peer to ask.
@@ -97,31 +99,31 @@ class Polls:
         Up to `JOBS_MAX` are new to the client or have just ended. Up to as many more are its
         unfinished jobs, stalest first. Queued jobs that no leader is announcing are not refreshed.
         """
-        turns = {job: turn for turn, job in enumerate(unfinished)}
-        changed, active = [], []
+        positions = {job: position for position, job in enumerate(unfinished)}
+        new_or_ended, active = [], []
         for job, entry in self.jobs.board.entries():
-            turn, is_heard = turns.get(job.hex()), recently_live(entry)
+            position, is_announced = positions.get(job.hex()), recently_live(entry)
             # Only this peer can tell that a leader has fallen silent.
-            source = self.jobs.me if entry.live and not is_heard else entry.leader
-            if turn is not None and entry.live:
-                if is_heard or entry.announcement.state == RUNNING:
-                    active.append((turn, job, source))
-            elif turn is not None or is_heard or entry.spec.created_s > newest_s:
-                changed.append((entry.spec.created_s, job, source))
-        due: dict[PeerId, list[JobId]] = {}
-        for _, job, source in sorted(changed)[:JOBS_MAX] + sorted(active)[:JOBS_MAX]:
-            due.setdefault(source, []).append(job)
-        return due
+            source = self.jobs.me if entry.live and not is_announced else entry.leader
+            if position is not None and entry.live:
+                if is_announced or entry.announcement.state == RUNNING:
+                    active.append((position, job, source))
+            elif position is not None or is_announced or entry.spec.created_s > newest_s:
+                new_or_ended.append((entry.spec.created_s, job, source))
+        jobs_by_peer: dict[PeerId, list[JobId]] = {}
+        for _, job, source in sorted(new_or_ended)[:JOBS_MAX] + sorted(active)[:JOBS_MAX]:
+            jobs_by_peer.setdefault(source, []).append(job)
+        return jobs_by_peer
 
     async def _rows(self, peer: PeerId, jobs: list[JobId]) -> Iterable[JobRow]:
         """Ask a peer for the rows of some jobs. Raises ControlError."""
         if peer == self.jobs.me:
-            own = self.jobs.rows(jobs)
-            await self.queries.local.reasons.add(own)
-            return own.values()
+            local_rows = self.jobs.rows(jobs)
+            await self.queries.local.reasons.add(local_rows)
+            return local_rows.values()
         if self.queries.mesh.supports(peer, features.QUEUE):
-            only = [job.hex() for job in jobs]
-            rows, _ = await self.queries.request_unproved(peer, jobs[0], "jobs", {"only": only})
+            job_ids = [job.hex() for job in jobs]
+            rows, _ = await self.queries.request_unproved(peer, jobs[0], "jobs", {"only": job_ids})
             return list(rows)
         # An earlier release would send its whole list. This also finds a lost leader's replicas.
         return filter(answers.valid_row, [summary(await self.queries.show(job)) for job in jobs])
@@ -132,13 +134,13 @@ class Polls:
         The client has the stream up to the offset "start", and those bytes are left out.
         """
         job, stream = job_in(call.params), call.params["stream"]
-        known, size = call.params["start"], call.params["size"]
+        client_offset, size = call.params["start"], call.params["size"]
 
         async def read(at: int) -> bytes:
             return (await self.queries.ask(job, "poll", {stream: at}))[1]
 
-        length = await length_of(read, known)
-        offset = max(length - size, known if known <= length else 0)
+        length = await length_of(read, client_offset)
+        offset = max(length - size, client_offset if client_offset <= length else 0)
         data = await read(offset) if offset < length else b""
         return Tail(offset, data[: length - offset])
 
@@ -149,12 +151,16 @@ async def length_of(read: Callable[[int], Awaitable[bytes]], guess: int) -> int:
     The protocol has no request for the length. `read` only returns up to `CHUNK_BYTES_MAX` bytes
     from an offset. An exponential search finds the end of a gigabyte in about 25 reads.
     """
-    first = at = max(guess - 1, 0)
+    first_offset = offset = max(guess - 1, 0)
     low, high = 0, 1 << 62
     while low < high:
-        size = len(await read(at))
+        size = len(await read(offset))
         if 0 < size < CHUNK_BYTES_MAX:
-            return at + size
-        low, high = (at + size, high) if size else (low, at)
-        at = (low + high) // 2 if low <= first else min(2 * low - first, (low + high) // 2)
+            return offset + size
+        low, high = (offset + size, high) if size else (low, offset)
+        offset = (
+            (low + high) // 2
+            if low <= first_offset
+            else min(2 * low - first_offset, (low + high) // 2)
+        )
     return low

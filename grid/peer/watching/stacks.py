@@ -63,16 +63,16 @@ class Stacks:
     async def answer(self, peer: PeerId, wanted: StacksWanted) -> MachineStacks:
         """Return the stacks of a job's script and running tasks on this machine."""
         run = self.jobs.running(JobId(wanted.job))
-        found: list[Stack] = []
+        stacks: list[Stack] = []
 
         async def of_script(driver: Child) -> None:
-            found.insert(0, Stack(None, await driver.stack()))
+            stacks.insert(0, Stack(None, await driver.stack()))
 
         async def of_task(runner: Runner, worker: WorkerHandle) -> None:
-            before = runner.tracer.running(worker)
+            earlier_task = runner.tracer.running(worker)
             threads = await worker.child.stack()
-            if not worker.gone and (task := runner.tracer.running(worker) or before):
-                found.append(Stack(task, threads))
+            if not worker.gone and (task := runner.tracer.running(worker) or earlier_task):
+                stacks.append(Stack(task, threads))
 
         async with trio.open_nursery() as nursery:
             for child in run.place.processes.children if run is not None and run.place else ():
@@ -82,13 +82,17 @@ class Stacks:
                 for worker in runner.workers if runner.party.job == wanted.job else ():
                     if worker.bundles and not worker.gone:
                         nursery.start_soon(of_task, runner, worker)
-        room = ANSWER_BYTES_MAX
-        fitting = [stack for stack in found if (room := room - len(codec.encode(stack))) >= 0]
+        room_bytes = ANSWER_BYTES_MAX
+        fitting = [
+            stack for stack in stacks if (room_bytes := room_bytes - len(codec.encode(stack))) >= 0
+        ]
         claims = run.scheduler.claims if run is not None and run.scheduler is not None else None
         return MachineStacks(
             fitting,
-            len(found) - len(fitting),
-            [each for each in claims.peers() if claims.total(each)] if claims is not None else [],
+            len(stacks) - len(fitting),
+            [helper for helper in claims.peers() if claims.total(helper)]
+            if claims is not None
+            else [],
             run is not None and run.caller is not None,
         )
 
@@ -98,13 +102,13 @@ class Stacks:
         Raises ControlError if the job is unknown.
         """
         job = job_in(call.params)
-        shown = await self._describe(job)
-        result = Stacked(shown.name, shown.state, [])
-        if shown.state in FINAL:
+        description = await self._describe(job)
+        result = Stacked(description.name, description.state, [])
+        if description.state in FINAL:
             return result
-        leader = peer_from_hex(shown.leader)
+        leader = peer_from_hex(description.leader)
         # The job's description also lists machines that have long left, so it is the second choice.
-        involved = [peer_from_hex(peer) for peer in shown.peers]
+        involved = [peer_from_hex(peer) for peer in description.peers]
         answers: dict[PeerId, MachineStacks | str] = {}
 
         def ask_all(peers: Iterable[PeerId]) -> None:

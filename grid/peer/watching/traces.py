@@ -139,9 +139,11 @@ class Traces:
         """Keep the traces of this peer's jobs up to date, until cancelled."""
         while True:
             await next_tick(PULL_S)
-            awake = [job for job, held in self._jobs.hosted.items() if held.dormant is None]
+            awake_jobs = [
+                job for job, hosted in self._jobs.hosted.items() if hosted.dormant is None
+            ]
             for job in filter(
-                self._is_active, dict.fromkeys((*self._jobs.led, *awake, *self._ending))
+                self._is_active, dict.fromkeys((*self._jobs.led, *awake_jobs, *self._ending))
             ):
                 loaded = self._load(job)
                 age_s = trio.current_time() - loaded.since_s
@@ -160,22 +162,22 @@ class Traces:
 
     def _sources(self, job: JobId) -> _Sources | None:
         """Return the sources of a job that this peer leads or keeps, and None for any other."""
-        known, run = self._jobs.get(job), self._jobs.running(job)
-        if known is None:
+        local_job, run = self._jobs.get(job), self._jobs.running(job)
+        if local_job is None:
             return None
         # These cases avoid the full description, which lists all stages of the job.
         if run is not None:
             sources = _Sources.of(run.describe(0))
             helpers = run.helpers.machines if run.helpers is not None else ()
             return sources._replace(helpers={*sources.helpers, *helpers})
-        if known.output.outcome is None and (replica := self._jobs.hosted[job].replica):
+        if local_job.output.outcome is None and (replica := self._jobs.hosted[job].replica):
             return _Sources(
                 replica.leader,
                 replica.voters,
                 [*map(PeerId, replica.job_state.tallies)],
                 has_ended=False,
             )
-        return _Sources.of(known.describe())
+        return _Sources.of(local_job.describe())
 
     async def _refresh(self, job: JobId, sources: _Sources, is_watched: bool) -> None:
         """Pull the lanes that have changed, and store the trace if it is time for that.
@@ -186,11 +188,13 @@ class Traces:
         trace = loaded.trace
         async with loaded.lock:
             interval_s = max(WATCHED_S, len(sources.helpers) / WATCHED_MACHINES_PER_S)
-            is_fresh = not loaded.is_due(interval_s, WATCHED_BYTES_PER_S) and not sources.has_ended
-            if trace.is_final or is_fresh:
+            is_too_soon = (
+                not loaded.is_due(interval_s, WATCHED_BYTES_PER_S) and not sources.has_ended
+            )
+            if trace.is_final or is_too_soon:
                 return
             loaded.pulled_bytes = 0
-            self._take_own(job, trace)
+            self._add_own_lane(job, trace)
             is_final = await self._pull_all(job, loaded, sources, is_watched or sources.has_ended)
             loaded.pulled_s = trio.current_time()
             if sources.has_ended or loaded.pulled_s - loaded.saved_s > SAVE_S:
@@ -232,10 +236,12 @@ class Traces:
         """
         for _ in range(PARTS_MAX):
             lanes = loaded.trace.lanes
-            known = [(key, lanes[key].version) for key in lanes if keeps_job or key[0] == peer]
-            wanted = TraceWanted(job, known, keeps_job, fresh)
+            our_versions = [
+                (key, lanes[key].version) for key in lanes if keeps_job or key[0] == peer
+            ]
+            request = TraceWanted(job, our_versions, keeps_job, fresh)
             asked_s, limit_s = self._wall_s(), LEADER_ANSWER_S if fresh else ANSWER_S
-            part = await try_request(self._mesh, peer, wanted, limit_s, TracePart)
+            part = await try_request(self._mesh, peer, request, limit_s, TracePart)
             if part is None:
                 return None
             # The peer read its clock while we waited. If its time lies outside that period, its
@@ -250,7 +256,7 @@ class Traces:
             fresh = False
         return None
 
-    def _take_own(self, job: JobId, trace: Trace) -> None:
+    def _add_own_lane(self, job: JobId, trace: Trace) -> None:
         if (lane := self._services.lanes.get(job)) is not None:
             me = self._jobs.me
             trace.take(lane.pack(me, self._services.name, trace.lanes.get(lane.key(me))))
@@ -265,16 +271,18 @@ class Traces:
             with suppress(OSError, CodecError):
                 data = folders.read(self._jobs.folder / job.hex() / folders.TRACE)
                 loaded.trace = Trace(codec.decode(data, StoredTrace))
-            idle = [each for each in self._loaded if not self._is_active(each)]
-            for each in idle[: 1 - LOADED_MAX]:
-                del self._loaded[each]
+            inactive_jobs = [
+                other_job for other_job in self._loaded if not self._is_active(other_job)
+            ]
+            for other_job in inactive_jobs[: 1 - LOADED_MAX]:
+                del self._loaded[other_job]
         self._loaded[job] = loaded
         return loaded
 
     def _is_active(self, job: JobId) -> bool:
-        held = self._jobs.hosted.get(job)
-        waits = held is not None and held.life.phase in WAITING
-        return job in self._ending or (self._jobs.is_open(job) and not waits)
+        hosted = self._jobs.hosted.get(job)
+        is_waiting = hosted is not None and hosted.life.phase in WAITING
+        return job in self._ending or (self._jobs.is_open(job) and not is_waiting)
 
     async def _save(self, job: JobId, trace: StoredTrace) -> None:
         if trace.lanes and self._jobs.get(job) is not None:
@@ -297,20 +305,20 @@ class Traces:
         trace = self._load(job).trace if wanted.of_all else Trace()
         # A leader packs its lane once for each of its own pulls, and not once for each replica.
         if job not in self._jobs.led or not wanted.of_all:
-            self._take_own(job, trace)
+            self._add_own_lane(job, trace)
         lanes, room = trace.newer_than(dict(wanted.known)), PACKED_BYTES_MAX
         part = [lane for lane in lanes if (room := room - len(lane.data)) >= 0]
         return TracePart(self._wall_s(), part, len(part) < len(lanes), trace.is_final)
 
     async def command(self, call: Call) -> Traced:
-        """Send the lanes of a job that are newer than the client's `known`, each as an event.
+        """Send the lanes of a job that are newer than the client's `client_versions`, each as an event.
 
         Return the job's description, and those of its machines whose release records no trace.
         With `within_s`, the answer waits only that long for other machines.
         """
         job = job_in(call.params)
-        shown = await self._queries.show(job)
-        sources = self._sources(job) or _Sources.of(shown)
+        description = await self._queries.show(job)
+        sources = self._sources(job) or _Sources.of(description)
         refreshed = trio.Event()
 
         async def refresh() -> None:
@@ -323,13 +331,15 @@ class Traces:
         self._nursery.start_soon(refresh)
         with trio.move_on_after(float(call.params.get("within_s") or math.inf)):
             await refreshed.wait()
-        known = {(peer, number): version for peer, number, version in call.params.get("known", ())}
-        for lane in self._load(job).trace.newer_than(known):
+        client_versions = {
+            (peer, number): version for peer, number, version in call.params.get("known", ())
+        }
+        for lane in self._load(job).trace.newer_than(client_versions):
             await call.event("lane", body=codec.encode(lane))
         if all(peer != sources.leader for peer, _ in self._load(job).trace.lanes):
             # A leader of an older release records no failures, but the job's log has them.
-            shown.errors = self._jobs.errors(job)
+            description.errors = self._jobs.errors(job)
         machines = sorted({*sources.replicas, *sources.helpers, *filter(None, [sources.leader])})
-        shown.names = {peer.hex(): self._jobs.names([peer]) for peer in machines}
+        description.names = {peer.hex(): self._jobs.names([peer]) for peer in machines}
         outdated = [peer for peer in machines if self._mesh.hello(peer) and not self._can_ask(peer)]
-        return Traced(shown, [peer.hex() for peer in outdated])
+        return Traced(description, [peer.hex() for peer in outdated])

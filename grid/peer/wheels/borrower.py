@@ -142,22 +142,24 @@ class Borrower:
             return []
         target = await Target.of(python, folder.parent)
         pins = await trio.to_thread.run_sync(list, filter(target.needs, pins))
-        wanted = {pin: Wanted.of(pin) for pin in pins if pin.version}
+        package_by_pin = {pin: Wanted.of(pin) for pin in pins if pin.version}
         await trio.Path(folder).mkdir(exist_ok=True)
         # If the index lacks one package, it can still supply the others.
         suppliers = self._members() if index.is_suspect else [self.services.me, *self._members()]
         search = await self._search(
-            list(wanted.values()),
+            list(package_by_pin.values()),
             target,
             lambda path, name: shutil.copyfile(path, folder / name),
             suppliers,
         )
-        found = [pin for pin, each in wanted.items() if each.key not in search.missing]
-        if rest := [pin for pin in pins if pin not in found]:
+        supplied_pins = [
+            pin for pin, package in package_by_pin.items() if package.key not in search.missing
+        ]
+        if remaining_pins := [pin for pin in pins if pin not in supplied_pins]:
             try:
                 with index.watched():
                     # The index may have failed by chance, so it gets uv's usual retries once.
-                    await from_index(rest, IMPATIENT if was_suspect else {})
+                    await from_index(remaining_pins, IMPATIENT if was_suspect else {})
             except IndexFailed as error:
                 if not search.missing:
                     raise
@@ -167,7 +169,7 @@ class Borrower:
                 raise EnvironmentFailed(
                     f"{self._explain(search, detail)}\nThe index was tried: {cause}"
                 ) from None
-        return found
+        return supplied_pins
 
     async def unpack_own_package(self, python: str, site: Path) -> None:
         """Unpack a msgspec that fits `python` into `site`. Raises EnvironmentFailed."""
@@ -299,16 +301,20 @@ class Borrower:
         store, fetcher, blob = self.services.store, self.services.fetcher, BlobId(wheel.blob.id)
         assert fetcher is not None, "a peer with a mesh has a fetcher"
         size_max = own_package.UNPACKED_BYTES_MAX if wanted.vouchers else WHEEL_BYTES_MAX
-        is_mine, was_here = member == self.services.me, store.has(blob)
+        is_from_this_peer, was_stored = member == self.services.me, store.has(blob)
         if wanted.rank(wheel.name, search.ranks) is None or wheel.blob.size > size_max:
             search.note(wanted.key, member, "it has offered a file that doesn't fit")
             return
         with self._pinned(blob):
             try:
-                path = await fetcher.fetch(blob, wheel.blob.size, [] if is_mine else [member])
+                path = await fetcher.fetch(
+                    blob, wheel.blob.size, [] if is_from_this_peer else [member]
+                )
             except (*BLOB_ERRORS, OSError) as error:
-                is_local = isinstance(error, StoreFull | OSError)
-                reason = f"this machine can't store it: {error}" if is_local else "it has gone"
+                is_local_error = isinstance(error, StoreFull | OSError)
+                reason = (
+                    f"this machine can't store it: {error}" if is_local_error else "it has gone"
+                )
                 search.note(wanted.key, member, reason)
                 return
             try:
@@ -325,11 +331,11 @@ class Borrower:
                 search.note(wanted.key, member, "it has offered a file that is not the job's wheel")
                 sha256 = ""
         if not sha256:
-            if not was_here:
+            if not was_stored:
                 store.discard(blob)
             return
         del search.missing[wanted.key]
-        if not is_mine:
+        if not is_from_this_peer:
             # A wheel without a hash in the lock may be reused for the submitter's later jobs if the
             # submitter has supplied it. From any other member, it is valid only for this job.
             voucher = member if member == first_leader(self.spec) else self.job
@@ -353,13 +359,15 @@ class Borrower:
         for member, reason in search.reasons.get(wanted.key, {}).items():
             if member != self.services.me:
                 by_reason.setdefault(reason, []).append(member)
-        asked = "; ".join(f"{self.jobs.names(who)}: {why}" for why, who in by_reason.items())
+        member_reasons = "; ".join(
+            f"{self.jobs.names(members)}: {why}" for why, members in by_reason.items()
+        )
         more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
-        own = "can't be reached" if self.supplier.index.is_suspect else "doesn't have it"
+        index_problem = "can't be reached" if self.supplier.index.is_suspect else "doesn't have it"
         return (
             f"{CANT_BUILD}{wanted.name} {wanted.version}{more} can't be obtained: this machine's "
-            f"index {own}, and no other member has supplied a wheel"
-            f"{f' ({asked})' if asked else ''}. Keep a member online whose index has such a wheel, "
+            f"index {index_problem}, and no other member has supplied a wheel"
+            f"{f' ({member_reasons})' if member_reasons else ''}. Keep a member online whose index has such a wheel, "
             "or start this machine's peer with UV_DEFAULT_INDEX set to an index that has it."
         )
 

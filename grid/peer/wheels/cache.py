@@ -131,14 +131,14 @@ class WheelCache:
 
     def find(self, wanted: Wanted, ranks: Ranks) -> WheelRef | None:
         """Return the stored wheel of a package that fits best, or None."""
-        found = [
-            (place, record.wheel)
+        ranked_wheels = [
+            (wheel_rank, record.wheel)
             for record in reversed(self._records)
             if wanted.accepts(record)
             and self._store.has(BlobId(record.wheel.blob.id))
-            and (place := wanted.rank(record.wheel.name, ranks)) is not None
+            and (wheel_rank := wanted.rank(record.wheel.name, ranks)) is not None
         ]
-        return min(found, key=lambda each: each[0])[1] if found else None
+        return min(ranked_wheels, key=lambda each: each[0])[1] if ranked_wheels else None
 
     def add(self, record: StoredWheel) -> None:
         """Remember a wheel whose hash has been computed on this machine."""

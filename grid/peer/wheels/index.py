@@ -93,7 +93,7 @@ class Index:
         try:
             async with uv_settings.for_installs(target.parent) as settings:
                 with self.watched():
-                    name, url = _best(await _list(wanted, python, settings), wanted, ranks)
+                    name, url = _best_wheel(await _list(wanted, python, settings), wanted, ranks)
                     save = partial(_save, url, settings, target)
                     await trio.to_thread.run_sync(save, abandon_on_cancel=True)
         except IndexFailed as error:
@@ -121,7 +121,7 @@ async def _list(wanted: Wanted, python: str, settings: uv_settings.Settings) -> 
     raise IndexFailed(f"the index did not answer within {LOCATE_S_MAX:.0f} s", is_unreachable=True)
 
 
-def _best(wheels: list[Any], wanted: Wanted, ranks: Ranks) -> tuple[str, str]:
+def _best_wheel(wheels: list[Any], wanted: Wanted, ranks: Ranks) -> tuple[str, str]:
     """Return the file name and URL of the wheel that fits best. Raises IndexFailed."""
     fitting = []
     for wheel in wheels:
@@ -129,8 +129,8 @@ def _best(wheels: list[Any], wanted: Wanted, ranks: Ranks) -> tuple[str, str]:
         name = wheel.get("name") or unquote(urlsplit(url).path.rpartition("/")[2])
         digest = wheel.get("hashes", {}).get("sha256")
         is_other_file = digest and wanted.rules_out(digest)
-        if not is_other_file and (place := wanted.rank(name, ranks)) is not None:
-            fitting.append((place, name, url))
+        if not is_other_file and (wheel_rank := wanted.rank(name, ranks)) is not None:
+            fitting.append((wheel_rank, name, url))
     if not fitting:
         raise IndexFailed(f"none of its {len(wheels)} wheels fits", is_unreachable=False)
     return min(fitting)[1:]

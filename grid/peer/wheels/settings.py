@@ -33,7 +33,7 @@ class Settings:
 
     def __init__(self, found: uv_settings.Settings) -> None:
         self.env = found.variables
-        self._urls = [found.indexes.default, *found.indexes.extra]
+        self._index_urls = [found.indexes.default, *found.indexes.extra]
         self._files: list[dict[str, Any]] = []
         for path in indexes.uv_files(self.env):
             # uv itself reports a file that it can't parse.
@@ -44,16 +44,20 @@ class Settings:
     @property
     def is_offline(self) -> bool:
         """True if uv is told to stay off the network."""
-        return self.env.get("UV_OFFLINE", "").lower() in _TRUE or self._first("offline") is True
+        return (
+            self.env.get("UV_OFFLINE", "").lower() in _TRUE or self._file_setting("offline") is True
+        )
 
     def proxies(self, url: str) -> dict[str, str]:
         """Return the proxies for downloading a URL, by scheme. urllib itself obeys NO_PROXY."""
         host = f".{_origin(url)[1]}"
-        if any(host.endswith("." + each.lstrip(".")) for each in self._first("no-proxy") or ()):
+        if any(
+            host.endswith("." + each.lstrip(".")) for each in self._file_setting("no-proxy") or ()
+        ):
             return {}
         system = {"all": self.env.get("ALL_PROXY", ""), **urllib.request.getproxies()}
         chosen = {
-            scheme: self._first(f"{scheme}-proxy") or system.get(scheme) or system.get("all")
+            scheme: self._file_setting(f"{scheme}-proxy") or system.get(scheme) or system.get("all")
             for scheme in ("http", "https")
         }
         return {scheme: proxy for scheme, proxy in chosen.items() if proxy}
@@ -93,17 +97,19 @@ class Settings:
             user, password = (self.env.get(f"{prefix}_{x}", "") for x in ("USERNAME", "PASSWORD"))
             if _origin(index) == origin and (user or password):
                 yield user, password
-        same = [urlsplit(each) for each in (url, *self._urls) if _origin(each) == origin]
-        for parts in same:
+        same_origin_urls = [
+            urlsplit(each) for each in (url, *self._index_urls) if _origin(each) == origin
+        ]
+        for parts in same_origin_urls:
             if parts.password is not None:
                 yield unquote(parts.username or ""), unquote(parts.password)
         with suppress(OSError, netrc.NetrcParseError):
             hosts = netrc.netrc(self.env.get("NETRC") or os.path.expanduser("~/.netrc")).hosts
-            is_index = origin in map(_origin, self._urls)
+            is_index = origin in map(_origin, self._index_urls)
             if entry := hosts.get(origin[1]) or (hosts.get("default") if is_index else None):
                 yield entry[0], entry[2] or ""
         # Some indexes take a token as the user name.
-        yield from ((unquote(parts.username), "") for parts in same if parts.username)
+        yield from ((unquote(parts.username), "") for parts in same_origin_urls if parts.username)
 
     def _named(self) -> Iterator[tuple[str, str]]:
         """Yield the name and URL of each index that has a name."""
@@ -116,7 +122,7 @@ class Settings:
         """Return the header that `uv auth login` has stored for a URL, or ""."""
         command = [tools.uv_program(), "auth", "helper", "--protocol", "bazel", "get"]
         with suppress(OSError, subprocess.SubprocessError, ValueError, LookupError):
-            done = subprocess.run(
+            process = subprocess.run(
                 command,
                 input=json.dumps({"uri": url}).encode(),
                 capture_output=True,
@@ -124,10 +130,10 @@ class Settings:
                 timeout=indexes.ASK_S_MAX,
                 check=True,
             )
-            return str(json.loads(done.stdout)["headers"]["Authorization"][0])
+            return str(json.loads(process.stdout)["headers"]["Authorization"][0])
         return ""
 
-    def _first(self, key: str) -> Any:
+    def _file_setting(self, key: str) -> Any:
         return next((file[key] for file in self._files if key in file), None)
 
 

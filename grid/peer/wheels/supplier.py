@@ -86,13 +86,13 @@ class Supplier:
         self.index = Index()
         self.last_good: PeerId | None = None
         """The member that has most recently supplied a wheel to this peer."""
-        self._downloads = folder / "downloads"
+        self._download_folder = folder / "downloads"
         self._orders: dict[tuple[Wanted, int], _Order] = {}
-        self._turns: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+        self._package_mutexes: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._limiter = trio.CapacityLimiter(DOWNLOADS_MAX)
         # A peer that was killed may have left unfinished downloads behind.
         with suppress(OSError):
-            trees.remove(self._downloads)
+            trees.remove(self._download_folder)
 
     async def answer(self, peer: PeerId, request: WheelsWanted) -> Wheels:
         """Answer a request. Raises RefusedError, or another PeerError if the lock is unusable."""
@@ -103,15 +103,17 @@ class Supplier:
         spec, is_live = self._known(job) or (None, False)
         if spec is None or not self._access.runs(peer, spec):
             raise RefusedError("only a peer that may run a known job may ask for its wheels")
-        listed = {OWN_PACKAGE: own_package.wanted(self._services.me, first_leader(spec), job)}
+        allowed_packages = {
+            OWN_PACKAGE: own_package.wanted(self._services.me, first_leader(spec), job)
+        }
         if request.packages != (OWN_PACKAGE,):
-            listed |= await self._locked(job, spec, peer)
-        if not all(key in listed for key in request.packages):
+            allowed_packages |= await self._locked(job, spec, peer)
+        if not all(key in allowed_packages for key in request.packages):
             raise RefusedError("a requested package is not in the job's lock")
         refusal = "" if is_live else "ended"
         if self._access.refusal(spec) in (Refusal.ROLE, Refusal.TRUST):
             refusal = "" if is_live and self._access.trusts(spec) else "untrusted"
-        packages = [listed[key] for key in dict.fromkeys(request.packages)]
+        packages = [allowed_packages[key] for key in dict.fromkeys(request.packages)]
         return await self.supply(packages, spec.python, request.tags, refusal)
 
     async def supply(
@@ -125,40 +127,40 @@ class Supplier:
         # The version string is untrusted, and is passed to uv.
         if not re.fullmatch(r"3\.[0-9]{1,2}", python):
             raise RefusedError(f"{python[:40]!r} is not a valid version of Python")
-        ranks, kind, now_s = ranks_of(tags), hash(tags), trio.current_time()
+        ranks, tags_hash, now_s = ranks_of(tags), hash(tags), trio.current_time()
         self._orders = {
             key: order for key, order in self._orders.items() if now_s - order.failed_s < AGAIN_S
         }
         orders: dict[Wanted, _Order] = {}
-        lacking: dict[str, str] = {}
+        failure_codes: dict[str, str] = {}
         for wanted in packages:
             await trio.lowlevel.checkpoint()
             if self.cache.find(wanted, ranks):
                 continue
-            key = wanted, kind
+            key = wanted, tags_hash
             if key not in self._orders:
                 if refusal or len(self._orders) >= ORDERS_MAX:
-                    lacking[wanted.key] = refusal or "busy"
+                    failure_codes[wanted.key] = refusal or "busy"
                     continue
                 self._orders[key] = _Order()
-                self._services.nursery.start_soon(self._fill, key, python, ranks)
+                self._services.nursery.start_soon(self._fill_order, key, python, ranks)
             orders[wanted] = self._orders[key]
         with trio.move_on_after(HOLD_S):
             for order in orders.values():
                 await order.done.wait()
-        lacking |= {wanted.key: order.code for wanted, order in orders.items() if order.code}
-        found = {wanted.key: self.cache.find(wanted, ranks) for wanted in packages}
+        failure_codes |= {wanted.key: order.code for wanted, order in orders.items() if order.code}
+        cached_wheels = {wanted.key: self.cache.find(wanted, ranks) for wanted in packages}
         return Wheels(
-            tuple((key, wheel) for key, wheel in found.items() if wheel),
-            tuple((key, code) for key, code in lacking.items() if not found[key]),
+            tuple((key, wheel) for key, wheel in cached_wheels.items() if wheel),
+            tuple((key, code) for key, code in failure_codes.items() if not cached_wheels[key]),
         )
 
     def _known(self, job: JobId) -> tuple[JobSpec, bool] | None:
         """Return a job's verified spec and whether the job is live, or None if it is unknown."""
         if entry := self._jobs.board.get(job):
             return entry.spec, entry.live
-        known = self._jobs.get(job)
-        return None if known is None else (known.spec, known.output.outcome is None)
+        local_job = self._jobs.get(job)
+        return None if local_job is None else (local_job.spec, local_job.output.outcome is None)
 
     async def _locked(self, job: JobId, spec: JobSpec, peer: PeerId) -> dict[str, Wanted]:
         """Return the packages in a job's lock and our sqlglot, by key. `peer` has the lock."""
@@ -174,12 +176,12 @@ class Supplier:
             data.close()
         return await trio.to_thread.run_sync(_packages_in, sql_parser.LOCK + text)
 
-    async def _fill(self, key: tuple[Wanted, int], python: str, ranks: Ranks) -> None:
+    async def _fill_order(self, key: tuple[Wanted, int], python: str, ranks: Ranks) -> None:
         """Put a fitting wheel in the cache, or record why that has failed."""
         wanted, order = key[0], self._orders[key]
-        turn = self._turns.setdefault(wanted.name, trio.Lock())
+        package_mutex = self._package_mutexes.setdefault(wanted.name, trio.Lock())
         try:
-            async with turn, self._limiter:
+            async with package_mutex, self._limiter:
                 with trio.fail_after(BUILD_S_MAX):
                     if not self.cache.find(wanted, ranks):
                         await self._download(wanted, python, ranks)
@@ -198,8 +200,8 @@ class Supplier:
         order.done.set()
 
     async def _download(self, wanted: Wanted, python: str, ranks: Ranks) -> None:
-        self._downloads.mkdir(parents=True, exist_ok=True)
-        path = self._downloads / secrets.token_hex(8)
+        self._download_folder.mkdir(parents=True, exist_ok=True)
+        path = self._download_folder / secrets.token_hex(8)
         try:
             name = own_package.installed_name() if wanted.vouchers else ""
             if wanted.rank(name, ranks) is not None:
@@ -219,5 +221,5 @@ class Supplier:
 
 def _packages_in(lock_text: str) -> dict[str, Wanted]:
     """Return the packages of a lock that an index can have. Those with a URL are left out."""
-    found = (Wanted.of(pin) for pin in requirements(lock_text) if pin.version)
-    return {wanted.key: wanted for wanted in found}
+    packages = (Wanted.of(pin) for pin in requirements(lock_text) if pin.version)
+    return {wanted.key: wanted for wanted in packages}

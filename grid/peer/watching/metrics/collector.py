@@ -77,7 +77,7 @@ class PeerCollector(Collector):
 
     def _jobs(self) -> Iterator[Metric]:
         jobs, states = self.jobs, (PENDING, RUNNING, *ENDED_STATES)
-        for name, text, found in (
+        for name, text, counts in (
             ("jobs_led", "Jobs led here.", Counter(run.output.state for run in jobs.led.values())),
             (
                 "jobs_replicated",
@@ -85,7 +85,7 @@ class PeerCollector(Collector):
                 Counter(hosted.state for hosted in jobs.hosted.values()),
             ),
         ):
-            yield _gauge(name, text, {state: found[state] for state in states}, "state")
+            yield _gauge(name, text, {state: counts[state] for state in states}, "state")
         ended = {state: jobs.ended_here[state] for state in ENDED_STATES}
         yield _counter("jobs_ended", "Jobs that ended while they were led here.", ended, "state")
         yield _gauge("jobs_archived", "Ended jobs that this machine keeps.", len(jobs.archived))

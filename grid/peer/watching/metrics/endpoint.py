@@ -48,7 +48,7 @@ class Endpoint:
     def __init__(self, status: Metrics, render: Callable[[], bytes]) -> None:
         self._status = status
         self._render = render
-        self._turn = trio.Lock()
+        self._answer_lock = trio.Lock()
         self._open: list[trio.CancelScope] = []
 
     async def run(
@@ -96,7 +96,7 @@ class Endpoint:
     async def _answer(self, stream: Stream) -> None:
         http = h11.Connection(h11.SERVER, REQUEST_BYTES_MAX)
         status, method = await _read_request(stream, http)
-        async with self._turn:
+        async with self._answer_lock:
             await trio.sleep(REST_S)
             body = self._render() if status is HTTPStatus.OK else b"Send GET /metrics\n"
         headers = [
