@@ -36,7 +36,7 @@ PROGRAM_S: Final = 2.0
 
 
 class Activity(NamedTuple):
-    """The observations that make a machine with `--when-idle` rest."""
+    """The observations that make a machine with `--when-idle` stop running tasks."""
 
     is_in_use: bool = False
     is_on_battery: bool = False
@@ -75,7 +75,7 @@ def _terminals() -> dict[int, int | str]:
     if HAS_PROC:
         for name in filter(str.isdecimal, os.listdir("/proc")):
             if fields := stat_fields(name):
-                terminal_by_pid[int(name)] = int(fields[4])
+                terminal_by_pid[int(name)] = int(fields[4])  # tty_nr in proc(5)
     else:
         listing = _output("ps", "-A", "-o", "pid=", "-o", "tty=")
         for pid, terminal in re.findall(r"^ *(\d+) +(\S+)", listing, re.MULTILINE):
@@ -115,7 +115,8 @@ def is_on_battery() -> bool:
         for path in glob.glob(f"{SUPPLIES}/*")
     ]
     machine_supplies = [supply for supply in supplies if supply["scope"] != b"Device"]
-    # A battery may discharge a little while the machine is plugged in.
+    # A battery may discharge a little while the machine is plugged in. A supply without a
+    # "status" is a power adapter.
     is_plugged_in = any(
         supply["online"] == b"1" and not supply["status"] for supply in machine_supplies
     )

@@ -24,6 +24,7 @@ from grid.platform.features import c_function
 CACHE_S: Final = 60
 """The default of `acregmax` and `acdirmax`. The list of mounts leaves it out."""
 _AT_FDCWD, _STATX_BASIC_STATS, _STATX_BYTES, _MODE_INDEX = -100, 0x7FF, 256, 14
+"""`_MODE_INDEX` is the position of `stx_mode` in a `struct statx` that is read as 16-bit words."""
 _ASK_SERVER: Final = 0x2000 | 0x800 | 0x100
 """AT_STATX_FORCE_SYNC, AT_NO_AUTOMOUNT and AT_SYMLINK_NOFOLLOW."""
 

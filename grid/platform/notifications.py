@@ -29,6 +29,7 @@ _EXCL_UNLINK: Final = 0x4000000
 it is sent, and closing it would otherwise count as a read of the file that has taken its name.
 """
 _EVENT: Final = struct.Struct("iIII")
+"""A `struct inotify_event`: the watch, the bit mask, a cookie, and the length of the name."""
 _READ_BYTES: Final = 64 << 10
 
 

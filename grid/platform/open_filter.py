@@ -106,6 +106,7 @@ class Watched(NamedTuple):
     `_should_share` in `open_monitor.py`.
     """
     is_overlay: bool = False
+    """True if `root` is an overlay mount, and not a plain copy."""
 
 
 @functools.cache
@@ -177,7 +178,8 @@ def _begin(kind: str) -> bool:
     if _connection is None or not _install(_connection, kind, _ALL_THREADS):
         return False
     signals.has_filter = True
-    # This call shows the fork server at which number the filter's calls begin.
+    # The fork server detects interruptions by gaps in the ids of paused calls. This first call
+    # shows it where the ids begin.
     was_interrupted()
     return True
 
@@ -257,6 +259,9 @@ def _install(connection: socket.socket, kind: str, flags: int) -> bool:
     # Another thread that opened a file while holding the GIL would wait forever if the listener had
     # not been sent yet. The filter is therefore installed by a lazy iterator, which `sendmsg`
     # consumes without running Python code or releasing the GIL.
+    # The iterators do `listener[0] = install(program)`, and then yield `listener[0]` as a C int.
+    # (`__setitem__` returns None, and `bool(None)` is the index 0.) If the kernel refuses the
+    # filter, the descriptor is -1, and `sendmsg` fails.
     listener = [-1]
     installed = map(listener.__setitem__, [0], map(install, [program]))
     packed = map(struct.Struct("i").pack, map(listener.__getitem__, map(bool, installed)))
@@ -283,7 +288,9 @@ def _rule(call: Call, is_wide: bool) -> _Program:
     if call.purpose == OPEN:
         load_flags = (_LOAD, 0, 0, _ARGUMENTS_AT + 8 * (call.path_at + 1))
         if is_wide:
+            # Pause every `open` without O_DIRECTORY.
             return [load_flags, (_ANY_BIT, 1, 0, os.O_DIRECTORY), _NOTIFY, _ALLOW]
+        # Pause an `open` that has a flag of `_WRITING`, and none of `_NOT_KEEPING`.
         tests = (_ANY_BIT, 2, 0, _NOT_KEEPING), (_ANY_BIT, 0, 1, _WRITING)
         return [load_flags, *tests, _NOTIFY, _ALLOW]
     if call.purpose == USE:
@@ -294,8 +301,10 @@ def _rule(call: Call, is_wide: bool) -> _Program:
         return [_NOTIFY if _watched.is_overlay else _ALLOW]
     if call.purpose == LINK:
         return [_NOTIFY]
-    # Patches see the removals of the worker's own code, which is told apart by its address. BPF
-    # compares 32 bits at a time. If the code crosses a multiple of 4 GiB, more calls are paused.
+    # The call is a removal. The worker's patched Python functions already record its own removals,
+    # so pause only those of other programs, whose calls come from outside our C library's
+    # addresses. BPF compares 32 bits at a time. If the library crosses a multiple of 4 GiB, more
+    # calls are paused.
     high, start = divmod(_libc_addresses().start, _WORD)
     end = min(start + len(_libc_addresses()), _WORD - 1)
     rule = [(_LOAD, 0, 0, _ADDRESS_AT + 4), (_EQUAL, 0, 4, high), (_LOAD, 0, 0, _ADDRESS_AT)]

@@ -154,12 +154,14 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
             removed.add(name)
         elif removed and _lies_in(name, removed):
             origin_by_name[name] = REPLACED
+        # KEPT counts only for an empty or absent file, where an earlier version might have been.
         elif kind in (SENT, CONTINUED) or (
             kind == KEPT and number <= 0 and earlier_origin != CONTINUED
         ):
             origin_by_name[name] = kind
         elif kind == UNREAD or (kind == SOUGHT and not number):
             seen_missing.add(name)
+        # The script appends to a file that it found missing, and so would extend an earlier one.
         elif kind == APPENDED and (
             name in seen_missing or (number == ABSENT and earlier_origin != REPLACED)
         ):

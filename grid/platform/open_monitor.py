@@ -67,7 +67,11 @@ class OpenMonitor:
         self._listeners: dict[int, _Process] = {}
         """The listeners, each of which stays open until all users of its filter have ended."""
         self._waiting: dict[int, tuple[PausedCall, _Process, int]] = {}
-        """The calls that wait for the peer, at most one for each thread of the job."""
+        """The calls that wait for the peer, at most one for each thread of the job.
+
+        The key is the number of the request. The value has the call, its process, and the number of
+        fills that were requested for it so far.
+        """
         self._asked = 0
         self.socket, theirs = socket.socketpair(type=socket.SOCK_DGRAM)
         self.connection = theirs.detach()
@@ -156,6 +160,7 @@ class OpenMonitor:
         os.close(listener)
 
     def _answer(self, call: PausedCall, process: _Process, fills: int) -> None:
+        """Answer a call, or ask the peer to fill its stub. `fills` counts the earlier requests."""
         with process.noting_interruption():
             stub_path = process.answer(call)
             if stub_path and fills == FILLS_PER_CALL_MAX:
@@ -215,7 +220,8 @@ class _Process:
             finally:
                 os.close(file)
         except (OSError, OverflowError) as error:
-            # The call would usually fail with the same error, but it may also mean a stub.
+            # If resumed, the call would usually fail with the same error, but it might also reach
+            # a stub and read zeros.
             # An append that went unlogged for lack of descriptors would count as an overwrite.
             error_number = getattr(error, "errno", None) or errno.EFAULT
             if needs_content or is_overlay_move or error_number in (errno.EMFILE, errno.ENFILE):
@@ -250,7 +256,7 @@ class _Process:
         # The kernel refuses the call if it must not simply replace an existing target.
         if crosses_mount and not ((is_link or call.options) and os.path.lexists(target)):
             self._overlays.cross(root, source, target, is_link)
-            call.fail(0)
+            call.fail(0)  # Error number 0 reports success.
         else:
             call.resume()
 
@@ -273,11 +279,13 @@ class _Process:
             self._overlays.adopt(path)
 
     def _name(self, path: str) -> str:
+        """Return a path relative to the process's copy of the job's folder."""
         return path[len(self.watched.root) + 1 :]
 
     def _add(self, entry: Entry) -> bool:
         """Write an entry to the log, unless it is there already. Return True if it was new."""
         if not os.access(self._log, os.F_OK):
+            # A worker deletes its log after each task, so a new task has begun.
             self._logged, self._shared, self._read_bytes = set(), set(), 0
         key = entry.key
         if key in self._logged:
@@ -324,9 +332,11 @@ class _Process:
         # place, or the stub itself must be filled.
         name = os.path.relpath(path, self.watched.script_folder)
         shared_path = f"{inputs}/{name}"
+        # The origins differ if the stub was renamed. The shared path is then another file's.
         if content.origin == stubs.origin_of(name) and self._should_share(call, file):
             return self._share(call, fd_path, shared_path)
         if shared_path in self._shared and not _only_reads(call):
+            # Earlier readers got the shared copy, and must be redirected once the stub is filled.
             call.outdates = shared_path
         self._table.adopt(file)
         if call.flags & os.O_TRUNC and not call.flags & O_PATH:

@@ -71,7 +71,9 @@ _RECEIVE, _SEND, _ADD_DESCRIPTOR, _SET_FLAGS = 0xC0502100, 0xC0182101, 0x4018210
 _IS_VALID: Final = 0x40082102
 _CONTINUE, _WAKE_ON_SAME_CORE, _SET_NUMBER = 1, 1, 1
 _NOTIFICATION: Final = struct.Struct("=QIIiIQ6Q")
+"""A `struct seccomp_notif`: id, pid, flags, call number, architecture, address and arguments."""
 _RESPONSE: Final = struct.Struct("=QqiI")
+"""A `struct seccomp_notif_resp`: id, return value, negated error number and flags."""
 _AT_FDCWD, _AT_SYMLINK_FOLLOW = -100, 0x400
 _FLAG_BITS: Final = (1 << 31) - 1
 
@@ -176,6 +178,7 @@ class PausedCall:
 
     @property
     def _follows_last(self) -> bool:
+        """True if the call follows a symbolic link that is the last name in its path."""
         if self.purpose in (LINK, RENAME):
             return bool(self.options & _AT_SYMLINK_FOLLOW)
         return self.purpose != REMOVE and not self.flags & os.O_NOFOLLOW

@@ -15,6 +15,7 @@ from grid.platform.features import read_kernel_file
 from grid.platform.processes import children
 
 LOOK_S: Final = 5.0
+"""The interval between two checks for progress."""
 STILL_S: Final = 60.0
 """A start without any progress for this long is stuck. It may wait for a disk to spin up."""
 NOTICE_S: Final = 20.0

@@ -80,7 +80,7 @@ def _own_cpu_s() -> float:
 def _is_own(pid: int, _inode: int) -> bool:
     """Return True for this process and its descendants. The inode tells reused ids apart."""
     while pid != os.getpid() and (fields := stat_fields(pid)):
-        pid = int(fields[1])
+        pid = int(fields[1])  # The parent.
     return pid == os.getpid()
 
 

@@ -50,6 +50,7 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
                 return _warning_if_all_borrowed(candidates, replica), []
             # Even if no candidate is left, wait until the job has started on this machine. If the
             # start fails, the user then sees the error. A queued job may not start for days.
+            # A leader has a `search` of its own only if it could not start the job.
             run = candidates.jobs.led.get(job)
             cannot_start_here = isinstance(run, ReplicatedRun) and run.search is not None
             is_waiting = hosted.life.phase in WAITING and not cannot_start_here

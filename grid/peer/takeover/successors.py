@@ -97,6 +97,7 @@ class Search:
         self._widened_s = -math.inf
         self._asked_s: dict[PeerId, float] = {}
         self._heard_s: dict[PeerId, float] = {}
+        """The time of each peer's last answer, or else of the first question to it."""
 
     @property
     def ready_voters(self) -> list[PeerId]:
@@ -211,6 +212,7 @@ class Search:
         self._heard_s.setdefault(peer, trio.current_time())
         self.answers.setdefault(peer, PREPARING)
         if not self._candidates.can_be_asked(peer):
+            # `tallies` has an entry for each peer that has run tasks of the job.
             self.answers[peer] = READY if peer in self._replica.job_state.tallies else None
             return
         request = Prepare(self._replica.job, self._replica.key)

@@ -160,6 +160,7 @@ class LedgerExchange:
             key=lambda pair: (pair[0], pair[1].at_s),
         )
         ledgers = {PeerId(each.machine): each for _, each in by_preference}
+        # An answer is due from each current member, and from any machine with work in the period.
         names = {
             peer_id(key): each.name
             for key, each in self.members.directory.machines().items()

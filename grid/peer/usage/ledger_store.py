@@ -44,11 +44,13 @@ class LedgerStore:
         self.copies |= {each.machine: each for each in self._load(home.usage)}
         self.own = self.copies.pop(blank.machine, blank)
         self._saved = {home.usage: [self.own], home.usage_copies: []}
+        """The ledgers that count as written to each file, so that `save` can skip it."""
         self._size = 0
         """An upper bound on the encoded size of the copies."""
         self._trim()
 
     def _load(self, path: Path) -> list[Ledger]:
+        """Return a file's ledgers, or [] if it is missing, damaged or from another grid."""
         saved = aside.read(
             self._home.path, path, lambda data: codec.decode(data, tuple[bytes, list[Ledger]])
         )

@@ -26,11 +26,15 @@ class LoadMeter:
     def __init__(self, counters: Callable[[], Counters], traffic: Callable[[], Traffic]) -> None:
         self._counters, self._traffic = counters, traffic
         self._last = trio.current_time(), counters(), Traffic()
+        """The time, the counters and the traffic of the previous measurement."""
         self._load: Load | None = None
         self._due_s = trio.current_time()
 
     def read(self) -> Load | None:
-        """Return the current load. After a long silence, it is None for `INTERVAL_S`."""
+        """Return the current load.
+
+        If nobody has asked for over `STALE_S`, return None until the next measurement is due.
+        """
         now_s = trio.current_time()
         if now_s < self._due_s:
             return self._load

@@ -46,7 +46,7 @@ JOB_S: Final = 1.0
 
 @dataclass
 class Polls:
-    """The handlers of the page's requests."""
+    """The handlers of the requests `pulse` and `tail`."""
 
     jobs: JobRegistry
     job_list: JobList
@@ -61,9 +61,9 @@ class Polls:
     async def pulse(self, call: Call) -> Pulse:
         """Return the machines' loads, and those parts of `grid status` that change quickly.
 
-        The client describes its list of jobs by "unfinished", the ids of those that had not ended
-        with the stalest row first, and "newest_s", the latest time of submission. It gets the rows
-        that may have changed.
+        The answer has only the job rows that may have changed. The client therefore describes its
+        list of jobs: "unfinished" has the ids of those that had not ended, least recently refreshed
+        first, and "newest_s" is the latest time of submission.
         """
         jobs_by_peer = self._due(
             call.params.get("unfinished", ()), call.params.get("newest_s", math.inf)
@@ -103,7 +103,8 @@ class Polls:
         new_or_ended, active = [], []
         for job, entry in self.jobs.board.entries():
             position, is_announced = positions.get(job.hex()), recently_live(entry)
-            # Only this peer can tell that a leader has fallen silent.
+            # If a live job's announcements have stopped, its leader may be gone. This peer then
+            # builds the row itself.
             source = self.jobs.me if entry.live and not is_announced else entry.leader
             if position is not None and entry.live:
                 if is_announced or entry.announcement.state == RUNNING:
@@ -152,12 +153,13 @@ async def length_of(read: Callable[[int], Awaitable[bytes]], guess: int) -> int:
     from an offset. An exponential search finds the end of a gigabyte in about 25 reads.
     """
     first_offset = offset = max(guess - 1, 0)
-    low, high = 0, 1 << 62
+    low, high = 0, 1 << 62  # low <= length <= high
     while low < high:
         size = len(await read(offset))
         if 0 < size < CHUNK_BYTES_MAX:
             return offset + size
         low, high = (offset + size, high) if size else (low, offset)
+        # Double the distance from the guess until a read is past the end, and then bisect.
         offset = (
             (low + high) // 2
             if low <= first_offset

@@ -1,8 +1,9 @@
 """Collects the stacks of a job's script and running tasks from all machines, for `grid stack`.
 
 The command is typed when something hangs, so it must not depend on any one machine. The command's
-peer therefore asks the machines itself, all at once. It asks the job's leader, the helpers that the
-leader names, and every connected member too, since the leader may be the one that hangs.
+peer therefore asks the machines itself, all at once. It asks the job's leader, and the *helpers*
+(the machines that run the job's tasks) that the leader names. It asks every connected member too,
+since the leader may be the one that hangs.
 """
 
 from __future__ import annotations
@@ -69,6 +70,7 @@ class Stacks:
             stacks.insert(0, Stack(None, await driver.stack()))
 
         async def of_task(runner: Runner, worker: WorkerHandle) -> None:
+            # The task may end while its stack is being read.
             earlier_task = runner.tracer.running(worker)
             threads = await worker.child.stack()
             if not worker.gone and (task := runner.tracer.running(worker) or earlier_task):
@@ -86,6 +88,7 @@ class Stacks:
         fitting = [
             stack for stack in stacks if (room_bytes := room_bytes - len(codec.encode(stack))) >= 0
         ]
+        # Only the leader has `claims`, its record of the tasks that each helper holds.
         claims = run.scheduler.claims if run is not None and run.scheduler is not None else None
         return MachineStacks(
             fitting,
@@ -107,7 +110,8 @@ class Stacks:
         if description.state in FINAL:
             return result
         leader = peer_from_hex(description.leader)
-        # The job's description also lists machines that have long left, so it is the second choice.
+        # The job's description also lists machines that have long left, so `ask` replaces this list
+        # with the leader's own if the leader answers.
         involved = [peer_from_hex(peer) for peer in description.peers]
         answers: dict[PeerId, MachineStacks | str] = {}
 

@@ -102,6 +102,7 @@ class _Loaded:
 
     trace: Trace
     since_s: float = field(default_factory=trio.current_time)
+    """The time at which the trace was loaded. The job's age is counted from it."""
     saved_s: float = field(default_factory=trio.current_time)
     pulled_s: float = -math.inf
     pulled_bytes: int = 0
@@ -109,6 +110,7 @@ class _Loaded:
     lock: trio.Lock = field(default_factory=trio.Lock)
 
     def is_due(self, interval_s: float, bytes_per_s: float) -> bool:
+        """Return True if another pull would respect both the interval and the average rate."""
         waited_s = trio.current_time() - self.pulled_s
         return waited_s >= max(interval_s, self.pulled_bytes / bytes_per_s)
 
@@ -232,7 +234,8 @@ class Traces:
     ) -> TracePart | None:
         """Fetch a peer's newer lanes. Return its last answer, or None if the pull failed.
 
-        Only a peer that `keeps_job` may pass on the lanes of other machines.
+        Only a peer that `keeps_job` may pass on the lanes of other machines. A lane's key begins
+        with the id of the machine that has recorded it.
         """
         for _ in range(PARTS_MAX):
             lanes = loaded.trace.lanes
@@ -264,6 +267,7 @@ class Traces:
     # ---- memory and disk ----
 
     def _load(self, job: JobId) -> _Loaded:
+        """Return a job's trace from memory or disk, and evict the least recently used ones."""
         loaded = self._loaded.pop(job, None)
         if loaded is None:
             loaded = _Loaded(Trace())
@@ -280,6 +284,7 @@ class Traces:
         return loaded
 
     def _is_active(self, job: JobId) -> bool:
+        """Return True if a job needs routine pulls: it is under way, or has only just ended."""
         hosted = self._jobs.hosted.get(job)
         is_waiting = hosted is not None and hosted.life.phase in WAITING
         return job in self._ending or (self._jobs.is_open(job) and not is_waiting)

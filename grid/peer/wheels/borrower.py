@@ -5,10 +5,10 @@ members are asked one after the other, so that only one of them downloads each w
 gets a second chance for whatever is still missing. Once the index has been unreachable, later jobs
 skip the first attempt, and so lose no time on it.
 
-Members are not trusted. A wheel is accepted only if the job's lock has its hash. The lock has the
-hashes of all platforms' wheels, however, and a wheel's name is not hashed. The platform that is
-recorded inside the wheel is therefore checked too. `own_package.py` describes the one package that
-has no hash.
+Members are not trusted. A wheel is accepted only if the job's lock (its list of pinned packages)
+has its hash. The lock has the hashes of all platforms' wheels, however, and a wheel's name is not
+hashed. The platform that is recorded inside the wheel is therefore checked too. `own_package.py`
+describes the one package that has no hash. Only for that package is `Wanted.vouchers` not empty.
 """
 
 from __future__ import annotations
@@ -94,6 +94,7 @@ class _Search:
     missing: dict[str, Wanted]
     """The packages that have not arrived yet, by key."""
     tags: tuple[str, ...]
+    """The wheel tags that the job's Python can load, best first, such as "py3-none-any"."""
     ranks: Ranks
     use: Callable[[Path, str], object]
     """A blocking function that takes the path and the name of a wheel that has been checked."""

@@ -97,7 +97,7 @@ class Wanted:
         return self.name if self.vouchers else f"{self.name}=={self.version}"
 
     def rank(self, file_name: str, ranks: Ranks) -> int | None:
-        """Return the rank of a file, or None unless it is named as a fitting wheel of ours."""
+        """Return the rank of a file, or None unless it names a fitting wheel of this package."""
         if not WHEEL_NAME.fullmatch(file_name):
             return None
         name, version, *_ = file_name.split("-")

@@ -161,6 +161,7 @@ def _save(url: str, found: uv_settings.Settings, target: Path) -> None:
                     if file.tell() + len(data) > WHEEL_BYTES_MAX:
                         raise Lacking("large")
                     file.write(data)
+                # An HTTP response's `length` is the number of promised bytes that have not come.
                 if not getattr(source, "length", 0):
                     return
             problem = "the download broke off"

@@ -34,7 +34,10 @@ _FILE: Final = re.compile(rf"{OWN_PACKAGE}(/\w[\w.-]*){{1,4}}", re.ASCII)
 
 
 def wanted(*vouchers: bytes) -> Wanted:
-    """Return the package in this peer's version, or in any other that peergrid supports."""
+    """Return the package in this peer's version, or in any other that peergrid supports.
+
+    `vouchers` are the ids of the peers and jobs whose cached copies count (see `StoredWheel`).
+    """
     needed = map(Requirement, metadata.requires("peergrid") or ())
     versions = next(str(each.specifier) for each in needed if each.name == OWN_PACKAGE)
     return Wanted(OWN_PACKAGE, metadata.version(OWN_PACKAGE), vouchers=vouchers, versions=versions)

@@ -40,6 +40,7 @@ class Settings:
             with suppress(OSError, ValueError):
                 self._files.append(tomllib.loads(path.read_text("utf-8")))
         self._known: dict[tuple[str, str, int], str] = {}
+        """The cached "Authorization" header of each origin."""
 
     @property
     def is_offline(self) -> bool:
@@ -107,6 +108,7 @@ class Settings:
             hosts = netrc.netrc(self.env.get("NETRC") or os.path.expanduser("~/.netrc")).hosts
             is_index = origin in map(_origin, self._index_urls)
             if entry := hosts.get(origin[1]) or (hosts.get("default") if is_index else None):
+                # An entry is (login, account, password).
                 yield entry[0], entry[2] or ""
         # Some indexes take a token as the user name.
         yield from ((unquote(parts.username), "") for parts in same_origin_urls if parts.username)
@@ -134,10 +136,12 @@ class Settings:
         return ""
 
     def _file_setting(self, key: str) -> Any:
+        """Return a setting from the first of uv's configuration files that has it, or None."""
         return next((file[key] for file in self._files if key in file), None)
 
 
 def _origin(url: str) -> tuple[str, str, int]:
+    """Return a URL's scheme, host and port."""
     parts = urlsplit(url)
     usual_port = 443 if parts.scheme == "https" else 80
     return parts.scheme, parts.hostname or "", parts.port or usual_port

@@ -7,9 +7,10 @@ background, and the asking machine repeats its request until each package has an
 A download uses this machine's index and credentials on behalf of others, so it is restricted:
 
 - The asking member must be allowed to run the job, and the job must not have ended.
-- The package must be in the job's signed lock, with the wheel's hash, or be peergrid's own.
-- This machine's roles and trust must allow it to run the job, which could read the package anyway.
-  It need not have any slots.
+- The package must be in the job's signed lock (its list of pinned packages), with the wheel's hash,
+  or be one that peergrid itself needs.
+- This machine must trust the job's submitter, whose jobs could read the package anyway. It need not
+  run tasks itself.
 - Downloads of one package take turns, so a wheel is downloaded once however many members ask.
 """
 
@@ -88,6 +89,7 @@ class Supplier:
         """The member that has most recently supplied a wheel to this peer."""
         self._download_folder = folder / "downloads"
         self._orders: dict[tuple[Wanted, int], _Order] = {}
+        """The unfinished and recently failed downloads, by package and hash of the wheel tags."""
         self._package_mutexes: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._limiter = trio.CapacityLimiter(DOWNLOADS_MAX)
         # A peer that was killed may have left unfinished downloads behind.
@@ -111,6 +113,7 @@ class Supplier:
         if not all(key in allowed_packages for key in request.packages):
             raise RefusedError("a requested package is not in the job's lock")
         refusal = "" if is_live else "ended"
+        # A machine that lacks only the role to run the job may still download for it.
         if self._access.refusal(spec) in (Refusal.ROLE, Refusal.TRUST):
             refusal = "" if is_live and self._access.trusts(spec) else "untrusted"
         packages = [allowed_packages[key] for key in dict.fromkeys(request.packages)]
@@ -128,6 +131,7 @@ class Supplier:
         if not re.fullmatch(r"3\.[0-9]{1,2}", python):
             raise RefusedError(f"{python[:40]!r} is not a valid version of Python")
         ranks, tags_hash, now_s = ranks_of(tags), hash(tags), trio.current_time()
+        # Forget old failures, so that those downloads are tried again.
         self._orders = {
             key: order for key, order in self._orders.items() if now_s - order.failed_s < AGAIN_S
         }
@@ -163,7 +167,10 @@ class Supplier:
         return None if local_job is None else (local_job.spec, local_job.output.outcome is None)
 
     async def _locked(self, job: JobId, spec: JobSpec, peer: PeerId) -> dict[str, Wanted]:
-        """Return the packages in a job's lock and our sqlglot, by key. `peer` has the lock."""
+        """Return the packages in a job's lock by key, and sqlglot, peergrid's SQL parser.
+
+        The lock is fetched from `peer` if necessary.
+        """
         if spec.lock is None or spec.lock.size > LOCK_BYTES_MAX:
             return {}
         data = JobData(job, self._services.store, self._services.fetcher)

@@ -40,6 +40,7 @@ class PeerCollector(Collector):
     holdings: Holdings
     rest_controller: RestController
     refused: Callable[[], dict[str, dict[str, int]]]
+    """A function that returns the counts of refused traffic, by its kind and then by reason."""
 
     def __post_init__(self) -> None:
         self._registry = prometheus.CollectorRegistry()

@@ -50,6 +50,7 @@ class Endpoint:
         self._render = render
         self._answer_lock = trio.Lock()
         self._open: list[trio.CancelScope] = []
+        """The cancel scope of each open connection, oldest first."""
 
     async def run(
         self, address: str, network: Network, *, task_status: trio.TaskStatus[None]
