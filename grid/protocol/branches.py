@@ -98,9 +98,9 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
         Raises ValueError if that branch is not an ancestor.
         """
         bases = (*self.bases, (self.base_epoch, self.base_version))
-        at = self.ancestors.index(ancestor)
+        position = self.ancestors.index(ancestor)
         # The branch may come from another peer, so `bases` may be incomplete.
-        return bases[at] if len(bases) == len(self.ancestors) else bases[-1]
+        return bases[position] if len(bases) == len(self.ancestors) else bases[-1]
 
     def lacks(self, ancestor: bytes, term: int, index: int) -> bool:
         """Return whether this history lacks the log entry (term, index) of `ancestor`. That is the
@@ -144,13 +144,13 @@ def _shortened(branch: Branch) -> Branch:
     """
     ancestors, bases, shown = list(branch.ancestors), list(branch.bases), branch.shown
     if shown < DEPTH_MAX // 2:
-        dropped = shown + 2
+        dropped_index = shown + 2
     else:
         is_elision = ancestors[1].startswith(ELISION)
         count_down = int.from_bytes(ancestors[1][len(ELISION) :]) if is_elision else END_MAX
         ancestors[1] = ELISION + max(0, count_down % (END_MAX + 1) - 1).to_bytes(4)
-        dropped, shown = 2, shown - 1
-    del ancestors[dropped], bases[dropped : dropped + 1]
+        dropped_index, shown = 2, shown - 1
+    del ancestors[dropped_index], bases[dropped_index : dropped_index + 1]
     return msgspec.structs.replace(
         branch, ancestors=tuple(ancestors), bases=tuple(bases), shown=shown
     )
@@ -229,19 +229,19 @@ def check_leader_proof(
     if leader not in voters:
         raise RefusedError(f"the leader {short_id(leader)} is not a voter in its own leader proof")
     known = frozenset(known)
-    endorsed: set[bytes] = set()
+    endorsers: set[bytes] = set()
     for endorsement in proof.endorsements:
         voter = peer_id(endorsement.key)
-        if voter not in voters or voter in endorsed:
+        if voter not in voters or voter in endorsers:
             raise RefusedError(
                 f"peer {short_id(voter)} is not among the voters, or has endorsed the leader twice"
             )
-        endorsed.add(check_endorsement(endorsement, job, branch, epoch, leader))
-    if 2 * len(endorsed) <= len(voters):
+        endorsers.add(check_endorsement(endorsement, job, branch, epoch, leader))
+    if 2 * len(endorsers) <= len(voters):
         raise RefusedError(
-            f"{len(endorsed)} of {len(voters)} voters endorse the leader, which is not a majority"
+            f"{len(endorsers)} of {len(voters)} voters endorse the leader, which is not a majority"
         )
-    if endorsed.isdisjoint(known):
+    if endorsers.isdisjoint(known):
         raise RefusedError("none of the job's known voters endorses the leader")
 
 
@@ -311,12 +311,12 @@ def precedes(a: Branch, b: Branch) -> bool:
     common = [name for name in path_a if name in path_b]
     if not common:
         return path_a < path_b
-    last = max(common, key=lambda name: (path_a.index(name) + path_b.index(name), name))
-    parted_a, parted_b = path_a.index(last) + 1, path_b.index(last) + 1
-    is_shown = a.shown >= parted_a
-    if is_shown != (b.shown >= parted_b):
-        return is_shown
-    return path_a[parted_a:] < path_b[parted_b:]
+    last_common = max(common, key=lambda name: (path_a.index(name) + path_b.index(name), name))
+    fork_index_a, fork_index_b = path_a.index(last_common) + 1, path_b.index(last_common) + 1
+    has_a_shown_output = a.shown >= fork_index_a
+    if has_a_shown_output != (b.shown >= fork_index_b):
+        return has_a_shown_output
+    return path_a[fork_index_a:] < path_b[fork_index_b:]
 
 
 def path(branch: Branch) -> tuple[bytes, ...]:

@@ -65,8 +65,8 @@ class Detour:
 
         The first one may not, because it could overtake messages from before the detour.
         """
-        kept = sum(each[1] for each in self._unacknowledged)
-        return self.sent > 0 and kept + size <= UNACKNOWLEDGED_BYTES_MAX
+        unacknowledged_bytes = sum(each[1] for each in self._unacknowledged)
+        return self.sent > 0 and unacknowledged_bytes + size <= UNACKNOWLEDGED_BYTES_MAX
 
     def by_hub(self, messages: list[Ordered], size: int, hub: bytes, now_s: float) -> Numbered:
         """Number at most one message, and keep it until it is acknowledged."""
@@ -84,8 +84,8 @@ class Detour:
         return [self._number(part, hub) for part in parts]
 
     def _number(self, messages: list[Ordered], hub: bytes) -> Numbered:
-        before, self.sent, self.owes_receipt = self.sent, self.sent + len(messages), False
-        return Numbered(self.session, before, self.received, hub, tuple(messages))
+        earlier_count, self.sent, self.owes_receipt = self.sent, self.sent + len(messages), False
+        return Numbered(self.session, earlier_count, self.received, hub, tuple(messages))
 
     def take(self, numbered: Numbered, is_direct: bool) -> list[Ordered]:
         """Take in the other end's messages, and return those whose turn has come."""
@@ -100,11 +100,11 @@ class Detour:
             self.owes_receipt = True
             if number > self.received and (is_direct or number <= self.received + EARLY_MAX):
                 self._early[number] = message
-        due = []
+        deliverable = []
         while self.received + 1 in self._early:
             self.received += 1
-            due.append(self._early.pop(self.received))
-        return due
+            deliverable.append(self._early.pop(self.received))
+        return deliverable
 
     def encrypt(self, sender: bytes, to: bytes, numbered: Numbered, nonce: bytes) -> Letter:
         """Encrypt `numbered`. The letter opens only for `to`, so a hub can't send it back."""

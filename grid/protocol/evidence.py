@@ -103,27 +103,29 @@ def check_evidence(
             f"the verdict has expired or is from the future: it is dated {verdict.at_s}, "
             f"and the current time is {now_s:.0f}"
         )
-    peers, receipts = zip(
+    signers, receipts = zip(
         *(open_signed(each, RECEIPT_DOMAIN, Receipt) for each in verdict.receipts), strict=True
     )
-    if not judge == peers[1] == peer_id(certificate.key) or len({*peers}) < len(peers):
+    if not judge == signers[1] == peer_id(certificate.key) or len({*signers}) < len(signers):
         raise RefusedError(
             "the verdict lacks its judge's own result, or a result from a separate witness"
         )
     if len({(each.job, each.stage, each.function, each.segment) for each in receipts}) > 1:
         raise RefusedError("the verdict compares the results of different calls")
-    wrong, right, again = (_hash_of(each, verdict.task) for each in receipts)
-    if not wrong != right == again:
+    accused_hash, judge_hash, witness_hash = (_hash_of(each, verdict.task) for each in receipts)
+    if not accused_hash != judge_hash == witness_hash:
         raise RefusedError(
             "the verdict's receipts don't show that the accused peer's result is wrong"
         )
-    return Finding(peers[0], bytes(certificate.owner), receipts[0].job, verdict.at_s + QUARANTINE_S)
+    return Finding(
+        signers[0], bytes(certificate.owner), receipts[0].job, verdict.at_s + QUARANTINE_S
+    )
 
 
 def _hash_of(receipt: Receipt, task: int) -> bytes:
-    at = (task - receipt.lo) * HASH_BYTES
-    if not 0 <= at <= len(receipt.hashes) - HASH_BYTES:
+    offset = (task - receipt.lo) * HASH_BYTES
+    if not 0 <= offset <= len(receipt.hashes) - HASH_BYTES:
         raise RefusedError(
             f"the receipt that starts at task {receipt.lo} has no hash for task {task}"
         )
-    return receipt.hashes[at : at + HASH_BYTES]
+    return receipt.hashes[offset : offset + HASH_BYTES]

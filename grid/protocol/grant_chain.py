@@ -144,16 +144,16 @@ class GrantTable:
         """
         # Grants to intermediate peers go into a temporary table. Otherwise a sender could fill the
         # permanent table, `self`, with peers that the sender has invented.
-        passed = GrantTable()
+        intermediate_grants = GrantTable()
         for link in links:
             for stage, lo, hi in link.grant.works:
-                held = [
+                signer_ranges = [
                     *self.parts(link.signer, stage, lo, hi),
-                    *passed.parts(link.signer, stage, lo, hi),
+                    *intermediate_grants.parts(link.signer, stage, lo, hi),
                 ]
-                parts = [(lo, hi)] if is_root(link, stage) else held
-                table = self if link.grant.to == peer else passed
-                table.add(link.grant.to, ((stage, *part) for part in parts))
+                valid_ranges = [(lo, hi)] if is_root(link, stage) else signer_ranges
+                table = self if link.grant.to == peer else intermediate_grants
+                table.add(link.grant.to, ((stage, *part) for part in valid_ranges))
 
     def forget(self, is_over: Callable[[int], bool]) -> None:
         """Remove each stage if `is_over(stage)` returns True."""
@@ -182,8 +182,10 @@ def check_chain(links: Sequence[Link], leaders: Container[Leadership]) -> None:
     table.prove(links[-1].signer, links[:-1], lambda link, stage: link.is_from(leaders))
     if not all(table.covers(links[-1].signer, *work) for work in grant.works):
         raise RefusedError("the grant passes on tasks that its signer was not granted")
-    named = {ref for link in links if link.is_from(leaders) for ref in link.grant.segments}
-    if not named.issuperset(grant.segments):
+    leader_segments = {
+        ref for link in links if link.is_from(leaders) for ref in link.grant.segments
+    }
+    if not leader_segments.issuperset(grant.segments):
         raise RefusedError("the grant has arguments that no leader has named")
 
 
@@ -239,12 +241,12 @@ class HeldChains:
 
         If a task was granted more than once, its most recent chain is used.
         """
-        left = by_stage(works)
-        found: list[Signed] = []
+        unproved_tasks = by_stage(works)
+        grants: list[Signed] = []
         for links in reversed(self._chains):
-            if links[-1].touches(left):
-                found += [link.signed for link in links if link.touches(left)]
+            if links[-1].touches(unproved_tasks):
+                grants += [link.signed for link in links if link.touches(unproved_tasks)]
                 for stage, lo, hi in links[-1].grant.works:
-                    if stage in left:
-                        left[stage].remove(lo, hi)
-        return tuple(found)
+                    if stage in unproved_tasks:
+                        unproved_tasks[stage].remove(lo, hi)
+        return tuple(grants)

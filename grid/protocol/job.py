@@ -257,14 +257,14 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
         try:
             fields = codec.decode(payload, list[Any])
             options = fields[cls.__struct_fields__.index("options")]
-            place = JobOptions.__struct_fields__.index("alone_after_s")
+            option_index = JobOptions.__struct_fields__.index("alone_after_s")
             if (
                 len(fields) != FORMAT_1_FIELDS
                 or not isinstance(options, list)
-                or not isinstance(options[place], str)
+                or not isinstance(options[option_index], str)
             ):
                 return None
-            options[place] = JobOptions().alone_after_s
+            options[option_index] = JobOptions().alone_after_s
             spec = codec.decode(codec.encode(fields), cls)
         except (codec.CodecError, IndexError, TypeError, ValueError, RecursionError):
             return None

@@ -55,10 +55,12 @@ def prove(lineage: Lineage, job: bytes, spec: JobSpec, peer: bytes) -> Lineage:
     for link in lineage:
         if peer in replicas:
             break
-        signer, (of, enlisted) = open_signed(link, ENLISTMENT_DOMAIN, tuple[bytes, bytes])
-        if signer not in replicas or of != job:
+        signer, (signed_job, enlisted_peer) = open_signed(
+            link, ENLISTMENT_DOMAIN, tuple[bytes, bytes]
+        )
+        if signer not in replicas or signed_job != job:
             break
-        replicas.add(enlisted)
+        replicas.add(enlisted_peer)
         length += 1
     if peer not in replicas:
         raise RefusedError("the lineage doesn't show that the peer was ever a replica of the job")

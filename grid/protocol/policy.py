@@ -87,8 +87,10 @@ def trusts(member: Certificate, policy: Policy, spec: JobSpec) -> bool:
 
     A trusted job may run without a sandbox, and may read the machine's secrets.
     """
-    own = spec.submitter == member.key or (policy.trusts_owner and spec.owner == member.owner)
-    return own or policy.trusts_all or first_leader(spec) in policy.trusted
+    is_own_job = spec.submitter == member.key or (
+        policy.trusts_owner and spec.owner == member.owner
+    )
+    return is_own_job or policy.trusts_all or first_leader(spec) in policy.trusted
 
 
 def refusal(member: Certificate, policy: Policy, spec: JobSpec) -> Refusal | None:

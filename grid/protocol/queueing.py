@@ -82,11 +82,11 @@ def rank_of(spec: JobSpec) -> tuple[int, float]:
 def places(queued: Iterable[tuple[tuple[int, float], AnyStr, AnyStr]]) -> dict[AnyStr, int]:
     """Number each owner's jobs from 1. `queued` has the rank, the owner and the id of each job."""
     counts: Counter[AnyStr] = Counter()
-    found = {}
+    place_by_job = {}
     for _, owner, job in sorted(queued):
         counts[owner] += 1
-        found[job] = counts[owner]
-    return found
+        place_by_job[job] = counts[owner]
+    return place_by_job
 
 
 def noted_event(spec: JobSpec, notes: Notes) -> Event:

@@ -51,13 +51,13 @@ def updates(own: Release, others: Sequence[Release]) -> list[Update]:
     machines = [own, *sorted(others, key=lambda each: (each.name, each.id))]
     newest = max(machines, key=lambda each: each.order)
     all_features = dict.fromkeys(name for each in machines for name in each.features or ())
-    offered = list(all_features)[:FEATURES_MAX]
-    found = []
+    grid_features = list(all_features)[:FEATURES_MAX]
+    needed_updates = []
     for machine in machines:
-        missing = (
+        missing_features = (
             []
             if machine.features is None
-            else [name for name in offered if name not in machine.features]
+            else [name for name in grid_features if name not in machine.features]
         )
         unreachable = [
             each.name
@@ -66,37 +66,45 @@ def updates(own: Release, others: Sequence[Release]) -> list[Update]:
         ]
         # A full sentence reads: "laptop should be updated: it runs peergrid 1.0, and desktop runs
         # 1.1".
-        runs = (
+        version_phrase = (
             f"it runs peergrid {machine.version}"
             if machine.version
             else "it runs an older peergrid"
         )
-        below_floor = MINIMUM_VERSION in missing or release.is_below_minimum(machine.version)
-        hint = release.upgrade_command([machine.name]) if below_floor else HINT
+        is_below_minimum = MINIMUM_VERSION in missing_features or release.is_below_minimum(
+            machine.version
+        )
+        hint = release.upgrade_command([machine.name]) if is_below_minimum else HINT
         if unreachable:
-            reason = f"{runs}, which is too old to talk to {series(unreachable, NAMED_MAX)}"
+            reason = (
+                f"{version_phrase}, which is too old to talk to {series(unreachable, NAMED_MAX)}"
+            )
         elif machine.protocol > own.protocol:
             continue
-        elif below_floor:
-            reason = f"{runs}, and new jobs run only on {release.MINIMUM_VERSION} or later"
-        elif missing:
-            reason = f"{runs}, which lacks {series(map(ascii, missing), NAMED_MAX)}"
+        elif is_below_minimum:
+            reason = (
+                f"{version_phrase}, and new jobs run only on {release.MINIMUM_VERSION} or later"
+            )
+        elif missing_features:
+            reason = (
+                f"{version_phrase}, which lacks {series(map(ascii, missing_features), NAMED_MAX)}"
+            )
         elif machine.version and machine.order < newest.order:
-            reason = f"{runs}, and {newest.name} runs {newest.version}"
+            reason = f"{version_phrase}, and {newest.name} runs {newest.version}"
         else:
             continue
         name = f"{machine.name} (this machine)" if machine is own else machine.name
-        found.append(
+        needed_updates.append(
             Update(
                 id=machine.id,
                 name=machine.name,
                 version=machine.version,
-                missing=missing,
+                missing=missing_features,
                 can_talk=not unreachable,
                 reason=reason,
                 text=f"{name} should be updated: {reason}",
                 hint=HINT.replace("there", "here") if machine is own else hint,
-                below_floor=below_floor,
+                below_floor=is_below_minimum,
             )
         )
-    return found
+    return needed_updates

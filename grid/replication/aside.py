@@ -88,9 +88,11 @@ def read(home: Path, path: Path, decode: Callable[[bytes], T]) -> T | None:
     except FileNotFoundError:
         return None
     except (OSError, ValueError, RecursionError) as error:
-        kept = move(home, path, f"{UNREADABLE} ({error})")
+        new_path = move(home, path, f"{UNREADABLE} ({error})")
         log.warning(
-            "%s can't be read, so this machine continues without it. It is kept in %s", path, kept
+            "%s can't be read, so this machine continues without it. It is kept in %s",
+            path,
+            new_path,
         )
         return None
 
@@ -115,7 +117,7 @@ def failed(
             mark.touch()
             report(folder.parent.parent, folder, reason)
             return
-        aside = set_aside(folder, reason)
+        new_path = set_aside(folder, reason)
     except OSError as error:
         log.warning("the folder of job %s can't be set aside: %s", folder.name[:8], error)
         report(folder.parent.parent, folder, reason)
@@ -123,7 +125,7 @@ def failed(
         log.warning(
             "job %s made this peer fail twice and is not loaded again; its files are in %s",
             folder.name[:8],
-            aside,
+            new_path,
         )
 
 

@@ -142,12 +142,12 @@ class Batch:
         `proposed`.
         """
         entries: list[tuple[bytes, int]] = []
-        waiting, at = self._waiting, 0
-        while part := waiting[at : at + BATCH_EVENTS]:
-            count = max(1, bisect_right(list(accumulate(map(len, part))), BATCH_BYTES))
-            at += count
-            payload = codec.encode(list(map(msgspec.Raw, part[:count])))
-            entries.append((payload, self.issued - len(waiting) + at))
+        waiting, packed_count = self._waiting, 0
+        while next_events := waiting[packed_count : packed_count + BATCH_EVENTS]:
+            count = max(1, bisect_right(list(accumulate(map(len, next_events))), BATCH_BYTES))
+            packed_count += count
+            payload = codec.encode(list(map(msgspec.Raw, next_events[:count])))
+            entries.append((payload, self.issued - len(waiting) + packed_count))
         return entries
 
     def proposed(self, first_index: int, entries: Sequence[tuple[bytes, int]]) -> None:

@@ -112,8 +112,12 @@ class BranchChoice:
         )
 
     def _is_announced(self, peer: PeerId, job: JobId, branch: Branch) -> bool:
-        known = self.knowledge.standing(job)
-        return known is not None and known[1] == peer and known[0][0].name == branch.name
+        announcement = self.knowledge.standing(job)
+        return (
+            announcement is not None
+            and announcement[1] == peer
+            and announcement[0][0].name == branch.name
+        )
 
     def _is_orphaned(self, replica: Replica) -> bool:
         return not replica.loop.was_led or self.clock() - replica.loop.heard_s >= ORPHANED_S
@@ -128,11 +132,13 @@ class BranchChoice:
         job. The same happens if `branch` is not confirmed, and may lack entries of the replica that
         this peer has had before.
         """
-        known = self.knowledge.standing(job)
-        if known is not None and known[1] != peer and known[2] < RECOVERY_S:
+        announcement = self.knowledge.standing(job)
+        if announcement is not None and announcement[1] != peer and announcement[2] < RECOVERY_S:
             raise RefusedError("another peer leads the job")
-        announced = known[0][0] if known is not None else None
-        is_confirmed = announced and announced.name == branch.name and announced.is_shown
+        announced_branch = announcement[0][0] if announcement is not None else None
+        is_confirmed = (
+            announced_branch and announced_branch.name == branch.name and announced_branch.is_shown
+        )
         if former is not None and not is_confirmed and may_lack_log(branch, *former):
             raise RefusedError("the branch lacks entries that this peer may have helped to commit")
 
@@ -185,18 +191,18 @@ class BranchChoice:
 
     def beats(self, announced: Standing, replica: Replica) -> bool:
         """Return whether the `announced` history wins over the replica's history."""
-        branch, _, _, final = announced
-        if branch.name == replica.branch.name or replica.empty or final == MINORITY_FAILURE:
+        branch, _, _, has_ended = announced
+        if branch.name == replica.branch.name or replica.empty or has_ended == MINORITY_FAILURE:
             return False
         if replica.loop.hears_leader():
             # If the branch was forked from this history, the group still has its majority. The
             # branch will learn this from the announcements of the group's leader, and will yield.
-            stays = replica.branch.name in branch.ancestors
+            must_stay = replica.branch.name in branch.ancestors
         else:
             # An unconfirmed branch may be lost before it has enlisted this peer. Without its log,
             # the peer would then help to confirm any other branch.
-            stays = not branch.is_shown
-        if not final and (stays or may_lack(branch, replica)):
+            must_stay = not branch.is_shown
+        if not has_ended and (must_stay or may_lack(branch, replica)):
             return False
         return wins(announced, standing(replica, self.knowledge))
 
@@ -213,25 +219,25 @@ class BranchChoice:
 
     async def give_way(self, replica: Replica, announced: Standing) -> None:
         """Stop `replica` if the announced winner still leads the job, or its outcome is stored."""
-        known = self.knowledge.standing(replica.job)
+        announcement = self.knowledge.standing(replica.job)
         if (
             replica in self._in_doubt
-            or known is None
-            or known[0][0].name != announced[0].name
-            or known[1] == self.me
+            or announcement is None
+            or announcement[0][0].name != announced[0].name
+            or announcement[1] == self.me
         ):
             return
         self._in_doubt.add(replica)
         try:
             answer = await self.client.survey(
-                known[1], Survey(replica.job, announced[0].name), SURVEY_TIMEOUT_S
+                announcement[1], Survey(replica.job, announced[0].name), SURVEY_TIMEOUT_S
             )
-            alive = answer is not None and (
+            winner_exists = answer is not None and (
                 answer.final if announced[3] else answer.led and answer.incarnation != 0
             )
-            if announced[3] and not alive:
-                alive = bool(await self.client.holders(replica, SURVEY_TIMEOUT_S))
-            if alive and self.beats(announced, replica):
+            if announced[3] and not winner_exists:
+                winner_exists = bool(await self.client.holders(replica, SURVEY_TIMEOUT_S))
+            if winner_exists and self.beats(announced, replica):
                 replica.stop(StopReason.SUPERSEDED)
         finally:
             self._in_doubt.discard(replica)
@@ -246,33 +252,38 @@ def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool
     `QuorumRecovery.steady`).
     """
     branch = asked.branch
-    replica = next((each for each in held if each.branch.name == branch), None)
-    of_branch = [
-        each
-        for each in held
-        if branch in (each.branch.name, *each.branch.ancestors)
-        and each.loop.hears_leader()
-        and (each is replica or each.job_state.outcome is None)
+    replica = next((candidate for candidate in held if candidate.branch.name == branch), None)
+    replicas_with_leader = [
+        candidate
+        for candidate in held
+        if branch in (candidate.branch.name, *candidate.branch.ancestors)
+        and candidate.loop.hears_leader()
+        and (candidate is replica or candidate.job_state.outcome is None)
     ]
-    about = Surveyed(
+    answer = Surveyed(
         0,
-        led=any(not each.branch.lacks(branch, asked.term, asked.index) for each in of_branch),
+        led=any(
+            not candidate.branch.lacks(branch, asked.term, asked.index)
+            for candidate in replicas_with_leader
+        ),
         final=final or (replica is not None and replica.job_state.outcome is not None),
         overtaken=any(
-            each is not replica and not each.empty and each.job_state.provisional is None
-            for each in of_branch
+            candidate is not replica
+            and not candidate.empty
+            and candidate.job_state.provisional is None
+            for candidate in replicas_with_leader
         ),
     )
     if replica is None:
-        return about
+        return answer
     # A replica that cannot write to its disk can neither vote nor store entries, so it counts as
     # missing.
     if replica.stuck:
         term, index = replica.final_end
-        return msgspec.structs.replace(about, stuck=True, last_term=term, last_index=index)
+        return msgspec.structs.replace(answer, stuck=True, last_term=term, last_index=index)
     raft = replica.raft
     return msgspec.structs.replace(
-        about,
+        answer,
         # The replica's incarnation is secret, so it is returned only if the survey already named
         # it. Otherwise the answer is 1, which means "a different incarnation".
         incarnation=asked.incarnation if asked.incarnation == replica.node.incarnation else 1,
@@ -292,11 +303,11 @@ def _is_preferred(one: Replica, other: Replica) -> bool:
        original history is kept. If neither does, the branch is kept.
     3. Otherwise the ranking in `grid.protocol.branches.precedes` decides.
     """
-    led = one.loop.hears_leader()
-    if led != other.loop.hears_leader():
-        return led
+    has_leader = one.loop.hears_leader()
+    if has_leader != other.loop.hears_leader():
+        return has_leader
     if other.branch.name in one.branch.ancestors:
-        return not led
+        return not has_leader
     if one.branch.name in other.branch.ancestors:
-        return led
+        return has_leader
     return precedes(one.standing_branch, other.standing_branch)

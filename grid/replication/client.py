@@ -95,7 +95,7 @@ class ReplicaClient:
         self._clock = clock
         self._wall = wall
         self._has_left = has_left
-        self._dismissed_s: dict[NodeId, float] = {}
+        self._next_dismissal_s: dict[NodeId, float] = {}
 
     def mail(self, peer: PeerId, mail: Mail, urgent: bool) -> None:
         """Send a Raft message, without any guarantee of delivery."""
@@ -104,12 +104,12 @@ class ReplicaClient:
     def dismiss(self, job: bytes, branch: bytes, node: NodeId) -> None:
         """Tell `node` that it is not a member of the group, at most once per `DISMISS_AGAIN_S`."""
         now_s = self._clock()
-        if now_s < self._dismissed_s.get(node, now_s):
+        if now_s < self._next_dismissal_s.get(node, now_s):
             return
-        self._dismissed_s = {
-            each: until_s for each, until_s in self._dismissed_s.items() if now_s < until_s
+        self._next_dismissal_s = {
+            each: until_s for each, until_s in self._next_dismissal_s.items() if now_s < until_s
         }
-        self._dismissed_s[node] = now_s + DISMISS_AGAIN_S
+        self._next_dismissal_s[node] = now_s + DISMISS_AGAIN_S
         self._links.post(PeerId(node.peer), encode(Dismissed(job, branch, node.incarnation)))
 
     def end_group(self, replica: Replica, reason: StopReason) -> None:
@@ -268,9 +268,11 @@ async def collect_endorsements(
         replica.take_over(term, LeaderProof())
         return
     voters = replica.voters
-    found: dict[PeerId, Endorsement] = {}
+    endorsements: dict[PeerId, Endorsement] = {}
     if identity.id in voters:
-        found[identity.id] = endorse(replica.job, replica.branch.name, term, identity.id, identity)
+        endorsements[identity.id] = endorse(
+            replica.job, replica.branch.name, term, identity.id, identity
+        )
     published = 0
 
     def publish() -> None:
@@ -281,11 +283,18 @@ async def collect_endorsements(
         sign.
         """
         nonlocal published
-        if 2 * len(found) > len(voters) and len(found) > published and replica.voters == voters:
-            published = len(found)
+        if (
+            2 * len(endorsements) > len(voters)
+            and len(endorsements) > published
+            and replica.voters == voters
+        ):
+            published = len(endorsements)
             replica.take_over(
                 term,
-                LeaderProof(tuple(sorted(voters)), tuple(found[peer] for peer in sorted(found))),
+                LeaderProof(
+                    tuple(sorted(voters)),
+                    tuple(endorsements[peer] for peer in sorted(endorsements)),
+                ),
             )
 
     async def ask(peer: PeerId) -> None:
@@ -294,7 +303,7 @@ async def collect_endorsements(
         if isinstance(answer, Endorsed) and _is_valid(
             replica, term, identity.id, peer, answer.endorsement
         ):
-            found[peer] = answer.endorsement
+            endorsements[peer] = answer.endorsement
             if not published:
                 publish()
 
@@ -302,7 +311,7 @@ async def collect_endorsements(
     while replica.term == term and replica.voters == voters and replica.leads():
         async with trio.open_nursery() as nursery:
             for peer in voters:
-                if peer not in found:
+                if peer not in endorsements:
                     nursery.start_soon(ask, peer)
         publish()
         if published:

@@ -316,7 +316,7 @@ class Traces:
         return TracePart(self._wall_s(), part, len(part) < len(lanes), trace.is_final)
 
     async def command(self, call: Call) -> Traced:
-        """Send the lanes of a job that are newer than the client's `client_versions`, each as an event.
+        """Send the lanes of a job that are newer than the client's "known", each as an event.
 
         Return the job's description, and those of its machines whose release records no trace.
         With `within_s`, the answer waits only that long for other machines.

@@ -368,7 +368,8 @@ class Borrower:
         return (
             f"{CANT_BUILD}{wanted.name} {wanted.version}{more} can't be obtained: this machine's "
             f"index {index_problem}, and no other member has supplied a wheel"
-            f"{f' ({member_reasons})' if member_reasons else ''}. Keep a member online whose index has such a wheel, "
+            f"{f' ({member_reasons})' if member_reasons else ''}. "
+            "Keep a member online whose index has such a wheel, "
             "or start this machine's peer with UV_DEFAULT_INDEX set to an index that has it."
         )
 

@@ -150,27 +150,27 @@ class JobBoard:
 
     def is_newer(self, job: JobId, announcement: Announcement) -> bool:
         """Return whether `announcement` would replace the job's stored announcement."""
-        known = self._entries.get(job)
-        if known is None:
+        entry = self._entries.get(job)
+        if entry is None:
             return True
-        if known.over and announcement.state not in FINAL:
+        if entry.over and announcement.state not in FINAL:
             return False
-        return wins(standing(announcement), standing(known.announcement))
+        return wins(standing(announcement), standing(entry.announcement))
 
     def is_conflict(self, job: JobId, announcement: Announcement) -> bool:
         """Return whether `announcement` reports a new, conflicting outcome.
 
         An outcome conflicts if its branch differs from that of the stored announcement.
         """
-        known = self._entries.get(job)
+        entry = self._entries.get(job)
         if (
-            known is None
+            entry is None
             or announcement.state not in FINAL
             or not announcement.branch.is_shown
-            or announcement.branch.name == known.announcement.branch.name
+            or announcement.branch.name == entry.announcement.branch.name
         ):
             return False
-        return all(conflict.branch != announcement.branch.name for conflict in known.conflicts)
+        return all(conflict.branch != announcement.branch.name for conflict in entry.conflicts)
 
     def hear(self, job: JobId, spec: JobSpec, announcement: Announcement, now_s: float) -> bool:
         """Store a verified announcement. Return True if it is new, and so should be forwarded.
@@ -178,40 +178,41 @@ class JobBoard:
         A repeated announcement does not update `heard_s`. Any peer may repeat the last announcement
         of a dead leader, so only a newer one shows that the leader is alive.
         """
-        known = self._entries.get(job)
-        if known is None:
-            fresh = self._add(
+        entry = self._entries.get(job)
+        if entry is None:
+            is_new = self._add(
                 job, Entry(spec, announcement, now_s, announcement.proof.voters[:VOTERS_KNOWN_MAX])
             )
         elif self.is_newer(job, announcement):
-            fresh = True
-            self._replace(known, announcement, now_s)
+            is_new = True
+            self._replace(entry, announcement, now_s)
             self._entries[job] = self._entries.pop(job)
         else:
-            fresh = self.is_conflict(job, announcement)
-            if fresh:
-                _remember(known, announcement)
-        if fresh:
+            is_new = self.is_conflict(job, announcement)
+            if is_new:
+                _record_conflict(entry, announcement)
+        if is_new:
             for listener in self.listeners:
                 listener(job)
-        return fresh
+        return is_new
 
     def _add(self, job: JobId, entry: Entry) -> bool:
         self._entries[job] = entry
         while len(self._entries) > limits.JOBS_KNOWN_MAX:
             # A helper drops the tasks of an evicted job, so queued jobs must not displace it.
-            idle = (
-                known
-                for known, each in self._entries.items()
-                if each.announcement.state == PENDING or not _may_have_work(each, entry.heard_s)
+            idle_jobs = (
+                other_job
+                for other_job, other_entry in self._entries.items()
+                if other_entry.announcement.state == PENDING
+                or not _may_have_work(other_entry, entry.heard_s)
             )
-            del self._entries[next(idle, None) or next(iter(self._entries))]
+            del self._entries[next(idle_jobs, None) or next(iter(self._entries))]
         return job in self._entries
 
     def _replace(self, known: Entry, announcement: Announcement, now_s: float) -> None:
         old = known.announcement
         if not known.live and old.branch.is_shown and announcement.branch.name != old.branch.name:
-            _remember(known, old)
+            _record_conflict(known, old)
         known.conflicts = tuple(
             each for each in known.conflicts if each.branch != announcement.branch.name
         )
@@ -223,9 +224,9 @@ class JobBoard:
         """Mark a job as ended, whatever its announcement says, until a newer announcement
         arrives.
         """
-        known = self._entries.get(job)
-        if known is not None:
-            known.over = True
+        entry = self._entries.get(job)
+        if entry is not None:
+            entry.over = True
 
     def ended_branches(self) -> list[Announcement]:
         """Return the last announcements of recent jobs that ended on a branch other than their
@@ -236,8 +237,8 @@ class JobBoard:
             for entry in self._entries.values()
             if entry.announcement.state in FINAL
         ]
-        told = [end for end in ends if end.branch.name or isinstance(end, LoneFailure)]
-        return told[-ENDS_TOLD_MAX:]
+        disputable_ends = [end for end in ends if end.branch.name or isinstance(end, LoneFailure)]
+        return disputable_ends[-ENDS_TOLD_MAX:]
 
     def live(self, now_s: float) -> list[tuple[JobId, Entry]]:
         """Return the jobs that may have work, because they are running and were announced
@@ -252,7 +253,7 @@ def _may_have_work(entry: Entry, now_s: float) -> bool:
     return entry.live and now_s - entry.heard_s <= limits.JOB_FORGET_S
 
 
-def _remember(entry: Entry, outcome: Announcement) -> None:
+def _record_conflict(entry: Entry, outcome: Announcement) -> None:
     conflict = Conflict(outcome.branch.name, outcome.state, PeerId(outcome.leader))
     entry.conflicts = (
         *(each for each in entry.conflicts if each.branch != conflict.branch),

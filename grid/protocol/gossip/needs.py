@@ -53,13 +53,13 @@ class NeedTable:
 
     def add(self, spec: JobSpec, names: Iterable[str]) -> None:
         """Record that a job needs these features. Raises RefusedError if they become too many."""
-        known = self.of(spec)
-        needs = tuple(dict.fromkeys((*known, *names)))
+        old_needs = self.of(spec)
+        needs = tuple(dict.fromkeys((*old_needs, *names)))
         if len(needs) > features.NEEDS_MAX:
             raise RefusedError(
                 f"a job may need at most {features.NEEDS_MAX} features, not {len(needs)}"
             )
-        if needs != known:
+        if needs != old_needs:
             self._needs[spec.submitter, spec.nonce] = needs
 
     def missing(self, spec: JobSpec, offered: Collection[str]) -> tuple[str, ...]:

@@ -57,10 +57,10 @@ class LaneRecorder:
         self._wall_s = wall_s
         self._began_s = wall_s()
         self._now_us = 0
-        self._changes = 0
+        self._version = 0
         self._had_running = False
         self._tracks: dict[tuple[str, int], list[Span]] = {}
-        self._spans = 0
+        self._span_count = 0
         self._resolution_us = 0
         # Each unfinished span has its start, and the number of activities that keep it open.
         self._open: dict[tuple[str, int], tuple[int, int]] = {}
@@ -80,7 +80,7 @@ class LaneRecorder:
 
     def add(self, span: Span) -> None:
         """Add a span that has ended. Its start is moved to the end of its track, if necessary."""
-        self._changes += 1
+        self._version += 1
         spans = self._tracks.setdefault((span.kind, span.track), [])
         span.start_us = max(span.start_us, spans[-1].end_us if spans else 0)
         span.busy_us = span.busy_us or span.end_us - span.start_us
@@ -89,8 +89,8 @@ class LaneRecorder:
             sums.tasks += span.count
             sums.busy_us += span.busy_us
             sums.cpu_us += span.cpu_us
-        self._spans += self._append(spans, span)
-        if self._spans > SPANS_MAX:
+        self._span_count += self._append(spans, span)
+        if self._span_count > SPANS_MAX:
             self._coarsen()
 
     def mark(self, kind: str, peer: bytes, count: int) -> None:
@@ -120,15 +120,15 @@ class LaneRecorder:
 
         Blocks that wait for the same `blob` share one download, so only the first counts its size.
         """
-        moved, is_first = 0, not blob or blob not in self._blobs
+        moved_bytes, is_first = 0, not blob or blob not in self._blobs
         self._blobs.add(blob)
         self.begin(kind, peer)
         try:
             yield
-            moved = size if is_first else 0
+            moved_bytes = size if is_first else 0
         finally:
             self._blobs.discard(blob)
-            self.end(kind, peer, moved)
+            self.end(kind, peer, moved_bytes)
 
     def track_of(self, peer: bytes) -> int:
         """Return the track for spans that concern a peer."""
@@ -165,11 +165,11 @@ class LaneRecorder:
         """Double the resolution and merge spans, until the lane is at most three quarters full."""
         # The loop ends, since a resolution beyond the lane's age leaves one span for each track,
         # and the limits on rows and peers keep the tracks fewer than the target.
-        while self._spans > SPANS_MAX * 3 // 4:
+        while self._span_count > SPANS_MAX * 3 // 4:
             self._resolution_us = max(1_000, 2 * self._resolution_us)
             for key, spans in self._tracks.items():
                 merged = self._tracks[key] = []
-                self._spans += sum(self._append(merged, span) for span in spans) - len(spans)
+                self._span_count += sum(self._append(merged, span) for span in spans) - len(spans)
 
     # ---- single tasks ----
 
@@ -180,15 +180,15 @@ class LaneRecorder:
 
     def add_task(self, task: Task) -> None:
         """Keep a task that has ended, if it is among the slowest or among the first failures."""
-        self._changes += 1
+        self._version += 1
         if task.state == trace.DONE:
-            entry = task.elapsed_us, self._changes, _shortened(task)
+            entry = task.elapsed_us, self._version, _shortened(task)
             is_full = len(self._slowest) == SLOWEST_MAX
             (heapq.heappushpop if is_full else heapq.heappush)(self._slowest, entry)
             return
-        kept, key = self._failures.setdefault(task.state, {}), (task.stage, task.index)
-        if key in kept or len(kept) < FAILURES_MAX:
-            kept[key] = _shortened(task)
+        failures, key = self._failures.setdefault(task.state, {}), (task.stage, task.index)
+        if key in failures or len(failures) < FAILURES_MAX:
+            failures[key] = _shortened(task)
 
     # ---- packing ----
 
@@ -196,17 +196,20 @@ class LaneRecorder:
         """Return the lane as it is now. That is `known`, if the lane has not changed since."""
         running, now_us = self.running()[:ROWS_MAX], self.now_us()
         if running or self._had_running or self._open:
-            self._changes += 1
+            self._version += 1
         self._had_running = bool(running)
-        if known is not None and known.version == self._changes:
+        if known is not None and known.version == self._version:
             return known
         spans = [span for track in self._tracks.values() for span in track]
-        spans += [Span(*key, at, now_us, now_us - at) for key, (at, _) in self._open.items()]
+        spans += [
+            Span(*key, start_us, now_us, now_us - start_us)
+            for key, (start_us, _) in self._open.items()
+        ]
         spans += [self.span_of(task, trace.RUNNING) for task in running]
         tasks = [*map(_shortened, running), *(task for _, _, task in self._slowest)]
-        tasks += [task for kept in self._failures.values() for task in kept.values()]
+        tasks += [task for failures in self._failures.values() for task in failures.values()]
         data = trace.pack(Lane(name, now_us, spans, tasks, self._functions, [*self._peers]))
-        return PackedLane(self.key(peer), self._changes, self._began_s, data)
+        return PackedLane(self.key(peer), self._version, self._began_s, data)
 
     def key(self, peer: bytes) -> trace.LaneKey:
         """Return the lane's key, given the id of this machine."""

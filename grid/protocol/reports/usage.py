@@ -73,13 +73,13 @@ def merged(entries: Iterable[Entry], now_s: float) -> tuple[Entry, ...]:
 
 def newest(ledgers: Iterable[Ledger], bytes_max: int) -> list[Ledger]:
     """Return as many of the most recent ledgers as fit into `bytes_max` when they are encoded."""
-    found = []
+    newest_ledgers = []
     for ledger in sorted(ledgers, key=lambda each: -each.at_s):
         bytes_max -= len(codec.encode(ledger))
         if bytes_max < 0:
             break
-        found.append(ledger)
-    return found
+        newest_ledgers.append(ledger)
+    return newest_ledgers
 
 
 def _summed(entries: Iterable[tuple[float, Entry]]) -> tuple[Entry, ...]:
