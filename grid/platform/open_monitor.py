@@ -73,6 +73,7 @@ class OpenMonitor:
         fills that were requested for it so far.
         """
         self._asked = 0
+        """The number of the latest request to the peer."""
         self.socket, theirs = socket.socketpair(type=socket.SOCK_DGRAM)
         self.connection = theirs.detach()
         """Each child inherits this descriptor, and sends its listener through it."""
@@ -363,7 +364,10 @@ class _Process:
         return os.fstat(file).st_size > 2 * bytes_max and call.program not in COPYING_PROGRAMS
 
     def _share(self, call: PausedCall, own: str, shared: str) -> str:
-        """Answer a call with the file `shared`, or return that path if it must be filled first."""
+        """Answer a call with the file `shared`, or return that path if it must be filled first.
+
+        `own` is the path of the process's own stub, which the call was about to open.
+        """
         assert self._table is not None
         with open(shared, "rb", buffering=0) as file:
             if self._table.content_of(file.fileno()) is not None:

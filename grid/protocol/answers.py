@@ -46,6 +46,7 @@ class Poll(Struct):
     """
 
     version: Position
+    """The version of the job's progress, which the next poll sends as `Question.seen`."""
     state: str
     stdout: tuple[Position, Count]
     """The offset and the length of the body's part of stdout."""
@@ -57,7 +58,7 @@ class Poll(Struct):
     exit_code: int | UnsetType | None = UNSET
     error: str | UnsetType = UNSET
     history: Hex | UnsetType = UNSET
-    """The branch that the output belongs to."""
+    """The branch (history of the job's log, see `branches.py`) that the output belongs to."""
     held: str | UnsetType = UNSET
     """The reason why further output is held back."""
     stages: list[Stage] | UnsetType = UNSET
@@ -122,6 +123,7 @@ def read(method: str, data: bytes) -> Any:
     Raises CodecError if the answer has the wrong shape. Invalid rows in a list of jobs are dropped
     instead, so that one bad row does not hide the others.
     """
+    # Each nested value follows a comma or an opening bracket, so this bounds their number.
     if sum(map(data.count, b",[{")) > VALUES_MAX:
         raise CodecError(f"the answer to {method!r} is too large")
     try:

@@ -146,6 +146,7 @@ def _shortened(branch: Branch) -> Branch:
     if shown < DEPTH_MAX // 2:
         dropped_index = shown + 2
     else:
+        # The count runs down from `END_MAX`, so that a longer history gets a lower name.
         is_elision = ancestors[1].startswith(ELISION)
         count_down = int.from_bytes(ancestors[1][len(ELISION) :]) if is_elision else END_MAX
         ancestors[1] = ELISION + max(0, count_down % (END_MAX + 1) - 1).to_bytes(4)
@@ -295,6 +296,7 @@ def outlives(other: Standing, failed: Branch) -> bool:
 
 
 def _parent_wins(parent: Standing, child: Branch) -> bool:
+    """Return True if the ancestor has ended, or has announced anything since `child` left it."""
     branch, epoch, version, final = parent
     return bool(final) or (epoch, version) > child.base(branch.name)
 

@@ -55,6 +55,7 @@ class Detour:
         self._unacknowledged: deque[tuple[Ordered, int, float]] = deque()
         """The latest messages, each with its size and the time at which it went to a hub."""
         self._early: dict[int, Ordered] = {}
+        """The received messages that wait for their predecessors, by number."""
 
     def waited_s(self, now_s: float) -> float:
         """Return how long the oldest unacknowledged message has been on its way."""
@@ -69,7 +70,10 @@ class Detour:
         return self.sent > 0 and unacknowledged_bytes + size <= UNACKNOWLEDGED_BYTES_MAX
 
     def by_hub(self, messages: list[Ordered], size: int, hub: bytes, now_s: float) -> Numbered:
-        """Number at most one message, and keep it until it is acknowledged."""
+        """Number at most one message, and keep it until it is acknowledged.
+
+        Return what to send through `hub`. Without a message, that is a mere acknowledgement.
+        """
         self._unacknowledged.extend((message, size, now_s) for message in messages)
         return self._number(messages, hub)
 
@@ -77,6 +81,7 @@ class Detour:
         """Return what to send directly: the unacknowledged messages, and then `messages`."""
         repeated = [each[0] for each in self._unacknowledged]
         self._unacknowledged.clear()
+        # Rewind the counter, so that the second copies get their original numbers.
         self.sent -= len(repeated)
         # A large message may fill a frame by itself.
         is_large = repeated and size > LETTER_BYTES_MAX

@@ -106,6 +106,8 @@ def check_evidence(
     signers, receipts = zip(
         *(open_signed(each, RECEIPT_DOMAIN, Receipt) for each in verdict.receipts), strict=True
     )
+    # The judge must have signed the second receipt and own the certificate, and the three
+    # receipts must come from different peers.
     if not judge == signers[1] == peer_id(certificate.key) or len({*signers}) < len(signers):
         raise RefusedError(
             "the verdict lacks its judge's own result, or a result from a separate witness"

@@ -50,6 +50,7 @@ _Count = Annotated[int, msgspec.Meta(ge=0)]
 _page: Final[msgpack.Decoder[list[tuple[str, SizedBlob, int, int, int, int]]]] = msgpack.Decoder(
     list[tuple[str, tuple[bytes, _Count], _Count, _Count, _Count, _Count]]
 )
+"""Decodes a page. Each row has the fields of an `OutputFile`, in order."""
 _names: Final[msgpack.Decoder[list[str]]] = msgpack.Decoder(list[str])
 
 

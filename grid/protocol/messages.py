@@ -603,6 +603,7 @@ class Letter(msgspec.Struct, array_like=True, frozen=True):
     sender: codec.Bytes20
     to: codec.Bytes20
     sealed: Annotated[bytes, msgspec.Meta(max_length=LETTER_BYTES_MAX)]
+    """The nonce, followed by the ciphertext."""
 
 
 class Bundle(Message, tag=102, frozen=True):
@@ -1013,7 +1014,9 @@ class TracePart(Message, tag=131, frozen=True):
     """The time on the sender's clock."""
     lanes: list[PackedLane]
     has_more: bool
+    """True if further lanes did not fit into this message."""
     is_final: bool
+    """True if the lanes were collected after the job's end."""
 
 
 class StacksWanted(Message, tag=135, frozen=True):
@@ -1095,7 +1098,9 @@ class NoticesWanted(Message, tag=163, frozen=True):
     """Asks which of the sender's jobs have ended or were removed. The reply is `Notices`."""
 
     running: _Hashes
+    """The ids of the jobs that the sender has not archived yet."""
     kept: _Hashes
+    """The ids of the ended jobs that the sender stores."""
 
 
 class Notices(Message, tag=164, frozen=True):

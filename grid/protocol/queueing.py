@@ -90,7 +90,7 @@ def places(queued: Iterable[tuple[tuple[int, float], AnyStr, AnyStr]]) -> dict[A
 
 
 def noted_event(spec: JobSpec, notes: Notes) -> Event:
-    """Return the latest event that the notes show of a job that is not known to run."""
+    """Return the latest life-cycle event in the notes of a job that is not known to be running."""
     if (phase := read_note(notes).phase) in EVENTS:
         return EVENTS[phase]
     if spec.after and DEPENDENCIES_NOTE not in notes:

@@ -59,6 +59,7 @@ def updates(own: Release, others: Sequence[Release]) -> list[Update]:
             if machine.features is None
             else [name for name in grid_features if name not in machine.features]
         )
+        # Another machine's protocol is compared only with ours, and ours with every machine's.
         unreachable = [
             each.name
             for each in (machines if machine is own else [own])
@@ -80,6 +81,7 @@ def updates(own: Release, others: Sequence[Release]) -> list[Update]:
                 f"{version_phrase}, which is too old to talk to {series(unreachable, NAMED_MAX)}"
             )
         elif machine.protocol > own.protocol:
+            # It is this machine that must be updated, and it has its own entry.
             continue
         elif is_below_minimum:
             reason = (

@@ -9,8 +9,8 @@ the job for minutes. Two kinds of voter are *excused*, which means that nobody w
 - A voter whose disk refuses writes says so when it is asked about its log. It can't lead, vote or
   open a branch.
 - The *detached machine*, on which the user has left the job to run in the background (as with `grid
-  submit -d`), is expected to be switched off. The log names it in the note `DETACHED`. A job with
-  the option `strict` never has that note.
+  submit -d`), is expected to be switched off. The log names it in the note (a key and a value)
+  `DETACHED`. A job with the option `strict` never has that note.
 
 If the detached machine falls silent in a group of two, the leader makes it a learner before its own
 lease ends. A configuration takes effect when it is appended, so the leader commits this change
@@ -89,6 +89,7 @@ class DetachedMember:
         learner, because its copy of the log is the only other one.
         """
         replica, raft = self._replica, self._replica.raft
+        # `progress` lists the members other than the leader, so one entry means a group of two.
         if len(raft.progress) != 1:
             return False
         ((node, progress),) = raft.progress.items()
@@ -99,6 +100,7 @@ class DetachedMember:
             if is_due := raft.quorum_until_s() - now_s < LEASE_LEFT_S:
                 replica.change(membership.with_learner(membership.without(config, node), node))
             return is_due
+        # The machine is a learner. If it answers again, the usual repair may promote it.
         if node.peer not in connected():
             self._disconnected_s = now_s
         if now_s - progress.contact_s < PRESENT_S:

@@ -67,7 +67,9 @@ class Batch:
 
     def __init__(self) -> None:
         self.issued = 0
+        """The sequence number of the newest event."""
         self.committed = 0
+        """All events up to this sequence number are either committed or lost (see `is_lost`)."""
         self.pending_bytes = 0
         self._lost: list[tuple[int, int]] = []
         """The ranges (after, last] of sequence numbers that were uncommitted when a leadership
@@ -82,6 +84,7 @@ class Batch:
         self._urgent = False
         """True if a caller is waiting for one of the queued events."""
         self._quick_until_s = self._added_s = self._paused_until_s = -math.inf
+        """The end of `be_quick`, the time of the last `add`, and the end of `PAUSE_S`."""
 
     def add(self, events: Sequence[object], now_s: float, patient: bool = False) -> int:
         """Queue `events`, and return the sequence number of the last one.

@@ -71,7 +71,11 @@ it would ask too early and be refused.
 
 @dataclass(eq=False)
 class BranchChoice:
-    """The rules by which this peer keeps, replaces or stops its replicas of a job."""
+    """The rules by which this peer keeps, replaces or stops its replicas of a job.
+
+    `knowledge.standing(job)` describes the job's best announcement as (standing, leader, age in
+    seconds). A `Standing` is (branch, epoch, version, whether the job has ended).
+    """
 
     me: PeerId
     client: ReplicaClient
@@ -112,6 +116,7 @@ class BranchChoice:
         )
 
     def _is_announced(self, peer: PeerId, job: JobId, branch: Branch) -> bool:
+        """Return True if the job's best announcement names `peer` as the leader of `branch`."""
         announcement = self.knowledge.standing(job)
         return (
             announcement is not None
@@ -120,6 +125,7 @@ class BranchChoice:
         )
 
     def _is_orphaned(self, replica: Replica) -> bool:
+        """Return True if the replica has heard no leader yet, or none for `ORPHANED_S`."""
         return not replica.loop.was_led or self.clock() - replica.loop.heard_s >= ORPHANED_S
 
     def check_first_enlist(
@@ -220,6 +226,8 @@ class BranchChoice:
     async def give_way(self, replica: Replica, announced: Standing) -> None:
         """Stop `replica` if the announced winner still leads the job, or its outcome is stored."""
         announcement = self.knowledge.standing(replica.job)
+        # Ask only once at a time, and only while the best announcement is still that of the
+        # winning branch, with another peer as its leader.
         if (
             replica in self._in_doubt
             or announcement is None
@@ -235,6 +243,7 @@ class BranchChoice:
             winner_exists = answer is not None and (
                 answer.final if announced[3] else answer.led and answer.incarnation != 0
             )
+            # The leader of an ended job may be gone. Any peer with the outcome is then proof too.
             if announced[3] and not winner_exists:
                 winner_exists = bool(await self.client.holders(replica, SURVEY_TIMEOUT_S))
             if winner_exists and self.beats(announced, replica):
@@ -253,6 +262,7 @@ def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool
     """
     branch = asked.branch
     replica = next((candidate for candidate in held if candidate.branch.name == branch), None)
+    # These are the replicas of the branch itself, and of its descendants that are still running.
     replicas_with_leader = [
         candidate
         for candidate in held
@@ -261,7 +271,7 @@ def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool
         and (candidate is replica or candidate.job_state.outcome is None)
     ]
     answer = Surveyed(
-        0,
+        0,  # This incarnation means "no usable replica".
         led=any(
             not candidate.branch.lacks(branch, asked.term, asked.index)
             for candidate in replicas_with_leader

@@ -140,7 +140,10 @@ class ReplicaClient:
             self._links.unkeep(peer)
 
     def ages(self) -> dict[PeerId, placement.Rank]:
-        """Return the tenure and Unix start time of this peer and of each connected peer."""
+        """Return the tenure and Unix start time of this peer and of each connected peer.
+
+        A tenure says how likely a machine is to stay in the grid (see `placement.py`).
+        """
         # This peer's own rank never decides anything, because it is already in each of its groups.
         ages = {self._me: (placement.Tenure.STEADY, self.started_s)}
         for peer in self._links.connected():
@@ -273,7 +276,7 @@ async def collect_endorsements(
         endorsements[identity.id] = endorse(
             replica.job, replica.branch.name, term, identity.id, identity
         )
-    published = 0
+    published = 0  # The number of endorsements in the latest proof.
 
     def publish() -> None:
         """Take over once a majority has signed, and update the proof when more have signed.

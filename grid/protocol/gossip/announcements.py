@@ -41,7 +41,8 @@ def _signed(announcement: Announcement) -> bytes:
     """Return the bytes that the leader signs. They omit the lineage, which has its own
     signatures.
     """
-    # The mark keeps a forwarding peer from passing a minority failure off as an ordinary one.
+    # The mark keeps a forwarding peer from passing a minority failure (one that was reached
+    # without most of the replicas) off as an ordinary one.
     mark = b"lone" if isinstance(announcement, LoneFailure) else b""
     return mark + codec.encode(
         (
@@ -139,6 +140,7 @@ def _check_branch(branch: Branch) -> None:
             f"a branch has {len(branch.ancestors)} ancestors (at most {DEPTH_MAX}) and names of up "
             f"to {max(map(len, names))} bytes (at most {NAME_BYTES_MAX})"
         )
+    # The path must begin with the root branch, whose name is empty.
     if path(branch)[0] or branch.name in branch.ancestors:
         raise RefusedError(
             "the branch doesn't descend from the job's root log, or is its own ancestor"

@@ -8,9 +8,10 @@ After a network partition, a job may have several histories, called branches, ea
 leader. `branches.wins` decides whether an announcement replaces the stored one.
 
 A job that has ended stays in the table, so that users can ask for its outcome. A stored outcome is
-replaced only by the outcome of a branch that wins against it, except that a minority failure also
-gives way to a running branch. The outcomes of losing branches are remembered as conflicts. When the
-table is full, the job that has been silent longest is evicted, but running jobs last.
+replaced only by the outcome of a branch that wins against it, except that a minority failure (one
+that was reached without most of the job's replicas) also gives way to a running branch. The
+outcomes of losing branches are remembered as conflicts. When the table is full, the job that has
+been silent longest is evicted, but running jobs last.
 """
 
 from __future__ import annotations
@@ -197,9 +198,11 @@ class JobBoard:
         return is_new
 
     def _add(self, job: JobId, entry: Entry) -> bool:
+        """Add an entry, and evict any surplus. Return False if the new one itself was evicted."""
         self._entries[job] = entry
         while len(self._entries) > limits.JOBS_KNOWN_MAX:
-            # A helper drops the tasks of an evicted job, so queued jobs must not displace it.
+            # This peer drops the tasks of an evicted job, so queued jobs must not displace one that
+            # is running.
             idle_jobs = (
                 other_job
                 for other_job, other_entry in self._entries.items()
@@ -211,6 +214,7 @@ class JobBoard:
 
     def _replace(self, known: Entry, announcement: Announcement, now_s: float) -> None:
         old = known.announcement
+        # Users may have seen the outcome that another branch now replaces.
         if not known.live and old.branch.is_shown and announcement.branch.name != old.branch.name:
             _record_conflict(known, old)
         known.conflicts = tuple(

@@ -60,16 +60,20 @@ class LaneRecorder:
         self._version = 0
         self._had_running = False
         self._tracks: dict[tuple[str, int], list[Span]] = {}
+        """The finished spans, by their kind and track."""
         self._span_count = 0
         self._resolution_us = 0
         # Each unfinished span has its start, and the number of activities that keep it open.
         self._open: dict[tuple[str, int], tuple[int, int]] = {}
         self._blobs: set[bytes] = set()
         self._peers = {b"": 0}
+        """The track of each peer. Track 0 stands for unknown peers."""
         self._numbers: dict[str, int] = {}
         self._functions: list[Function] = []
         self._slowest: list[tuple[int, int, Task]] = []
+        """A min-heap of (elapsed_us, tie-breaker, task), so the fastest task is dropped first."""
         self._failures: dict[str, dict[tuple[int, int], Task]] = {}
+        """The failed tasks, by their state and then by (stage, index)."""
 
     def now_us(self) -> int:
         """Return the time since the lane's beginning, which never decreases."""
@@ -149,6 +153,8 @@ class LaneRecorder:
             spans.append(span)
             return 1
         last = spans[-1]
+        # A merged span can name only one task. For memory, that is the one with the higher peak.
+        # Otherwise the new span's task is named if it ran longer and is of another stage.
         is_longer = span.busy_us > last.busy_us and span.stage != last.stage
         if span.size > last.size if span.kind == trace.MEMORY else is_longer:
             last.function, last.stage, last.first = span.function, span.stage, span.first
@@ -195,6 +201,7 @@ class LaneRecorder:
     def pack(self, peer: bytes, name: str, known: PackedLane | None = None) -> PackedLane:
         """Return the lane as it is now. That is `known`, if the lane has not changed since."""
         running, now_us = self.running()[:ROWS_MAX], self.now_us()
+        # Unfinished spans grow with time, so they need a new version even without any event.
         if running or self._had_running or self._open:
             self._version += 1
         self._had_running = bool(running)
