@@ -90,7 +90,8 @@ def read(home: Path, path: Path, decode: Callable[[bytes], T]) -> T | None:
     except (OSError, ValueError, RecursionError) as error:
         new_path = move(home, path, f"{UNREADABLE} ({error})")
         log.warning(
-            "%s can't be read, so this machine continues without it. It is kept in %s",
+            "%s can't be read, so this machine continues without it. It is kept in %s "
+            "(grid doctor says what to do with it)",
             path,
             new_path,
         )
@@ -119,11 +120,17 @@ def failed(
             return
         new_path = set_aside(folder, reason)
     except OSError as error:
-        log.warning("the folder of job %s can't be set aside: %s", folder.name[:8], error)
+        log.warning(
+            "the folder of job %s can't be set aside: %s. Check that the disk has room and is "
+            "writable, then run: grid doctor",
+            folder.name[:8],
+            error,
+        )
         report(folder.parent.parent, folder, reason)
     else:
         log.warning(
-            "job %s made this peer fail twice and is not loaded again; its files are in %s",
+            "job %s made this peer fail twice and is not loaded again; its files are in %s "
+            "(grid doctor says what to do with them)",
             folder.name[:8],
             new_path,
         )

@@ -327,7 +327,11 @@ class Borrower:
             # `zipfile` raises many kinds of errors for a malformed file.
             except Exception as error:
                 log.warning(
-                    "%s from %s is refused: %s", wheel.name, self.jobs.names([member]), error
+                    "%s from %s is refused: %s. Other sources are tried, so nothing is needed "
+                    "unless the job can't install its packages",
+                    wheel.name,
+                    self.jobs.names([member]),
+                    error,
                 )
                 search.note(wanted.key, member, "it has offered a file that is not the job's wheel")
                 sha256 = ""

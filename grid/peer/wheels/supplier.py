@@ -197,7 +197,10 @@ class Supplier:
         # The asking member must get an answer, whatever has gone wrong here.
         except Exception as error:
             log.warning(
-                "%s can't be supplied: %s", wanted.key, without_credentials(in_one_line(error))
+                "%s can't be supplied: %s. Other sources are tried. If the job can't install its "
+                "packages, check this machine's package index and free disk space",
+                wanted.key,
+                without_credentials(in_one_line(error)),
             )
             order.code = "failed"
         if order.code:
