@@ -30,4 +30,4 @@ def why_foreign(requirement: str, what: str = "the program") -> str:
     here = f"{os.uname().sysname} {os.uname().machine}"
     if here.startswith(requirement.removeprefix(PLATFORM_MARK)):
         return ""
-    return f"{what} is {requirement}, and this machine is {here}"
+    return f"{what} is {requirement}, and this machine is {here}: use a machine that matches"
