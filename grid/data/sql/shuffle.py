@@ -78,6 +78,7 @@ def _files(batches: Iterable[Any], stem: Path) -> Iterator[tuple[Path, int, int]
         compression=pa.Codec("zstd", 1) if current().setup.logged else None, use_threads=False
     )
     filled = (batch for batch in batches if batch.num_rows)
+    # Both loops consume the same iterator, so each file starts where the previous one ended.
     for number, first in enumerate(filled):
         path, rows = stem.with_suffix(f".{number}"), 0
         schema = pa.schema((str(index), kind) for index, kind in enumerate(first.schema.types))

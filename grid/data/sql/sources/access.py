@@ -25,6 +25,7 @@ def check_package(kind: str, table: str) -> None:
     module, requirement = places.PACKAGES[kind]
     if importlib.util.find_spec(module) is None:
         setup = current().setup
+        # `setup.code` is the folder with a copy of the job's files, which a plain script lacks.
         how = "submit with --with" if setup.code else "pip install"
         # Other machines get only the packages that were installed when `grid.connect` was called.
         if is_session(setup):

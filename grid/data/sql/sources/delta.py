@@ -36,6 +36,7 @@ FEATURES = frozenset(
     }
 )
 _PHYSICAL = b"delta.columnMapping.physicalName"
+"""The key in a column's metadata whose value is the column's name in the data files."""
 
 
 def snapshot(place: Place, files: Files) -> Table:
@@ -71,6 +72,8 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
             (folder / path).parent.mkdir(parents=True, exist_ok=True)
             (folder / path).write_bytes(file.read_bytes())
 
+        # `deltalake` needs a local folder with the log and the deletion vectors (bitmaps of deleted
+        # rows). It does not need the data files.
         local.call_each(
             copy,
             [

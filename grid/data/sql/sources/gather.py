@@ -58,6 +58,7 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
     asked: dict[str, databases.Described] = {}
     names = views.named(query, given)
     used = _call(read_views, names) if names else {}
+    # These are the columns that the queries treat as text, whatever their values look like.
     as_text = text_uses.find([query, *(view.query for view in used.values())])
 
     def add(key: str, name: str, source: Any, reader: Reader, within: str, is_own: bool) -> None:
@@ -69,6 +70,7 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
             raise errors.at_word(str(error), within, name) from None
         if isinstance(found, Postgres | Sqlite):
             found = replace(found, used=text.columns(within) or None)
+        # This is step 1. An empty table with the same columns takes the place of a database table.
         if not isinstance(found, Table):
             asked[key] = _call(databases.describe_table, found, tags=pushdown.tags_of(found))
             found = asked[key].empty
@@ -96,6 +98,7 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
     # the query uses directly.
     keys = {name: name if name in names else f"view {name}" for name in used}
     for name, view in used.items():
+        # The scope maps each table name in the view's query to its key in `tables`.
         scope = {other: keys[other] for other in view.uses if other in keys}
         stored = {key: each[0] if len(each) == 1 else each for key, each in view.tables.items()}
         for key, (table, source, reader) in _named(view.query, stored).items():
@@ -122,7 +125,7 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
 
 
 def _named(query: str, given: Mapping[str, Any]) -> dict[str, tuple[str, Any, Reader]]:
-    """Return the name, source and reader of each table of `query`, by the key that it needs.
+    """Return the name, source and reader of each table of `query`, by its key in `Tables`.
 
     `given` has the user's named tables. It may also say where the query's paths really are.
     """
@@ -173,8 +176,9 @@ def _open(
         return resolve(name, source, query, reader)
     access.check_package(place.kind, name)
     if place.kind == "postgresql":
-        # Without a grid, tasks have this process's variables. `grid sql` sets the option `machine`,
-        # and has completed the URL already.
+        # Tasks on a grid don't see the user's variables, such as PGHOST, so their values are added
+        # to the URL (see `libpq.py`). They must not affect a view's table. A URL with the option
+        # `machine` comes from `grid sql`, which has added them already.
         is_elsewhere = is_session(current().setup) or libpq.SUBMITTED in os.environ
         if is_own and is_elsewhere and "machine" not in place.options:
             place = libpq.completed(place)
@@ -186,6 +190,7 @@ def _open(
             database.password()
         return database
     if place.kind == "sqlite":
+        # The newest rows may still be in the write-ahead log beside the database file.
         file, *log = (
             shared(file)
             for suffix in ("", "-wal")

@@ -2,11 +2,16 @@
 
 The table is read from its folder, without a catalog. A task reads the metadata with PyIceberg.
 
-Iceberg identifies columns by id, whereas our queries match them by name. A data file is queried as
-it is only if matching by name gives the right rows. Files that only have other names for their
-columns become `Table.parts`, which a query scans and skips like any others. A task first rewrites
-each remaining file with PyIceberg: those with deleted rows, those that leave a column's value to
-the metadata, and those that were imported. PyIceberg rejects tables with equality deletes.
+Iceberg identifies columns by id, whereas our queries match them by name. If the column `town` is
+renamed to `city`, for example, older files still call it `town`. There are three kinds of file:
+
+- If matching by name gives the right rows, the file is queried as it is.
+- If only the names of its columns differ, the file goes into one of the `Table.parts`. Each part
+  has a schema with the stored names, so the file needs no rewriting.
+- Any other file is first rewritten by a task, with PyIceberg. Such a file has deleted rows, leaves
+  a column's value to the metadata, was imported without column ids, or is not Parquet.
+
+PyIceberg rejects tables with equality deletes, which name rows by value instead of by position.
 """
 
 from __future__ import annotations
@@ -30,8 +35,8 @@ from grid.data.sql.table import Table
 
 _RENAMED = b"renamed"
 """A key in the metadata of the schema that `read_iceberg_metadata` returns. Its value maps the
-index of each remaining file that needs no rewriting to `_stored_names`. Scripts of earlier releases
-ignore it, and rewrite these files too.
+index of each file of the second kind, among those of the second and third, to the result of
+`_stored_names`. Scripts of earlier releases ignore it, and rewrite these files too.
 """
 STRAYS_MAX = 8
 """The number of metadata files outside the current one's history that are read to see whether
@@ -42,7 +47,8 @@ they belong to a later table.
 def snapshot(place: Place, files: Files, takes_parts: bool) -> Table:
     """Return the table at the snapshot or time that `place` names, or else at its latest snapshot.
 
-    This function runs in the script. Raises SqlError if the table can't be read.
+    This function runs in the script. If `takes_parts` is false, the table gets no `parts`, and
+    their files are rewritten instead. Raises SqlError if the table can't be read.
     """
     # A keyword would keep the call from matching one that an earlier release has recorded.
     schema, direct, others = grid.submit(read_iceberg_metadata, place, files, True).result()  # noqa: FBT003
@@ -90,6 +96,7 @@ def read_iceberg_metadata(
         in_metadata = _kept_in_metadata(metadata, columns)
 
         def names_of(file: grid.File, task: Any) -> list[str] | None:
+            """Return the file's names for the table's columns, or None if it needs rewriting."""
             if task.delete_files or task.file.file_format.name != "PARQUET":
                 return None
             if by_name and not in_metadata:
@@ -97,6 +104,7 @@ def read_iceberg_metadata(
             return _stored_names(file, columns, in_metadata)
 
         def find(file: Any) -> tuple[str, grid.File]:
+            """Return the relative path and the `grid.File` of a file that the metadata lists."""
             return (path := _within(file.file_path, metadata.location)), file_of(files, path)
 
         calls = [(find(task.file)[1], task) for task in tasks]
@@ -108,6 +116,7 @@ def read_iceberg_metadata(
                 renamed[len(others)] = names
             work = grid.put((short, columns, task.file, list(task.delete_files)))
             others.append((dict(map(find, (task.file, *task.delete_files))), work))
+        # A table without rows gets one empty file.
         direct = direct if direct or others else [store(schema, [])]
         return schema.with_metadata({_RENAMED: json.dumps(renamed)}), direct, others
 
@@ -121,7 +130,8 @@ def _kept_in_metadata(metadata: Any, columns: Any) -> set[int]:
 
 def _stored_names(file: grid.File, columns: Any, in_metadata: set[int]) -> list[str] | None:
     """Return the names under which a data file has the table's columns, or None if the file must be
-    rewritten. A column that it lacks gets a name that it doesn't have.
+    rewritten. A column that the file lacks gets a name that the file doesn't use, so that it is
+    read as null. `in_metadata` is the result of `_kept_in_metadata`.
     """
     from pyiceberg.io.pyarrow import schema_to_pyarrow
 
@@ -143,6 +153,7 @@ def _stored_names(file: grid.File, columns: Any, in_metadata: set[int]) -> list[
 
 
 def _id(field: Any) -> int | None:
+    """Return the Iceberg column id of an Arrow field, or None if it has none."""
     number = (field.metadata or {}).get(b"PARQUET:field_id")
     return int(number) if number else None
 
@@ -224,6 +235,7 @@ def _current(files: Files) -> Any:
         logged = {os.path.basename(each.metadata_file) for each in current.metadata_log}
         strays = [path for path in numbers if os.path.basename(path) not in logged]
         counts = Counter(numbers.values())
+        # First try the files whose number occurs twice, because a new table reuses numbers.
         strays.sort(key=lambda path: (counts[numbers[path]] == 1, numbers[path]))
         others = (_metadata(files, path) for path in strays[:STRAYS_MAX] if path != latest[0])
         if all(
