@@ -96,7 +96,10 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
     flags = {key: _flag(key, options.pop(key)) for key in FLAGS if key in options}
     found = [each for each in found if each.file.size]
     if not found:
-        raise SqlError(f"{name} is empty: it doesn't even have columns")
+        raise SqlError(
+            f"{name} is empty: it doesn't even have columns. Check the path, and that its files "
+            "have been written"
+        )
     hive = flags.get("hive_partitioning")
     spelled = {} if hive is False else partitions.spelled(found, everywhere=bool(hive))
     constants = partitions.columns(spelled)

@@ -91,7 +91,10 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
         paths = list(map(urllib.parse.unquote, added["path"].to_pylist()))
         keys = log.metadata().partition_columns
         if any(pa.types.is_binary(schema.field(key).type) for key in keys):
-            raise ValueError("the table is partitioned by a binary column")
+            raise ValueError(
+                "the table is partitioned by a binary column. "
+                "Export its rows to Parquet with the program that wrote it, and query those files"
+            )
         values = added["partition"].to_pylist() if keys else []
         masks = {}
         if "deletionVectors" in (log.protocol().reader_features or ()):
@@ -99,7 +102,10 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
                 path = urllib.parse.unquote(urllib.parse.urlsplit(url.as_py()).path)
                 masks[os.path.relpath(path, folder.resolve())] = pa.concat_arrays([mask.values])
         if masks.keys() - paths:
-            raise ValueError("the table marks rows as deleted in files that can't be found")
+            raise ValueError(
+                "the table marks rows as deleted in files that can't be found. "
+                "Export its rows to Parquet with the program that wrote it, and query those files"
+            )
         table = Table(
             [file_of(files, path) for path in paths],
             schema,
@@ -128,7 +134,10 @@ def _open(place: Place, folder: str) -> Any:
             raise ValueError(f"the table has no such version; the latest is {log.version()}")
         log = DeltaTable(folder, version=version)
     if unknown := set(log.protocol().reader_features or ()) - FEATURES:
-        raise ValueError(f"the table uses {', '.join(sorted(unknown))}, which is not supported")
+        raise ValueError(
+            f"the table uses {', '.join(sorted(unknown))}, which is not supported. "
+            "Export its rows to Parquet with the program that wrote it, and query those files"
+        )
     return log
 
 
@@ -138,7 +147,10 @@ def _names(log: Any, fields: Any) -> dict[str, str]:
     if mode == "none":
         return {}
     if mode != "name" or any("struct<" in str(each.type) for each in fields):
-        raise ValueError("the table maps columns by id or within structs, which is not supported")
+        raise ValueError(
+            "the table maps columns by id or within structs, which is not supported. "
+            "Export its rows to Parquet with the program that wrote it, and query those files"
+        )
     return {each.metadata[_PHYSICAL].decode(): each.name for each in fields}
 
 

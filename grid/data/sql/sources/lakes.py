@@ -26,7 +26,8 @@ def file_of(files: Files, path: str) -> grid.File:
         return files[path]
     except KeyError:
         raise FileNotFoundError(
-            f"the table's file {path} was removed, or is outside the table's folder"
+            f"the table's file {path} was removed, or is outside the table's folder. "
+            "Restore the file, or read a version or a copy of the table that has all its files"
         ) from None
 
 

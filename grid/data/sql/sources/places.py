@@ -195,7 +195,8 @@ def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
             return checked_lake(Place(kind, path, "", options))
     if travel:
         raise SqlError(
-            f"{path} is not the folder of a Delta or Iceberg table, so it has no {travel[2]}"
+            f"{path} is not the folder of a Delta or Iceberg table, so it has no {travel[2]}. "
+            f"Correct the path, or leave out ?{travel[2]}="
         )
     return Place("files", text)
 
@@ -221,7 +222,9 @@ def _postgres(text: str) -> Place:
     try:
         urllib.parse.urlsplit(address)
     except ValueError as error:
-        raise SqlError(f"{address} is not a valid URL: {error}") from None
+        raise SqlError(
+            f"{address} is not a valid URL: {error}. Write postgresql://USER@HOST/DATABASE/TABLE"
+        ) from None
     if not secrets.NAME.fullmatch(options.get("secret", "none")):
         raise SqlError(
             "?secret= takes the name of a secret, not the password. Type: grid secret NAME"

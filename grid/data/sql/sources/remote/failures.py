@@ -21,13 +21,19 @@ _CAUSES = {
         "its certificate is not trusted or not valid for that host. For a private authority, "
         "set SSL_CERT_FILE (on a grid, before grid join)"
     ),
-    "refused": "it refused the connection",
-    "dns error|name or service|name resolution|nodename": "its host name is unknown",
-    "timed ?out": f"it didn't answer within {SILENCE_S} seconds",
-    "unreachable|no route": "this machine has no route to it",
+    "refused": "it refused the connection. Check the port, and that the server is running",
+    "dns error|name or service|name resolution|nodename": (
+        "its host name is unknown. Check the spelling, and this machine's DNS"
+    ),
+    "timed ?out": f"it didn't answer within {SILENCE_S} seconds. Check the address, or try later",
+    "unreachable|no route": "this machine has no route to it. Check the network or VPN",
     "wrong.version|InvalidContentType|record.layer": "it doesn't speak TLS. Try http://",
-    "empty path segment|illegal": "a key has an empty part or a control character",
-    "invalid list response|ETag|Content-Range|non-partial": "it doesn't answer as S3 does",
+    "empty path segment|illegal": (
+        "a key has an empty part or a control character. Correct the URL, or rename that object"
+    ),
+    "invalid list response|ETag|Content-Range|non-partial": (
+        "it doesn't answer as S3 does. Check ?endpoint= in the URL, or AWS_ENDPOINT_URL"
+    ),
 }
 
 
@@ -44,5 +50,5 @@ def of_connection(said: str) -> str:
     said = re.sub(r"https?://\S+", "", said)
     return next(
         (why for pattern, why in _CAUSES.items() if re.search(pattern, said, re.IGNORECASE)),
-        f"the connection was lost, in each of {RETRIES_MAX + 1} attempts",
+        f"the connection was lost, in each of {RETRIES_MAX + 1} attempts. Try again later",
     )

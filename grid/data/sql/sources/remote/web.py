@@ -197,7 +197,7 @@ def _refusal(place: Place, url: str, status: int, why: str) -> SqlError:
             "give it the whole URL, and add ?secret=NAME"
         )
     elif 300 <= status < 400:
-        why += ", but its redirects lead to no file"
+        why += ", but its redirects lead to no file. Use the direct link to the file"
     return (Missing if status in (404, 410) else Unavailable)(f"can't read {url}: {why}")
 
 
