@@ -48,26 +48,31 @@ def write(partitions: Iterable[Iterable[Any]], folder: Path) -> Output:
 
     The files are first written to the scratch folder `folder`.
     """
-    written = [
+    files_by_partition = [
         list(_files(batches, folder / f"out{index}")) for index, batches in enumerate(partitions)
     ]
     # A lone piece would gain nothing from being copied into a shuffle file.
-    limit = COMBINED_BYTES_MAX if len(written) > 1 else INLINE_BYTES_MAX
-    small = {path: size for path, size, _ in itertools.chain(*written) if size <= limit}
-    offsets = dict(zip(small, itertools.accumulate(small.values(), initial=0), strict=False))
-    combined = None
-    if sum(small.values()) > INLINE_BYTES_MAX:
+    limit = COMBINED_BYTES_MAX if len(files_by_partition) > 1 else INLINE_BYTES_MAX
+    small_sizes = {
+        path: size for path, size, _ in itertools.chain(*files_by_partition) if size <= limit
+    }
+    offsets = dict(
+        zip(small_sizes, itertools.accumulate(small_sizes.values(), initial=0), strict=False)
+    )
+    shuffle_file = None
+    if sum(small_sizes.values()) > INLINE_BYTES_MAX:
         with (folder / "pack").open("wb") as out:
-            out.writelines(path.read_bytes() for path in small)
-        combined = grid.store(folder / "pack", move=True)
+            out.writelines(path.read_bytes() for path in small_sizes)
+        shuffle_file = grid.store(folder / "pack", move=True)
 
     def data(path: Path, size: int) -> grid.File | bytes:
         if path not in offsets:
             return grid.store(path, move=True)
-        return path.read_bytes() if combined is None else combined.part(offsets[path], size)
+        return path.read_bytes() if shuffle_file is None else shuffle_file.part(offsets[path], size)
 
     return [
-        [Piece(data(path, size), size, rows) for path, size, rows in files] for files in written
+        [Piece(data(path, size), size, rows) for path, size, rows in files]
+        for files in files_by_partition
     ]
 
 
@@ -77,16 +82,18 @@ def _files(batches: Iterable[Any], stem: Path) -> Iterator[tuple[Path, int, int]
     options = pa.ipc.IpcWriteOptions(
         compression=pa.Codec("zstd", 1) if current().setup.logged else None, use_threads=False
     )
-    filled = (batch for batch in batches if batch.num_rows)
+    nonempty_batches = (batch for batch in batches if batch.num_rows)
     # Both loops consume the same iterator, so each file starts where the previous one ended.
-    for number, first in enumerate(filled):
+    for number, first_batch in enumerate(nonempty_batches):
         path, rows = stem.with_suffix(f".{number}"), 0
-        schema = pa.schema((str(index), kind) for index, kind in enumerate(first.schema.types))
+        schema = pa.schema(
+            (str(index), kind) for index, kind in enumerate(first_batch.schema.types)
+        )
         with (
             pa.OSFile(str(path), "wb") as out,
             pa.ipc.new_file(out, schema, options=options) as writer,
         ):
-            for batch in itertools.chain([first], filled):
+            for batch in itertools.chain([first_batch], nonempty_batches):
                 writer.write_batch(
                     pa.record_batch(batch.columns, schema=schema) if len(schema) else batch
                 )

@@ -102,8 +102,8 @@ class Stage:
 def _shares(node: Node, count: int) -> list[Node]:
     """Divide the partitions of `node` evenly among `count` plans."""
     return [
-        node.restricted(node.partitions * at // count, node.partitions * (at + 1) // count)
-        for at in range(count)
+        node.restricted(node.partitions * index // count, node.partitions * (index + 1) // count)
+        for index in range(count)
     ]
 
 
@@ -140,10 +140,10 @@ class Cutter:
             and not node.is_separable
             and not get(node.settings, plan.JOIN_IS_NULL_AWARE)
         ):
-            return self._partitioned(node)
+            return self._to_partitioned_join(node)
         return node
 
-    def _partitioned(self, join: Node) -> Node:
+    def _to_partitioned_join(self, join: Node) -> Node:
         """Replace a broadcast join with a join whose two sides are both shuffled by key.
 
         A broadcast join gives every task the whole small side. Some joins, such as a LEFT join,
@@ -159,11 +159,11 @@ class Cutter:
             right = plan.semi_join(left, right, keys, get(join.settings, plan.JOIN_NULL_EQUALITY))
         inputs = []
         for side, node in enumerate((left, right), 1):
-            by = b"".join(field(plan.HASH_KEYS, get(pair, side)) for pair in keys)
-            by += field(plan.HASH_COUNT, join.partitions)
+            hash_settings = b"".join(field(plan.HASH_KEYS, get(pair, side)) for pair in keys)
+            hash_settings += field(plan.HASH_COUNT, join.partitions)
             shuffle = Node(
                 Kind.REPARTITION,
-                field(plan.PARTITIONING, field(plan.HASH, by)),
+                field(plan.PARTITIONING, field(plan.HASH, hash_settings)),
                 (node,),
                 join.partitions,
             )

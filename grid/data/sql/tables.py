@@ -54,19 +54,17 @@ def resolve(name: str, source: Any, query: str = "", reader: Reader | None = Non
         return Table(source.files())
     if hasattr(source, "__arrow_c_stream__") or isinstance(source, dict):
         return _of_frame(source)
-    places = (
-        [source] if isinstance(source, str) or not hasattr(source, "__iter__") else list(source)
-    )
-    if places and all(isinstance(place, dict) for place in places):
-        keys = dict.fromkeys(key for row in places for key in row)
-        return _of_frame({key: [row.get(key) for row in places] for key in keys})
-    if not all(isinstance(place, str | os.PathLike) for place in places):
+    items = [source] if isinstance(source, str) or not hasattr(source, "__iter__") else list(source)
+    if items and all(isinstance(item, dict) for item in items):
+        keys = dict.fromkeys(key for row in items for key in row)
+        return _of_frame({key: [row.get(key) for row in items] for key in keys})
+    if not all(isinstance(item, str | os.PathLike) for item in items):
         raise TypeError(
             f"the table {name} is a {type(source).__name__}: give a path, files, "
             "a data frame or a query's result"
         )
-    found = [each for place in places for each in listing.find(place)]
-    return of_files(name, found, query, reader or Reader())
+    entries = [entry for item in items for entry in listing.find(item)]
+    return of_files(name, entries, query, reader or Reader())
 
 
 def shared(file: grid.File) -> grid.File:
@@ -94,34 +92,42 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
     """Return the table that consists of the files in `found`. The rest is as for `resolve`."""
     options = dict(reader.options)
     flags = {key: _flag(key, options.pop(key)) for key in FLAGS if key in options}
-    found = [each for each in found if each.file.size]
+    found = [entry for entry in found if entry.file.size]
     if not found:
         raise SqlError(
             f"{name} is empty: it doesn't even have columns. Check the path, and that its files "
             "have been written"
         )
     hive = flags.get("hive_partitioning")
-    spelled = {} if hive is False else partitions.spelled(found, everywhere=bool(hive))
-    constants = partitions.columns(spelled)
-    remarks = tuple(findings.of_folders(constants, spelled))
+    partition_texts = {} if hive is False else partitions.spelled(found, everywhere=bool(hive))
+    constant_columns = partitions.columns(partition_texts)
+    remarks = tuple(findings.of_folders(constant_columns, partition_texts))
     if flags.get("filename"):
-        constants["filename"] = [each.path for each in found]
-        spelled.pop("filename", None)
-    kind, files = _identified(name, [shared(each.file) for each in found], reader.format)
-    paths, mixes = [each.path for each in found], flags.get("union_by_name", False)
+        constant_columns["filename"] = [entry.path for entry in found]
+        partition_texts.pop("filename", None)
+    kind, files = _identified(name, [shared(entry.file) for entry in found], reader.format)
+    paths, union_by_name = [entry.path for entry in found], flags.get("union_by_name", False)
     if remarks and kind == "parquet":
         remarks = _unless_typed(remarks, files[0])
-    remarks += copies.remarks(kind, files, paths, constants)
+    remarks += copies.remarks(kind, files, paths, constant_columns)
     if kind != "parquet":
         table = convert.to_table(
-            name, kind, files, constants, query, options, reader.as_text, mixes
+            name, kind, files, constant_columns, query, options, reader.as_text, union_by_name
         )
         return replace(table, remarks=(*remarks, *table.remarks))
     if options:
         raise SqlError(
             f"read_parquet has no option {next(iter(options))}. Its options are {', '.join(FLAGS)}"
         )
-    return Table(files, None, constants, paths=paths, mixes=mixes, remarks=remarks, spelled=spelled)
+    return Table(
+        files,
+        None,
+        constant_columns,
+        paths=paths,
+        mixes=union_by_name,
+        remarks=remarks,
+        spelled=partition_texts,
+    )
 
 
 def _unless_typed(remarks: tuple[Remark, ...], file: grid.File) -> tuple[Remark, ...]:
@@ -143,30 +149,34 @@ def _flag(key: str, value: Any) -> bool:
     return bool(value)
 
 
-def _identified(name: str, files: list[grid.File], asked: str) -> tuple[str, list[grid.File]]:
+def _identified(
+    name: str, files: list[grid.File], requested_format: str
+) -> tuple[str, list[grid.File]]:
     """Return the format of the table `name`, and its files as `signatures.identified` names them.
 
-    `asked` is the format that the query names, if any. Raises SqlError if the formats differ.
+    `requested_format` is the format that the query names, if any. Raises SqlError if the formats differ.
     """
     # The planner checks each Parquet file anyway, when it reads the footer.
     if all(formats.of_path(file) == "parquet" and not formats.codec_of(file) for file in files):
         return "parquet", files
-    shares = [files[at : at + HEADS_MAX] for at in range(0, len(files), HEADS_MAX)]
-    answers = (grid.map if len(shares) > 1 else map)(identify, shares)
+    chunks = [files[start : start + HEADS_MAX] for start in range(0, len(files), HEADS_MAX)]
+    answers = (grid.map if len(chunks) > 1 else map)(identify, chunks)
     pairs = [pair for answer in answers for pair in answer]
     # Only the formats of text are guesses, which the query may overrule.
-    guesses = ("csv", "tsv", "json") if asked else ()
-    kinds = {
-        asked if kind in guesses and (asked, kind) != ("csv", "tsv") else kind: file
+    guessed_formats = ("csv", "tsv", "json") if requested_format else ()
+    example_by_format = {
+        requested_format
+        if kind in guessed_formats and (requested_format, kind) != ("csv", "tsv")
+        else kind: file
         for kind, file in pairs
     }
-    if len(kinds) > 1:
-        examples = " and ".join(file.name for file in kinds.values())
+    if len(example_by_format) > 1:
+        examples = " and ".join(file.name for file in example_by_format.values())
         raise SqlError(
             f"{name} has files of several formats, such as {examples}. Choose with a pattern, "
             "such as *.parquet"
         )
-    return next(iter(kinds)), [file for _, file in pairs]
+    return next(iter(example_by_format)), [file for _, file in pairs]
 
 
 def identify(files: list[grid.File]) -> list[tuple[str, grid.File]]:

@@ -77,24 +77,26 @@ def _with_paths(root: Node, folder: Path) -> bytes:
     which refers to each file by its local path.
     """
     numbers = itertools.count()
-    wanted: dict[Path, tuple[Any, ...]] = {}
+    parquet_fetches: dict[Path, tuple[Any, ...]] = {}
 
     def placed(scan: Node, split: Split) -> Split:
         path = folder / f"in{next(numbers)}"
         if isinstance(split.source, bytes):
             path.write_bytes(split.source)
         elif scan.kind == Kind.PARQUET_SCAN:
-            wanted[path] = split.source, folder, split.span, scan.text
+            parquet_fetches[path] = split.source, folder, split.span, scan.text
         else:
             path.symlink_to(os.path.abspath(split.source))
         return split._replace(source=str(path).lstrip("/"))
 
-    here = root.with_files(
+    local_plan = root.with_files(
         lambda scan: tuple(tuple(placed(scan, split) for split in group) for group in scan.groups)
     )
-    for path, copy in zip(wanted, local.call_each(local.parquet, [*wanted.values()]), strict=True):
+    for path, copy in zip(
+        parquet_fetches, local.call_each(local.parquet, [*parquet_fetches.values()]), strict=True
+    ):
         path.symlink_to(copy)
-    return plan.encode(here, lambda split: str(split.source))
+    return plan.encode(local_plan, lambda split: str(split.source))
 
 
 def whole_query(query: str, tables: Tables, frugal: bool, cores: int = 1) -> Result:
@@ -119,14 +121,16 @@ def whole_query(query: str, tables: Tables, frugal: bool, cores: int = 1) -> Res
         files = files_of(tables)
         # A file outside the grid is first copied without its columns. The plan says which it needs.
         external = [file for file in dict.fromkeys(files) if local.is_external(file)]
-        sparse = dict(zip(external, local.footers(external, folder), strict=True))
-        paths = [sparse.get(file) or os.path.abspath(file) for file in files]
+        sparse_paths = dict(zip(external, local.footers(external, folder), strict=True))
+        paths = [sparse_paths.get(file) or os.path.abspath(file) for file in files]
         _, huge, check = catalog.register(context, tables, paths, folder, query)
         frame = session.frame_of(context, query, tables, huge, check, frugal)
         physical = frame.execution_plan()
-        scans = physical.display_indent() if sparse else ""
-        calls = [(file, folder, (0, file.size), scans) for file in sparse]
-        for path, copy in zip(sparse.values(), local.call_each(local.parquet, calls), strict=True):
+        plan_text = physical.display_indent() if sparse_paths else ""
+        calls = [(file, folder, (0, file.size), plan_text) for file in sparse_paths]
+        for path, copy in zip(
+            sparse_paths.values(), local.call_each(local.parquet, calls), strict=True
+        ):
             os.replace(copy, path)
         columns = session.schema_of(context, frame)
         schema = plain_schema(columns)

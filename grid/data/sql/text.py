@@ -81,14 +81,16 @@ def sources(text: str) -> list[Source]:
     from grid.data.sql.table import Reader
 
     if tree := _tree(text):
-        found = [parsing.source_of(table, text) for table in tree.find_all(exp.Table, bfs=False)]
-    else:
-        found = [
-            parsing.Source(token.text, (token.text,), Reader())
-            for before, token in zip(tokens(text), parsing.tokens(text)[1:], strict=False)
-            if _is_string(token) and before in ("from", "join")
+        candidates = [
+            parsing.source_of(table, text) for table in tree.find_all(exp.Table, bfs=False)
         ]
-    return list({source.key: source for source in found if source}.values())
+    else:
+        candidates = [
+            parsing.Source(token.text, (token.text,), Reader())
+            for previous_word, token in zip(tokens(text), parsing.tokens(text)[1:], strict=False)
+            if _is_string(token) and previous_word in ("from", "join")
+        ]
+    return list({source.key: source for source in candidates if source}.values())
 
 
 def paths(text: str) -> list[str]:
@@ -104,15 +106,15 @@ def table_names(text: str) -> list[str]:
 
     if not (tree := _tree(text)):
         pairs = itertools.pairwise(tokens(text))
-        return [word for before, word in pairs if word and before in ("from", "join")]
-    own = {cte.alias.lower() for cte in tree.find_all(exp.CTE)}
-    found = (
+        return [word for previous_word, word in pairs if word and previous_word in ("from", "join")]
+    cte_names = {cte.alias.lower() for cte in tree.find_all(exp.CTE)}
+    candidates = (
         table.name.lower()
         for table in tree.find_all(exp.Table, bfs=False)
         if isinstance(table.this, exp.Identifier) and not table.db
         if not parsing.source_of(table, text)
     )
-    return [name for name in dict.fromkeys(found) if name not in own]
+    return [name for name in dict.fromkeys(candidates) if name not in cte_names]
 
 
 def used(text: str, given: Iterable[str]) -> list[str]:

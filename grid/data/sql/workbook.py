@@ -83,40 +83,44 @@ def _fill(book: Any, reader: Any) -> dict[str, str]:
     sheet, names = book.add_worksheet(), reader.schema.names
     styles = [book.add_format({"num_format": _style(kind)}) for kind in reader.schema.types]
     widths, bold = list(map(len, names)), book.add_format({"bold": True})
-    inexact: dict[str, str] = {}
+    inexact_examples: dict[str, str] = {}
     sheet.freeze_panes(1, 0)
-    for at, name in enumerate(names):
-        _write_text(sheet, 0, at, name, name, bold)
+    for column_index, name in enumerate(names):
+        _write_text(sheet, 0, column_index, name, name, bold)
     for row, cells in enumerate(_rows(reader), 1):
-        for at, (text, value) in enumerate(cells):
+        for column_index, (text, value) in enumerate(cells):
             if text is None:
                 continue
-            widths[at] = max(widths[at], len(text))
+            widths[column_index] = max(widths[column_index], len(text))
             if isinstance(value, bool):
-                sheet.write_boolean(row, at, value)
+                sheet.write_boolean(row, column_index, value)
             elif isinstance(value, int | float):
-                sheet.write_number(row, at, _Float(value), styles[at])
+                sheet.write_number(row, column_index, _Float(value), styles[column_index])
             else:
-                _write_text(sheet, row, at, text, names[at])
+                _write_text(sheet, row, column_index, text, names[column_index])
                 if value is None:
-                    inexact.setdefault(names[at], text)
-    for at, width in enumerate(widths):
-        sheet.set_column(at, at, min(max(width + 2, WIDTH_CHARS[0]), WIDTH_CHARS[-1]))
-    return inexact
+                    inexact_examples.setdefault(names[column_index], text)
+    for column_index, width in enumerate(widths):
+        sheet.set_column(
+            column_index, column_index, min(max(width + 2, WIDTH_CHARS[0]), WIDTH_CHARS[-1])
+        )
+    return inexact_examples
 
 
-def _write_text(sheet: Any, row: int, at: int, text: str, column: str, *style: Any) -> None:
+def _write_text(
+    sheet: Any, row: int, column_index: int, text: str, column_name: str, *style: Any
+) -> None:
     # Excel counts UTF-16 code units, so an emoji counts twice.
     if (length := len(text.encode("utf-16-le")) // 2) > CELL_CHARS_MAX:
         raise SqlError(
-            f"{column[:50]} has {length:,} characters in row {row:,}, and an Excel cell holds "
+            f"{column_name[:50]} has {length:,} characters in row {row:,}, and an Excel cell holds "
             f"{CELL_CHARS_MAX:,}. {_INSTEAD}, or shorten the text with left()"
         )
     # XlsxWriter takes such a string for its own markup, and would copy it into the file unescaped.
     if text.startswith("<r>") and text.endswith("</r>"):
-        sheet.write_rich_string(row, at, text[0], text[1], text[2:], *style)
+        sheet.write_rich_string(row, column_index, text[0], text[1], text[2:], *style)
     else:
-        sheet.write_string(row, at, text, *style)
+        sheet.write_string(row, column_index, text, *style)
 
 
 def _rows(reader: Any) -> Iterator[tuple[tuple[str | None, Any], ...]]:

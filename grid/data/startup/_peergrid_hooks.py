@@ -41,8 +41,8 @@ def _prefer_peergrid():
     sys.is_grid_program = True
     variable = os.environ.get("PYTHONPATH")
     if variable:
-        given = {os.path.abspath(entry) for entry in variable.split(os.pathsep)}
-        sys.path.sort(key=lambda entry: entry in given and not _holds_peergrid(entry))
+        user_folders = {os.path.abspath(entry) for entry in variable.split(os.pathsep)}
+        sys.path.sort(key=lambda entry: entry in user_folders and not _holds_peergrid(entry))
 
 
 def _holds_peergrid(folder):
@@ -104,8 +104,8 @@ def _register(module):
     from importlib import util
 
     # If `grid` has been imported, it does the registration itself.
-    found = None if "grid" in sys.modules else util.find_spec("grid")
-    for folder in getattr(found, "submodule_search_locations", None) or ():
+    grid_spec = None if "grid" in sys.modules else util.find_spec("grid")
+    for folder in getattr(grid_spec, "submodule_search_locations", None) or ():
         path = os.path.join(folder, "data", "hooks.py")
         # The file is missing if the program has an unrelated package named `grid`.
         if os.path.exists(path):

@@ -99,17 +99,17 @@ def read(source: str, follow: bool, position: Position | None) -> Batch:
     its lines were read, or if the files never stay in place. Raises ValueError for an overlong line
     or a file that can't be decompressed, and GridError if the sandbox hides the source.
     """
-    deadline_s, spoiled = time.monotonic() + WAIT_S, 0
-    while spoiled < SPOILED_POLLS_MAX:
-        spoiled += 1
+    deadline_s, failed_polls = time.monotonic() + WAIT_S, 0
+    while failed_polls < SPOILED_POLLS_MAX:
+        failed_polls += 1
         with contextlib.suppress(MovedError):
             batch = poll(source, follow, position)
-            position, spoiled = batch.position, 0
+            position, failed_polls = batch.position, 0
             if batch.records or batch.behind or not follow or time.monotonic() > deadline_s:
                 return batch
         time.sleep(POLL_S)
     raise OSError(
-        f"files of {source} were removed, renamed or overwritten during each of {spoiled} attempts "
+        f"files of {source} were removed, renamed or overwritten during each of {failed_polls} attempts "
         "to read it: name only the files to which lines are appended, with a pattern such as *.log"
     )
 
@@ -148,18 +148,33 @@ class _Poll:
         """List the files, match them to generations, read a batch, and check that none moved."""
         self._check_machine()
         state = self._state
-        known = {seen.inode: seen.path for each in state.generations for seen in each.sightings}
-        files = log_files.oldest_first(log_files.listing(self._source, self._follow, known))
+        paths_by_inode = {
+            sighting.inode: sighting.path
+            for generation in state.generations
+            for sighting in generation.sightings
+        }
+        files = log_files.oldest_first(
+            log_files.listing(self._source, self._follow, paths_by_inode)
+        )
         self._check_presence(files)
         try:
             holders = generations.assign(state.generations, self._readable(files))
             if self._follow:
                 generations.carry_cut_lines(state.generations, holders)
-            batch = self._read({each: held for each, held in holders.items() if held})
-            log_files.confirm(files, self._source, self._follow, known)
+            batch = self._read(
+                {
+                    generation: holding_files
+                    for generation, holding_files in holders.items()
+                    if holding_files
+                }
+            )
+            log_files.confirm(files, self._source, self._follow, paths_by_inode)
         except FileNotFoundError:
             raise MovedError from None
-        self._report_losses([each for each, held in holders.items() if not held], files)
+        self._report_losses(
+            [generation for generation, holding_files in holders.items() if not holding_files],
+            files,
+        )
         self._report_doubts(holders, files)
         self._after.marks[STATE_KEY] = Mark("", 0, msgspec.msgpack.encode(state), (0, 0))
         for message in self._messages:
@@ -215,10 +230,10 @@ class _Poll:
         # therefore small enough to be kept in the job's replicated log. If the script's machine
         # fails, the script is restarted on another machine and gets that recorded result. The
         # stream thus begins with the same files, even if they have been rotated since.
-        room = 0 if self._before is None else BATCH_BYTES
+        room_bytes = 0 if self._before is None else BATCH_BYTES
         began_ns = self._began_ns(holders)
-        for generation, held in holders.items():
-            file = held[0]
+        for generation, holding_files in holders.items():
+            file = holding_files[0]
             if not generation.sightings:
                 self._state.partitions += 1
                 generation.partition = -self._state.partitions
@@ -226,13 +241,13 @@ class _Poll:
                     generation.offset = SKIPPED if file.compressed else file.size
             partition = self._source if self._single else generation.partition
             if generation.behind or not any(s.is_unchanged(file) for s in generation.sightings):
-                data = self._take(generation, file, room)
-                room = 0 if generation.behind else max(0, room - len(data))
+                data = self._take(generation, file, room_bytes)
+                room_bytes = 0 if generation.behind else max(0, room_bytes - len(data))
                 if lines := _lines(data):
                     records.setdefault(partition, []).extend(lines)
             if generation.behind:
                 behind.append(partition)
-            generation.sightings = [generations.sight(generation, each) for each in held]
+            generation.sightings = [generations.sight(generation, each) for each in holding_files]
             self._after.marks[file.inode] = Mark(
                 file.path,
                 min(generation.offset, file.known_length or 0),
@@ -241,7 +256,9 @@ class _Poll:
             )
         # A damaged file is not remembered, so that it is tried again once it is complete.
         self._state.generations = [
-            each for each, held in holders.items() if each.offset or not held[0].damage
+            each
+            for each, holding_files in holders.items()
+            if each.offset or not holding_files[0].damage
         ]
         return Batch(records, behind, self._after)
 
@@ -281,8 +298,10 @@ class _Poll:
             return -math.inf
         if stamps := [mark.stamp[1] for mark in self._before.marks.values() if mark.stamp]:
             return max(stamps)
-        known = [held[0].mtime_ns for each, held in holders.items() if each.sightings]
-        return min(known, default=math.inf)
+        known_mtimes_ns = [
+            files[0].mtime_ns for generation, files in holders.items() if generation.sightings
+        ]
+        return min(known_mtimes_ns, default=math.inf)
 
     def _predates_stream(self, file: File, began_ns: float) -> bool:
         """Return whether a new generation was rotated out of the source before the stream began.
@@ -293,24 +312,26 @@ class _Poll:
         was_listed = self._before is not None and self._single and not file.compressed
         return not file.named and not was_listed and file.mtime_ns <= began_ns
 
-    def _report_losses(self, gone: list[Generation], files: list[File]) -> None:
+    def _report_losses(self, lost_generations: list[Generation], files: list[File]) -> None:
         """Raise OSError if unread lines are gone, and warn if unseen lines may be."""
         paths = {file.path for file in files}
-        for generation in gone:
-            seen = generation.sightings[0]
+        for generation in lost_generations:
+            sighting = generation.sightings[0]
             if generation.behind:
                 raise OSError(
-                    f"{seen.path} was removed before the stream had read all of it: "
+                    f"{sighting.path} was removed before the stream had read all of it: "
                     "keep the source's files for longer"
                 )
-            if seen.compressed or not paths.isdisjoint(log_files.originals(seen.path, follow=True)):
+            if sighting.compressed or not paths.isdisjoint(
+                log_files.originals(sighting.path, follow=True)
+            ):
                 continue  # The file was rotated earlier, so its removal is routine.
             # Files may be removed from a folder all the time, so that is reported only once.
             self._tell(
-                "" if self._single or seen.path in paths else "removed",
-                f"warning: {seen.path} was removed or overwritten, so any lines that it got since "
+                "" if self._single or sighting.path in paths else "removed",
+                f"warning: {sighting.path} was removed or overwritten, so any lines that it got since "
                 "the stream last read it are lost: rotate it to a name such as "
-                f"{os.path.basename(seen.path)}.1, and keep rotated files for longer",
+                f"{os.path.basename(sighting.path)}.1, and keep rotated files for longer",
             )
 
     def _report_doubts(self, holders: Holders, files: list[File]) -> None:
@@ -325,12 +346,12 @@ class _Poll:
                     f"{file.path} can't be decompressed ({file.damage}): restore or remove it",
                     fatal=not self._follow,
                 )
-        for held in holders.values():
-            for copy in held[1:]:
-                if held[0].path in copy.originals and is_final(copy):
+        for holding_files in holders.values():
+            for copy in holding_files[1:]:
+                if holding_files[0].path in copy.originals and is_final(copy):
                     self._tell(
                         "copy",
-                        f"warning: {copy.path} repeats the beginning of {held[0].path}, so its "
+                        f"warning: {copy.path} repeats the beginning of {holding_files[0].path}, so its "
                         "lines count only once: if it is not a copy, give it an unrelated name",
                     )
 

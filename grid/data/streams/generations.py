@@ -147,22 +147,24 @@ def assign(known: list[Generation], files: list[File]) -> Holders:
         if generation.behind or generation.carried or generation.offset or _has_text(generation)
     }
     by_path = {file.path: file for file in files}
-    inodes = {seen.path: seen.inode for each in known for seen in each.sightings}
-    seen_inodes = {seen.inode for each in known for seen in each.sightings if seen.compressed}
-    free = dict.fromkeys(
+    inodes = {sighting.path: sighting.inode for each in known for sighting in each.sightings}
+    compressed_inodes = {
+        sighting.inode for each in known for sighting in each.sightings if sighting.compressed
+    }
+    free_files = dict.fromkeys(
         file
         for file in files
-        if file.inode in seen_inodes or not _is_being_compressed(file, by_path)
+        if file.inode in compressed_inodes or not _is_being_compressed(file, by_path)
     )
-    _continue_sightings(holders, free)
-    _find_short_copies(holders, free)
-    _add_other_files(holders, free, by_path, inodes)
-    current = current_paths(files)
-    for held in holders.values():
-        if len(held) > 1:
-            held.sort(key=lambda file: (-file.length, file.path not in current))
+    _continue_sightings(holders, free_files)
+    _find_short_copies(holders, free_files)
+    _add_other_files(holders, free_files, by_path, inodes)
+    live_paths = current_paths(files)
+    for holding_files in holders.values():
+        if len(holding_files) > 1:
+            holding_files.sort(key=lambda file: (-file.length, file.path not in live_paths))
     # The generation that is still being written comes after those that were rotated.
-    order = sorted(holders, key=lambda each: any(file.path in current for file in holders[each]))
+    order = sorted(holders, key=lambda each: any(file.path in live_paths for file in holders[each]))
     return {generation: holders[generation] for generation in order}
 
 
@@ -178,31 +180,37 @@ def _is_being_compressed(file: File, by_path: dict[str, File]) -> bool:
     )
 
 
-def _continue_sightings(holders: Holders, free: _Files) -> None:
-    """Do step 1: move the files that continue a sighting from `free` to `holders`."""
-    by_inode = {file.inode: file for file in free}
-    changed: list[tuple[Generation, Sighting]] = []
-    for generation, held in holders.items():
-        same = [(seen, by_inode.get(seen.inode)) for seen in generation.sightings]
-        for seen, file in same:
-            if file is not None and seen.is_unchanged(file) and file.compressed == seen.compressed:
-                file.known_length = (seen.length or None) if file.compressed else file.size
-                if len(same) == 1:
-                    held.append(file)
-                    del free[file]
-                    continue
-            changed.append((generation, seen))
-    descendants = _Descendants(free)
-    for generation, seen in sorted(changed, key=lambda each: -each[1].length):
-        held = holders[generation]
-        for file in descendants.of(seen):
+def _continue_sightings(holders: Holders, free_files: _Files) -> None:
+    """Do step 1: move the files that continue a sighting from `free_files` to `holders`."""
+    by_inode = {file.inode: file for file in free_files}
+    unmatched_sightings: list[tuple[Generation, Sighting]] = []
+    for generation, holding_files in holders.items():
+        inode_matches = [
+            (sighting, by_inode.get(sighting.inode)) for sighting in generation.sightings
+        ]
+        for sighting, file in inode_matches:
             if (
-                file in free
-                and seen.is_beginning_of(file)
-                and all(file.agrees_with(other) for other in held)
+                file is not None
+                and sighting.is_unchanged(file)
+                and file.compressed == sighting.compressed
             ):
-                held.append(file)
-                del free[file]
+                file.known_length = (sighting.length or None) if file.compressed else file.size
+                if len(inode_matches) == 1:
+                    holding_files.append(file)
+                    del free_files[file]
+                    continue
+            unmatched_sightings.append((generation, sighting))
+    descendants = _Descendants(free_files)
+    for generation, sighting in sorted(unmatched_sightings, key=lambda each: -each[1].length):
+        holding_files = holders[generation]
+        for file in descendants.of(sighting):
+            if (
+                file in free_files
+                and sighting.is_beginning_of(file)
+                and all(file.agrees_with(other) for other in holding_files)
+            ):
+                holding_files.append(file)
+                del free_files[file]
                 break
 
 
@@ -219,43 +227,43 @@ class _Descendants:
 
     def of(self, seen: Sighting) -> Iterator[File]:
         """Yield the file with the same inode, and then the others with the oldest first."""
-        same = self._by_inode.get(seen.inode)
-        if same is not None and same.compressed == seen.compressed:
-            yield same
-        found = list(self._by_origin.get(seen.path, ()))
+        same_inode_file = self._by_inode.get(seen.inode)
+        if same_inode_file is not None and same_inode_file.compressed == seen.compressed:
+            yield same_inode_file
+        candidates = list(self._by_origin.get(seen.path, ()))
         for path in originals(seen.path, follow=True):
             # A rotated file may be renumbered when it is compressed: `log.1` becomes `log.2.gz`.
-            found += [file for file in self._by_origin.get(path, ()) if file.compressed]
-        yield from sorted(found, key=self._rank.__getitem__)
+            candidates += [file for file in self._by_origin.get(path, ()) if file.compressed]
+        yield from sorted(candidates, key=self._rank.__getitem__)
 
 
-def _find_short_copies(holders: Holders, free: _Files) -> None:
+def _find_short_copies(holders: Holders, free_files: _Files) -> None:
     """Do step 2: give each generation that has no file a copy that lacks its last lines."""
-    for generation, held in holders.items():
-        seen = generation.sightings[0]
-        for file in () if held else free:
-            if seen.path not in file.originals or not 0 < file.length < seen.length:
+    for generation, holding_files in holders.items():
+        sighting = generation.sightings[0]
+        for file in () if holding_files else free_files:
+            if sighting.path not in file.originals or not 0 < file.length < sighting.length:
                 continue
             # Without the head, the time decides: a later generation can't be the older file.
             if (
-                seen.head.startswith(file.text(0, len(seen.head)))
-                if seen.head
-                else file.mtime_ns <= seen.mtime_ns
+                sighting.head.startswith(file.text(0, len(sighting.head)))
+                if sighting.head
+                else file.mtime_ns <= sighting.mtime_ns
             ):
-                held.append(file)
-                del free[file]
+                holding_files.append(file)
+                del free_files[file]
                 break
 
 
 def _add_other_files(
-    holders: Holders, free: _Files, by_path: dict[str, File], inodes: dict[str, int]
+    holders: Holders, free_files: _Files, by_path: dict[str, File], inodes: dict[str, int]
 ) -> None:
     """Do step 3: add each free file as a copy or as a new generation.
 
     `inodes` has the inode that each path had at the last poll.
     """
     copies: list[tuple[File, File]] = []
-    for file in free:
+    for file in free_files:
         for original in (by_path[path] for path in file.originals if path in by_path):
             # A log whose inode has changed is rotated by renaming, which makes no copies.
             if (
@@ -269,12 +277,12 @@ def _add_other_files(
         else:
             if file.wanted:
                 holders[Generation()] = [file]
-    held_with = {file: held for held in holders.values() for file in held}
+    group_by_file = {file: group for group in holders.values() for file in group}
     for file, original in sorted(copies, key=lambda pair: len(pair[0].path)):
         # A file that is empty or all hole fits every text, so it is left out until it has some.
-        if file.after_hole(0) < file.length and original in held_with:
-            held_with[file] = held_with[original]
-            held_with[file].append(file)
+        if file.after_hole(0) < file.length and original in group_by_file:
+            group_by_file[file] = group_by_file[original]
+            group_by_file[file].append(file)
 
 
 def carry_cut_lines(known: list[Generation], holders: Holders) -> None:
@@ -283,33 +291,37 @@ def carry_cut_lines(known: list[Generation], holders: Holders) -> None:
     A writer that buffers its output writes blocks instead of lines, and doesn't notice a
     truncation. The copy then ends with one part of a line, and the log begins with the other.
     """
-    before = {(seen.path, seen.inode): each for each in known for seen in each.sightings}
-    rotated: dict[str, list[Generation]] = {}
-    for generation, held in holders.items():
-        for path in held[0].originals if held else ():
-            rotated.setdefault(path, []).append(generation)
-    for newest, held in holders.items():
-        if not held or (previous := before.get((held[0].path, held[0].inode))) is None:
+    previous_by_file = {
+        (sighting.path, sighting.inode): candidate
+        for candidate in known
+        for sighting in candidate.sightings
+    }
+    rotated_by_log: dict[str, list[Generation]] = {}
+    for generation, files in holders.items():
+        for path in files[0].originals if files else ():
+            rotated_by_log.setdefault(path, []).append(generation)
+    for newest, files in holders.items():
+        if not files or (previous := previous_by_file.get((files[0].path, files[0].inode))) is None:
             continue
         chain = [
-            each
-            for each in rotated.get(held[0].path, ())
-            if each is previous or (not each.sightings and holders[each][0].length)
+            candidate
+            for candidate in rotated_by_log.get(files[0].path, ())
+            if candidate is previous or (not candidate.sightings and holders[candidate][0].length)
         ]
         for older, newer in zip(chain, [*chain[1:], newest], strict=False):
             file = holders[older][0]
             if newer.offset == 0 and file.length and file.text(file.length - 1, 1) != b"\n":
                 start = max(file.after_hole(older.offset), file.length - BATCH_BYTES)
-                rest = older.carried + file.text(start, max(0, file.length - start))
-                newer.carried = rest.rpartition(b"\n")[2]
+                unread_text = older.carried + file.text(start, max(0, file.length - start))
+                newer.carried = unread_text.rpartition(b"\n")[2]
 
 
 def sight(generation: Generation, file: File) -> Sighting:
     """Return the record by which the next poll recognises `file`, which holds `generation`."""
-    for seen in generation.sightings:
-        if seen.is_unchanged(file):
-            length = (file.known_length or 0) if file.compressed else seen.length
-            return msgspec.structs.replace(seen, path=file.path, length=length)
+    for sighting in generation.sightings:
+        if sighting.is_unchanged(file):
+            length = (file.known_length or 0) if file.compressed else sighting.length
+            return msgspec.structs.replace(sighting, path=file.path, length=length)
     stamp = file.path, file.inode, file.size, file.mtime_ns
     if file.compressed:
         return Sighting(

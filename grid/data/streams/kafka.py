@@ -153,8 +153,10 @@ class _Connection:
         self._unset: list[str] = []
         for name, value in parse_qsl(parts.query):
             settings[name] = os.path.expandvars(value)
-            if (named := re.fullmatch(r"\$\{?(\w+)\}?", value)) and named[1] not in os.environ:
-                self._unset.append(named[1])
+            if (variable := re.fullmatch(r"\$\{?(\w+)\}?", value)) and variable[
+                1
+            ] not in os.environ:
+                self._unset.append(variable[1])
         self._connect()
 
     def _connect(self) -> None:
@@ -178,9 +180,9 @@ class _Connection:
 
     def read(self, follow: bool, position: Offsets | None) -> Batch:
         """Return the next batch. Retry failed attempts, and raise OSError on giving up."""
-        first = position is None
-        patience_s = CONNECT_S if first else RECONNECT_S
-        deadline_s, pause_s, refusals = time.monotonic() + patience_s, RETRY_S, 0
+        is_first_read = position is None
+        retry_limit_s = CONNECT_S if is_first_read else RECONNECT_S
+        deadline_s, pause_s, refusals = time.monotonic() + retry_limit_s, RETRY_S, 0
         self._consumer.poll(0)
         self._reports.clear()
         while True:
@@ -193,36 +195,39 @@ class _Connection:
             name = error.name()
             if name in REFUSALS:
                 refusals += 1
-                if first or refusals == REFUSALS_MAX:
+                if is_first_read or refusals == REFUSALS_MAX:
                     raise self._failure(error.str(), REFUSALS[name])
-            elif first and name == "UNKNOWN_TOPIC_OR_PART":
+            elif is_first_read and name == "UNKNOWN_TOPIC_OR_PART":
                 raise self._failure(error.str(), "Check the topic's name, or create the topic")
-            if (left_s := deadline_s - time.monotonic()) <= 0:
+            if (remaining_s := deadline_s - time.monotonic()) <= 0:
                 advice = UNREACHABLE if name in NO_ANSWER else "Check the brokers and the topic"
                 raise self._failure(
-                    f"{error.str()}, still after {patience_s:g} seconds", REFUSALS.get(name, advice)
+                    f"{error.str()}, still after {retry_limit_s:g} seconds",
+                    REFUSALS.get(name, advice),
                 )
             # The same client would hide repeated errors, and remember a topic's old state.
             self.close()
-            time.sleep(min(pause_s, left_s))
+            time.sleep(min(pause_s, remaining_s))
             self._connect()
             pause_s = min(2 * pause_s, CONNECT_S)
 
     def _offsets(self, position: Offsets | None, timeout_s: float) -> Offsets:
         """Return the offset at which to start in each partition. Raises KafkaException."""
-        found = self._consumer.list_topics(self._topic, timeout_s).topics[self._topic]
-        if found.error is not None:
-            raise self._kafka.KafkaException(found.error)
+        topic = self._consumer.list_topics(self._topic, timeout_s).topics[self._topic]
+        if topic.error is not None:
+            raise self._kafka.KafkaException(topic.error)
         for number in position or [0]:
-            if number not in found.partitions:
-                raise self._error("UNKNOWN_TOPIC_OR_PART", f"partition {number} doesn't exist")
-        for number, partition in found.partitions.items():
+            if number not in topic.partitions:
+                raise self._kafka_error(
+                    "UNKNOWN_TOPIC_OR_PART", f"partition {number} doesn't exist"
+                )
+        for number, partition in topic.partitions.items():
             if partition.leader < 0:
-                raise self._error("LEADER_NOT_AVAILABLE", f"partition {number} has no leader")
+                raise self._kafka_error("LEADER_NOT_AVAILABLE", f"partition {number} has no leader")
         # A partition that was added while the stream ran began at 0. Asking for this offset shows
         # whether retention has deleted some of its messages.
         start = 0 if position else self._kafka.OFFSET_BEGINNING
-        return dict.fromkeys(sorted(found.partitions), start) | (position or {})
+        return dict.fromkeys(sorted(topic.partitions), start) | (position or {})
 
     def _fetch(self, offsets: Offsets, follow: bool) -> Batch:
         """Collect one batch. Raises KafkaException, or OSError if messages were lost."""
@@ -232,22 +237,24 @@ class _Connection:
         )
         consumer.incremental_assign([self._at(*each) for each in offsets.items()])
         try:
-            began_s = heard_s = time.monotonic()
+            began_s = last_progress_s = time.monotonic()
             while backlog.size < BACKLOG_BYTES_MAX:
-                silent = len(backlog.silent)
+                silent_count = len(backlog.silent)
                 if messages := consumer.consume(MESSAGES_MAX, POLL_S):
                     self._add(backlog, messages)
-                    if full := backlog.trim():
-                        consumer.incremental_unassign([self._at(number) for number in full])
+                    if full_partitions := backlog.trim():
+                        consumer.incremental_unassign(
+                            [self._at(number) for number in full_partitions]
+                        )
                 now_s = time.monotonic()
                 if not backlog.silent:
                     done = backlog.is_complete() and (backlog.size or not follow)
                     if done or now_s - began_s > WAIT_S:
                         break
-                elif len(backlog.silent) < silent:
-                    heard_s = now_s
-                elif now_s - heard_s > CONNECT_S:
-                    raise self._error(
+                elif len(backlog.silent) < silent_count:
+                    last_progress_s = now_s
+                elif now_s - last_progress_s > CONNECT_S:
+                    raise self._kafka_error(
                         "_TIMED_OUT", f"the broker of partition {min(backlog.silent)} is silent"
                     )
         finally:
@@ -262,7 +269,7 @@ class _Connection:
             elif error.name() == "_PARTITION_EOF":
                 backlog.reach_end(message.partition(), message.offset())
             elif error.name() == "_AUTO_OFFSET_RESET":
-                raise self._loss(message.partition(), message.offset())
+                raise self._lost_messages_error(message.partition(), message.offset())
             # The client looks for its group's coordinator, but reading needs no right to the group.
             elif error.name() != "GROUP_AUTHORIZATION_FAILED":
                 raise self._kafka.KafkaException(error)
@@ -279,7 +286,7 @@ class _Connection:
                     return self._reports[name]
         return error
 
-    def _loss(self, partition: int, offset: int) -> OSError:
+    def _lost_messages_error(self, partition: int, offset: int) -> OSError:
         """Return the error for an offset that the broker lacks. Raises KafkaException."""
         low, high = self._consumer.get_watermark_offsets(self._at(partition), CONNECT_S)
         what = f"offset {offset} of partition {partition} is out of range"
@@ -304,7 +311,7 @@ class _Connection:
             f"the topic {self._topic} at {self._brokers} can't be read: {what}. {advice}."
         )
 
-    def _error(self, name: str, text: str) -> Exception:
+    def _kafka_error(self, name: str, text: str) -> Exception:
         """Return a KafkaException with the error that librdkafka calls `name`."""
         kinds = self._kafka.KafkaError
         error: Exception = self._kafka.KafkaException(kinds(getattr(kinds, name), text))

@@ -113,22 +113,24 @@ class Backlog:
 
     def trim(self) -> list[int]:
         """Drop the messages that don't fit into the batch. Return the newly full partitions."""
-        runs = [run for each in self._runs.values() for run in each]
-        by_time = self._fitting(
+        runs = [run for partition_runs in self._runs.values() for run in partition_runs]
+        counts_by_time = self._fitting(
             sorted(runs, key=lambda run: (run.timestamp, run.fraction)), BATCH_BYTES
         )
-        evenly = self._fitting(sorted(runs, key=lambda run: run.fraction), EVEN_BYTES)
-        filled = []
-        for partition, each in self._runs.items():
-            kept = max(by_time[partition], evenly[partition]) + 1
-            if len(each) > kept:
-                del each[kept:]
+        counts_by_fraction = self._fitting(sorted(runs, key=lambda run: run.fraction), EVEN_BYTES)
+        newly_full = []
+        for partition, partition_runs in self._runs.items():
+            keep_count = max(counts_by_time[partition], counts_by_fraction[partition]) + 1
+            if len(partition_runs) > keep_count:
+                del partition_runs[keep_count:]
                 self._ends.pop(partition, None)
                 if partition not in self._full:
-                    filled.append(partition)
-        self._full.update(filled)
-        self.size = sum(run.size for each in self._runs.values() for run in each)
-        return filled
+                    newly_full.append(partition)
+        self._full.update(newly_full)
+        self.size = sum(
+            run.size for partition_runs in self._runs.values() for run in partition_runs
+        )
+        return newly_full
 
     def is_complete(self) -> bool:
         """Return whether every partition is full or has reached its end."""

@@ -267,27 +267,31 @@ def listing(source: str, follow: bool, known: dict[int, str]) -> list[File]:
         pattern = glob.escape(source)
     elif os.path.isdir(source):
         pattern = os.path.join(glob.escape(source), "**")
-    named = dict.fromkeys(glob.glob(pattern, recursive=True))
-    rotated = dict.fromkeys(
+    matching_paths = dict.fromkeys(glob.glob(pattern, recursive=True))
+    rotated_paths = dict.fromkeys(
         path
         for path in glob.glob(pattern + "[.-][0-9]*", recursive=True)
         for name in _unrotated(os.path.basename(plain_name(path)))
         if fnmatch.fnmatchcase(name, os.path.basename(pattern))
     )
-    paths = named | rotated
+    paths = matching_paths | rotated_paths
     paths |= dict.fromkeys(_relatives(known, paths, follow))
-    found: dict[int, File] = {}
+    files_by_inode: dict[int, File] = {}
     # A copy has a longer name than its original, and is examined first. The original may grow
     # meanwhile, but the copy then never seems to be the longer one.
     for path in sorted(paths, key=lambda path: (-len(path), path)):
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             status = os.stat(path)
-            other = found.get(status.st_ino)
+            same_inode_file = files_by_inode.get(status.st_ino)
             if stat.S_ISREG(status.st_mode) and (
-                other is None or (not other.named, other.path) > (path not in named, path)
+                same_inode_file is None
+                or (not same_inode_file.named, same_inode_file.path)
+                > (path not in matching_paths, path)
             ):
-                found[status.st_ino] = File(path, status, path in named, path in rotated, follow)
-    return list(found.values())
+                files_by_inode[status.st_ino] = File(
+                    path, status, path in matching_paths, path in rotated_paths, follow
+                )
+    return list(files_by_inode.values())
 
 
 def oldest_first(files: list[File]) -> list[File]:
@@ -306,7 +310,7 @@ def current_paths(files: Iterable[File]) -> set[str]:
 
 def _relatives(known: dict[int, str], listed: dict[str, None], follow: bool) -> list[str]:
     """Return the unlisted files that have a known inode, or a name derived from a known path."""
-    paths, found = set(known.values()), []
+    known_paths, relatives = set(known.values()), []
     for folder in dict.fromkeys(map(os.path.dirname, known.values())):
         prefix = os.path.join(folder, "")
         with contextlib.suppress(OSError), os.scandir(folder or ".") as entries:
@@ -314,10 +318,10 @@ def _relatives(known: dict[int, str], listed: dict[str, None], follow: bool) -> 
                 path = prefix + entry.name
                 if path not in listed and (
                     entry.inode() in known
-                    or not paths.isdisjoint([plain_name(path), *originals(path, follow)])
+                    or not known_paths.isdisjoint([plain_name(path), *originals(path, follow)])
                 ):
-                    found.append(path)
-    return found
+                    relatives.append(path)
+    return relatives
 
 
 def _age(file: File) -> int:
@@ -333,11 +337,17 @@ def confirm(files: list[File], source: str, follow: bool, known: dict[int, str])
     """
     if not all(file.is_as_read() for file in files):
         raise MovedError
-    again = {file.path: file for file in listing(source, follow, known)}
+    new_listing = {file.path: file for file in listing(source, follow, known)}
     for file in files:
-        now = again.pop(file.path, None)
-        if now is None or now.inode != file.inode or now.size < file.size:
+        current_file = new_listing.pop(file.path, None)
+        if (
+            current_file is None
+            or current_file.inode != file.inode
+            or current_file.size < file.size
+        ):
             raise MovedError
     paths = {file.path for file in files} | set(known.values())
-    if any(file.inode in known or not paths.isdisjoint(file.originals) for file in again.values()):
+    if any(
+        file.inode in known or not paths.isdisjoint(file.originals) for file in new_listing.values()
+    ):
         raise MovedError

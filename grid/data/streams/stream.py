@@ -139,11 +139,11 @@ The position None means the beginning of the source.
 """
 
 
-def _open(source: str, follow: bool, tags: Iterable[str], saved: bool) -> Source:
-    """Return the reader for `source`. `saved` says whether the stream makes checkpoints."""
+def _open(source: str, follow: bool, tags: Iterable[str], has_checkpoints: bool) -> Source:
+    """Return the reader for `source`. `has_checkpoints` says whether the stream makes checkpoints."""
     read: Callable[[str, bool, Any], Batch] = files.read
     if source.startswith("tcp://"):
-        if not saved:
+        if not has_checkpoints:
             raise ValueError(
                 f"{source} can't be read twice, so its stream needs checkpoints: pass state={{}}"
             )
@@ -172,9 +172,9 @@ def _open(source: str, follow: bool, tags: Iterable[str], saved: bool) -> Source
             f"{source} names the job's own copy of the file, which doesn't grow: "
             "give an absolute path, or pass follow=False"
         )
-    once = grid.options(pure=False, tags=tags)
+    read_options = grid.options(pure=False, tags=tags)
     return contextlib.nullcontext(
-        lambda position: once.submit(read, source, follow, position).result()
+        lambda position: read_options.submit(read, source, follow, position).result()
     )
 
 
@@ -186,10 +186,10 @@ def _run(
     if state is not None:
         loop = Loop((progress, state))
         variables = LoopState(sys._getframe(1), state, state, is_stream=True)
-        progress, saved = loop.state
-        if saved is not state:
+        progress, saved_state = loop.state
+        if saved_state is not state:
             state.clear()
-            dict.update(state, saved)
+            dict.update(state, saved_state)
     with source as read:
         for batches in itertools.count():
             yield from (window for window in progress.complete if window.end <= until_s)
@@ -217,30 +217,36 @@ def _may_save(forgotten: list[Forgotten], source: Source) -> bool:
     therefore saves no checkpoints. A TCP source is the exception: it can't be read again, so it
     always needs checkpoints.
     """
-    needed = isinstance(source, tcp.Socket)
+    needs_checkpoints = isinstance(source, tcp.Socket)
     for name, _, refers_to_state in forgotten:
         verb = "uses" if refers_to_state else "changes"
         # Example: "the loop changes `total`, which a failover would reset: use state[...] instead".
-        harm = "which a failover would reset" if needed else "so the stream makes no checkpoints"
+        harm = (
+            "which a failover would reset"
+            if needs_checkpoints
+            else "so the stream makes no checkpoints"
+        )
         warn(
             f"the loop {verb} `{name}`, {harm}: use state[{name!r}] instead",
             about=f"stream {name}",
         )
-    return needed or not forgotten
+    return needs_checkpoints or not forgotten
 
 
 def _advance(progress: _Progress, rules: Rules, batch: Batch, follow: bool) -> None:
     """Aggregate `batch` in tasks, and update the position and the windows in `progress`."""
     starts = [
-        (partition, at)
+        (partition, start)
         for partition, records in batch.records.items()
-        for at in range(0, len(records), CHUNK_RECORDS)
+        for start in range(0, len(records), CHUNK_RECORDS)
     ]
-    if chunks := [batch.records[partition][at : at + CHUNK_RECORDS] for partition, at in starts]:
-        for (partition, _), found in zip(
+    if chunks := [
+        batch.records[partition][start : start + CHUNK_RECORDS] for partition, start in starts
+    ]:
+        for (partition, _), chunk_result in zip(
             starts, grid.map(partial(aggregate, rules), chunks), strict=True
         ):
-            progress.open.add(rules, partition, found)
+            progress.open.add(rules, partition, chunk_result)
     progress.position = batch.position
     progress.complete = progress.open.close(
         rules, batch.behind, ended=not follow and not batch.behind

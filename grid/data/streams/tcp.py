@@ -64,17 +64,17 @@ class Socket:
                 raise
             data = b""
         if not data:
-            last = b"" if self._follow else self._rest
+            last_line = b"" if self._follow else self._rest
             self.__exit__()
-            return Batch({0: lines_of(last)}, [], position=True)
-        whole, end, self._rest = (self._rest + data).rpartition(b"\n")
+            return Batch({0: lines_of(last_line)}, [], position=True)
+        whole_lines, newline, self._rest = (self._rest + data).rpartition(b"\n")
         if len(self._rest) > BATCH_BYTES:
             raise ValueError(
                 f"{self._url} sent a line of more than {BATCH_BYTES >> 20} MiB: "
                 "a stream reads lines of text, "
                 "so have the server end each record with a line break"
             )
-        return Batch({0: lines_of(whole + end)}, [0], position=True)
+        return Batch({0: lines_of(whole_lines + newline)}, [0], position=True)
 
     def _connect(self, again: bool) -> socket.socket:
         if again:

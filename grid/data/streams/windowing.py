@@ -91,8 +91,8 @@ def aggregate(rules: Rules, records: list[bytes]) -> Partial:
 
     Exceptions from the user's `parse` and `reduce` propagate.
     """
-    found = Partial()
-    cells, overlap = found.cells, rules.size_s / rules.slide_s
+    result = Partial()
+    cells, overlap = result.cells, rules.size_s / rules.slide_s
     for record in records:
         try:
             event = rules.parse(
@@ -105,27 +105,27 @@ def aggregate(rules: Rules, records: list[bytes]) -> Partial:
                     "a stream's parse function must return (time, key, value) or None, "
                     f"not {event!r:.80}"
                 )
-            at, key, value = event
-            at_s = seconds(at)
-            slides = at_s / rules.slide_s
-            last = math.floor(slides)
-            first = min(last, math.floor(slides - overlap) + 1)
+            event_time, key, value = event
+            event_s = seconds(event_time)
+            slides = event_s / rules.slide_s
+            last_window = math.floor(slides)
+            first_window = min(last_window, math.floor(slides - overlap) + 1)
         except Exception as error:
             error.add_note(f"the error occurred in this record of the stream: {record[:200]!r}")
             raise
-        for number in range(first, last + 1):
-            if rules.end_s(number) <= found.latest_s - rules.lateness_s:
-                if number == first:
-                    found.late += 1
+        for number in range(first_window, last_window + 1):
+            if rules.end_s(number) <= result.latest_s - rules.lateness_s:
+                if number == first_window:
+                    result.late += 1
             elif (cell := cells.get((number, key))) is None:
-                cells[number, key] = Cell(1, int(number == first), value)
+                cells[number, key] = Cell(1, int(number == first_window), value)
             else:
                 cell.count += 1
-                if number == first:
+                if number == first_window:
                     cell.firsts += 1
                 cell.value = rules.reduce(cell.value, value)
-        found.latest_s = max(found.latest_s, at_s)
-    return found
+        result.latest_s = max(result.latest_s, event_s)
+    return result
 
 
 def seconds(time: float | datetime) -> float:
@@ -150,16 +150,18 @@ class OpenWindows:
 
     def add(self, rules: Rules, partition: Hashable, partial: Partial) -> None:
         """Merge the aggregate of the next chunk of `partition` into the windows."""
-        before_s = self._partitions_s.get(partition, -math.inf)
-        closed_s = max(self.watermark_s, before_s - rules.lateness_s)
+        previous_latest_s = self._partitions_s.get(partition, -math.inf)
+        closed_until_s = max(self.watermark_s, previous_latest_s - rules.lateness_s)
         self.late += partial.late
-        for (number, key), new in partial.cells.items():
-            if rules.end_s(number) <= closed_s:
-                self.late += new.firsts
-            elif (cell := self._cells.setdefault(number, {}).setdefault(key, new)) is not new:
-                cell.count += new.count
-                cell.value = rules.reduce(cell.value, new.value)
-        self._partitions_s[partition] = max(before_s, partial.latest_s)
+        for (number, key), new_cell in partial.cells.items():
+            if rules.end_s(number) <= closed_until_s:
+                self.late += new_cell.firsts
+            elif (
+                cell := self._cells.setdefault(number, {}).setdefault(key, new_cell)
+            ) is not new_cell:
+                cell.count += new_cell.count
+                cell.value = rules.reduce(cell.value, new_cell.value)
+        self._partitions_s[partition] = max(previous_latest_s, partial.latest_s)
         self._latest_s = max(self._latest_s, partial.latest_s)
 
     def close(self, rules: Rules, behind: Iterable[Hashable], ended: bool) -> list[Window]:

@@ -44,17 +44,17 @@ def snapshot(place: Place, files: Files) -> Table:
 
     This function runs in the script. Raises SqlError if the table can't be read.
     """
-    table, names, kept = grid.submit(read_delta_log, place, files).result()
-    rewritten = {
-        at: grid.submit(rewrite_delta_file, place, table.files[at], names, rows)
-        for at, rows in enumerate(kept)
-        if names or rows is not None
+    table, column_names, row_masks = grid.submit(read_delta_log, place, files).result()
+    rewrites = {
+        index: grid.submit(rewrite_delta_file, place, table.files[index], column_names, row_mask)
+        for index, row_mask in enumerate(row_masks)
+        if column_names or row_mask is not None
     }
     return replace(
         table,
         files=[
-            rewritten[at].result() if at in rewritten else file
-            for at, file in enumerate(table.files)
+            rewrites[index].result() if index in rewrites else file
+            for index, file in enumerate(table.files)
         ],
     )
 
@@ -84,18 +84,18 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
         )
         log = _open(place, str(folder))
         fields = pa.schema(log.schema().to_arrow())
-        schema, names = pa.schema((each.name, each.type) for each in fields), _names(log, fields)
+        schema, names = pa.schema((field.name, field.type) for field in fields), _names(log, fields)
         if not log.file_uris():
             return Table([store(schema, [])], schema), {}, []
-        added = pa.table(log.get_add_actions(flatten=False))
-        paths = list(map(urllib.parse.unquote, added["path"].to_pylist()))
-        keys = log.metadata().partition_columns
-        if any(pa.types.is_binary(schema.field(key).type) for key in keys):
+        add_actions = pa.table(log.get_add_actions(flatten=False))
+        paths = list(map(urllib.parse.unquote, add_actions["path"].to_pylist()))
+        partition_columns = log.metadata().partition_columns
+        if any(pa.types.is_binary(schema.field(key).type) for key in partition_columns):
             raise ValueError(
                 "the table is partitioned by a binary column. "
                 "Export its rows to Parquet with the program that wrote it, and query those files"
             )
-        values = added["partition"].to_pylist() if keys else []
+        partition_values = add_actions["partition"].to_pylist() if partition_columns else []
         masks = {}
         if "deletionVectors" in (log.protocol().reader_features or ()):
             for url, mask in zip(*pa.table(log.deletion_vectors()).columns, strict=True):
@@ -109,7 +109,7 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
         table = Table(
             [file_of(files, path) for path in paths],
             schema,
-            {key: [row[key] for row in values] for key in keys},
+            {key: [row[key] for row in partition_values] for key in partition_columns},
         )
         return table, names, list(map(masks.get, paths))
 
@@ -123,8 +123,8 @@ def _open(place: Place, folder: str) -> Any:
     # times, which only say when we copied the files.
     if place.as_of_ms is not None:
         times = {
-            each["version"]: each.get("inCommitTimestamp") or each["timestamp"]
-            for each in log.history()
+            commit["version"]: commit.get("inCommitTimestamp") or commit["timestamp"]
+            for commit in log.history()
         }
         version = max(
             (number for number, time in times.items() if time <= place.as_of_ms), default=-1
@@ -163,11 +163,14 @@ def rewrite_delta_file(
     """
     with reading(place):
         source = pq.ParquetFile(os.fspath(file), coerce_int96_timestamp_unit="us")
-        own = source.schema_arrow
+        stored_schema = source.schema_arrow
         schema = (
-            pa.schema((names.get(each.name, f"(dropped {each.name})"), each.type) for each in own)
+            pa.schema(
+                (names.get(field.name, f"(dropped {field.name})"), field.type)
+                for field in stored_schema
+            )
             if names
-            else own
+            else stored_schema
         )
         # `kept` may end at the last deleted row, before the end of the file, so it is padded with
         # True.

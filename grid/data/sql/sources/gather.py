@@ -55,11 +55,11 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
     from grid.data.sql.reading import text_uses
 
     tables: Tables = {}
-    asked: dict[str, databases.Described] = {}
-    names = views.named(query, given)
-    used = _call(read_views, names) if names else {}
+    database_tables: dict[str, databases.Described] = {}
+    direct_names = views.named(query, given)
+    used_views = _call(read_views, direct_names) if direct_names else {}
     # These are the columns that the queries treat as text, whatever their values look like.
-    as_text = text_uses.find([query, *(view.query for view in used.values())])
+    as_text = text_uses.find([query, *(view.query for view in used_views.values())])
 
     def add(key: str, name: str, source: Any, reader: Reader, within: str, is_own: bool) -> None:
         """Add `source` to `tables` under `key`. The query `within` calls it `name`."""
@@ -72,16 +72,20 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
             found = replace(found, used=text.columns(within) or None)
         # This is step 1. An empty table with the same columns takes the place of a database table.
         if not isinstance(found, Table):
-            asked[key] = _call(databases.describe_table, found, tags=pushdown.tags_of(found))
-            found = asked[key].empty
+            database_tables[key] = _call(
+                databases.describe_table, found, tags=pushdown.tags_of(found)
+            )
+            found = database_tables[key].empty
         keep(key, found, is_own)
 
     def keep(key: str, found: Table, is_own: bool) -> None:
         """Store `found` under `key`. A table with `parts` becomes a UNION ALL view of them."""
         if parts := found.parts:
-            scope = {f"part{at}": f"part {at} of {key}" for at in range(1 + len(parts))}
-            for own, part in zip(scope.values(), (replace(found, parts=()), *parts), strict=True):
-                keep(own, part, is_own=False)
+            scope = {f"part{index}": f"part {index} of {key}" for index in range(1 + len(parts))}
+            for part_key, part in zip(
+                scope.values(), (replace(found, parts=()), *parts), strict=True
+            ):
+                keep(part_key, part, is_own=False)
             found = Table((), view=(" UNION ALL ".join(f"FROM {each}" for each in scope), scope))
         # `part()` makes a file lazy, so that a task downloads only the bytes that it reads.
         tables[key] = replace(
@@ -96,23 +100,27 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
     # A view's tables get keys of the form "TABLE of VIEW". A view that the query uses only
     # indirectly gets the key "view NAME". Such keys can't clash with a table of the same name that
     # the query uses directly.
-    keys = {name: name if name in names else f"view {name}" for name in used}
-    for name, view in used.items():
+    view_keys = {name: name if name in direct_names else f"view {name}" for name in used_views}
+    for name, view in used_views.items():
         # The scope maps each table name in the view's query to its key in `tables`.
-        scope = {other: keys[other] for other in view.uses if other in keys}
-        stored = {key: each[0] if len(each) == 1 else each for key, each in view.tables.items()}
-        for key, (table, source, reader) in _named(view.query, stored).items():
+        scope = {other: view_keys[other] for other in view.uses if other in view_keys}
+        view_sources = {
+            key: each[0] if len(each) == 1 else each for key, each in view.tables.items()
+        }
+        for key, (table_name, source, reader) in _named(view.query, view_sources).items():
             scope[key] = f"{key} of {name}"
-            add(scope[key], table, source, reader, view.query, is_own=False)
-        tables[keys[name]] = Table((), view=(view.query, scope), hidden=name not in names)
-    # `asked` has the database tables, which are still empty. Do steps 2 and 3 for them.
-    if asked:
+            add(scope[key], table_name, source, reader, view.query, is_own=False)
+        tables[view_keys[name]] = Table(
+            (), view=(view.query, scope), hidden=name not in direct_names
+        )
+    # `database_tables` has the database tables, which are still empty. Do steps 2 and 3 for them.
+    if database_tables:
         tags = local.tags_of(files_of(tables))
-        statements = _call(pushdown.plan_reads, query, tables, asked, tags=tags)
+        statements = _call(pushdown.plan_reads, query, tables, database_tables, tags=tags)
         reads = {
-            key: grid.options(pure=False, tags=pushdown.tags_of(asked[key].database)).submit(
-                databases.read_table, asked[key].database, each
-            )
+            key: grid.options(
+                pure=False, tags=pushdown.tags_of(database_tables[key].database)
+            ).submit(databases.read_table, database_tables[key].database, each)
             for key, each in statements.items()
             if read
         }
@@ -129,7 +137,7 @@ def _named(query: str, given: Mapping[str, Any]) -> dict[str, tuple[str, Any, Re
 
     `given` has the user's named tables. It may also say where the query's paths really are.
     """
-    found = {name: (name, given[name], Reader()) for name in text.used(query, given)}
+    tables = {name: (name, given[name], Reader()) for name in text.used(query, given)}
     for key, paths, reader in text.sources(query):
         sources = [given.get(path, path) for path in paths]
         if len(sources) > 1:
@@ -137,8 +145,8 @@ def _named(query: str, given: Mapping[str, Any]) -> dict[str, tuple[str, Any, Re
             for source in sources:
                 merged += source if isinstance(source, list) else [source]
             sources = [merged]
-        found[key] = ", ".join(paths), sources[0], reader
-    return found
+        tables[key] = ", ".join(paths), sources[0], reader
+    return tables
 
 
 def _call(task: Callable[..., T], *args: Any, tags: tuple[str, ...] = ()) -> T:
@@ -179,8 +187,8 @@ def _open(
         # Tasks on a grid don't see the user's variables, such as PGHOST, so their values are added
         # to the URL (see `libpq.py`). They must not affect a view's table. A URL with the option
         # `machine` comes from `grid sql`, which has added them already.
-        is_elsewhere = is_session(current().setup) or libpq.SUBMITTED in os.environ
-        if is_own and is_elsewhere and "machine" not in place.options:
+        is_on_grid = is_session(current().setup) or libpq.SUBMITTED in os.environ
+        if is_own and is_on_grid and "machine" not in place.options:
             place = libpq.completed(place)
         database = Postgres(place)
         if is_own and not current().setup.is_remote:
@@ -208,15 +216,15 @@ def _open_remote(
     """Return the table that consists of the S3 or web URLs in `texts`."""
     if not all(isinstance(each, str) and urls.kind_of(each) for each in texts):
         raise SqlError(f"{name} has both URLs and other files. Use two names and UNION ALL")
-    given = list(map(places.parse, texts))
-    for place in given:
+    remote_places = list(map(places.parse, texts))
+    for place in remote_places:
         access.check_network(place.path)
         if place.kind == "s3":
             access.check_package(place.kind, name)
         # As for a database, a misspelt name must not make the query wait forever.
         if "secret" in place.options and is_own and not current().setup.is_remote:
             access.secret(place.options["secret"], place.path)
-    return _call(open_table, name, given, query, reader, tags=objects.tags(*given))
+    return _call(open_table, name, remote_places, query, reader, tags=objects.tags(*remote_places))
 
 
 def _matching(pattern: str) -> tuple[str, list[grid.File]]:
@@ -226,12 +234,12 @@ def _matching(pattern: str) -> tuple[str, list[grid.File]]:
     nothing matches, both results are empty.
     """
     is_relative = not os.path.isabs(pattern) and not fs.is_url(pattern)
-    for base, each in (
+    for base, candidate in (
         (".", os.path.relpath(pattern, script_folder()) if is_relative else pattern),
         (script_folder(), pattern),
     ):
         try:
-            return base, grid.files(each)
+            return base, grid.files(candidate)
         except FileNotFoundError:
             if not is_relative:
                 break

@@ -51,21 +51,23 @@ def snapshot(place: Place, files: Files, takes_parts: bool) -> Table:
     their files are rewritten instead. Raises SqlError if the table can't be read.
     """
     # A keyword would keep the call from matching one that an earlier release has recorded.
-    schema, direct, others = grid.submit(read_iceberg_metadata, place, files, True).result()  # noqa: FBT003
-    renamed = json.loads((schema.metadata or {}).get(_RENAMED, "{}") if takes_parts else "{}")
-    schema, rewritten = schema.remove_metadata(), []
-    groups: dict[tuple[str, ...], list[grid.File]] = {}
-    for at, (needed, work) in enumerate(others):
-        if names := renamed.get(str(at)):
-            groups.setdefault(tuple(names), []).extend(needed.values())
+    schema, ready_files, other_files = grid.submit(
+        read_iceberg_metadata, place, files, True
+    ).result()  # noqa: FBT003
+    stored_names = json.loads((schema.metadata or {}).get(_RENAMED, "{}") if takes_parts else "{}")
+    schema, rewrites = schema.remove_metadata(), []
+    files_by_names: dict[tuple[str, ...], list[grid.File]] = {}
+    for index, (input_files, work) in enumerate(other_files):
+        if names := stored_names.get(str(index)):
+            files_by_names.setdefault(tuple(names), []).extend(input_files.values())
         else:
-            rewritten.append(grid.submit(rewrite_iceberg_file, place, needed, work))
+            rewrites.append(grid.submit(rewrite_iceberg_file, place, input_files, work))
     parts = tuple(
         Table(group, pa.schema(map(pa.Field.with_name, schema, names)))
-        for names, group in groups.items()
+        for names, group in files_by_names.items()
     )
-    direct += [future.result() for future in rewritten]
-    return Table(direct or [grid.submit(store, schema, []).result()], schema, parts=parts)
+    ready_files += [future.result() for future in rewrites]
+    return Table(ready_files or [grid.submit(store, schema, []).result()], schema, parts=parts)
 
 
 def read_iceberg_metadata(
@@ -84,22 +86,22 @@ def read_iceberg_metadata(
         scan = DataScan(
             metadata, _io(files, metadata.location), snapshot_id=_snapshot_id(place, metadata)
         )
-        columns, by_name = scan.projection(), _is_read_by_name(metadata)
+        columns, is_read_by_name = scan.projection(), _is_read_by_name(metadata)
         # Each rewriting task gets a copy of the metadata, so leave out the history, which can be
         # large.
-        short = metadata.model_copy(
+        trimmed_metadata = metadata.model_copy(
             update={"snapshots": [], "snapshot_log": [], "metadata_log": []}
         )
-        tasks = sorted(scan.plan_files(), key=lambda task: task.file.file_path)
-        schema, direct, renamed = _arrow(columns, marks_uuids), [], {}
-        others: list[Any] = []
+        file_scans = sorted(scan.plan_files(), key=lambda task: task.file.file_path)
+        schema, ready_files, stored_names = _arrow(columns, marks_uuids), [], {}
+        other_files: list[Any] = []
         in_metadata = _kept_in_metadata(metadata, columns)
 
         def names_of(file: grid.File, task: Any) -> list[str] | None:
             """Return the file's names for the table's columns, or None if it needs rewriting."""
             if task.delete_files or task.file.file_format.name != "PARQUET":
                 return None
-            if by_name and not in_metadata:
+            if is_read_by_name and not in_metadata:
                 return list(schema.names)
             return _stored_names(file, columns, in_metadata)
 
@@ -107,25 +109,27 @@ def read_iceberg_metadata(
             """Return the relative path and the `grid.File` of a file that the metadata lists."""
             return (path := _within(file.file_path, metadata.location)), file_of(files, path)
 
-        calls = [(find(task.file)[1], task) for task in tasks]
+        calls = [(find(task.file)[1], task) for task in file_scans]
         for (file, task), names in zip(calls, local.call_each(names_of, calls), strict=True):
             if names == schema.names:
-                direct.append(file)
+                ready_files.append(file)
                 continue
             if names:
-                renamed[len(others)] = names
-            work = grid.put((short, columns, task.file, list(task.delete_files)))
-            others.append((dict(map(find, (task.file, *task.delete_files))), work))
+                stored_names[len(other_files)] = names
+            work = grid.put((trimmed_metadata, columns, task.file, list(task.delete_files)))
+            other_files.append((dict(map(find, (task.file, *task.delete_files))), work))
         # A table without rows gets one empty file.
-        direct = direct if direct or others else [store(schema, [])]
-        return schema.with_metadata({_RENAMED: json.dumps(renamed)}), direct, others
+        ready_files = ready_files if ready_files or other_files else [store(schema, [])]
+        return schema.with_metadata({_RENAMED: json.dumps(stored_names)}), ready_files, other_files
 
 
 def _kept_in_metadata(metadata: Any, columns: Any) -> set[int]:
     """Return the ids of the columns that have a value even if a data file leaves them out."""
     partitions = (field for spec in metadata.partition_specs for field in spec.fields)
-    found = {field.source_id for field in partitions if str(field.transform) == "identity"}
-    return found | {each.field_id for each in columns.fields if each.initial_default is not None}
+    partition_ids = {field.source_id for field in partitions if str(field.transform) == "identity"}
+    return partition_ids | {
+        column.field_id for column in columns.fields if column.initial_default is not None
+    }
 
 
 def _stored_names(file: grid.File, columns: Any, in_metadata: set[int]) -> list[str] | None:
@@ -136,19 +140,19 @@ def _stored_names(file: grid.File, columns: Any, in_metadata: set[int]) -> list[
     from pyiceberg.io.pyarrow import schema_to_pyarrow
 
     with file.open("rb") as data:
-        stored = {_id(each): each for each in pq.read_schema(data)}
-    if None in stored:
+        fields_by_id = {_id(field): field for field in pq.read_schema(data)}
+    if None in fields_by_id:
         return None
-    names, taken = [], {each.name.lower() for each in stored.values()}
-    for wanted in schema_to_pyarrow(columns):
-        found = stored.get(_id(wanted))
-        if found is not None and _members(found.type) == _members(wanted.type):
-            names.append(found.name)
-        elif found is not None or _id(wanted) in in_metadata:
+    names, names_in_file = [], {field.name.lower() for field in fields_by_id.values()}
+    for table_field in schema_to_pyarrow(columns):
+        stored_field = fields_by_id.get(_id(table_field))
+        if stored_field is not None and _members(stored_field.type) == _members(table_field.type):
+            names.append(stored_field.name)
+        elif stored_field is not None or _id(table_field) in in_metadata:
             return None
         else:
-            is_free = wanted.name.lower() not in taken
-            names.append(wanted.name if is_free else f"absent {_id(wanted)}")
+            is_free = table_field.name.lower() not in names_in_file
+            names.append(table_field.name if is_free else f"absent {_id(table_field)}")
     return names
 
 
@@ -220,27 +224,33 @@ def _current(files: Files) -> Any:
     Raises ValueError if the numbers don't identify one file.
     """
     numbers = {
-        path: int(found[1])
+        path: int(match[1])
         for path in files
-        if (found := re.fullmatch(r"metadata/v?(\d+)\b.*\.metadata\.json", path))
+        if (match := re.fullmatch(r"metadata/v?(\d+)\b.*\.metadata\.json", path))
     }
-    last = max(numbers.values(), default=0)
-    latest = [path for path, number in numbers.items() if number == last]
+    highest_number = max(numbers.values(), default=0)
+    latest_paths = [path for path, number in numbers.items() if number == highest_number]
     # Two metadata files can have the same number if two commits raced, or if the table was created
     # again.
-    if len(latest) == 1 and list(numbers.values()).count(0) <= 1:
-        current = _metadata(files, latest[0])
+    if len(latest_paths) == 1 and list(numbers.values()).count(0) <= 1:
+        current = _metadata(files, latest_paths[0])
         # A dropped table leaves its files, and a new one counts from 0 again. Its files are then
         # missing from the history of the highest number, and are later than that file.
-        logged = {os.path.basename(each.metadata_file) for each in current.metadata_log}
-        strays = [path for path in numbers if os.path.basename(path) not in logged]
+        names_in_history = {os.path.basename(each.metadata_file) for each in current.metadata_log}
+        paths_outside_history = [
+            path for path in numbers if os.path.basename(path) not in names_in_history
+        ]
         counts = Counter(numbers.values())
         # First try the files whose number occurs twice, because a new table reuses numbers.
-        strays.sort(key=lambda path: (counts[numbers[path]] == 1, numbers[path]))
-        others = (_metadata(files, path) for path in strays[:STRAYS_MAX] if path != latest[0])
+        paths_outside_history.sort(key=lambda path: (counts[numbers[path]] == 1, numbers[path]))
+        other_metadata = (
+            _metadata(files, path)
+            for path in paths_outside_history[:STRAYS_MAX]
+            if path != latest_paths[0]
+        )
         if all(
             each.table_uuid == current.table_uuid or each.last_updated_ms < current.last_updated_ms
-            for each in others
+            for each in other_metadata
         ):
             return current
     raise ValueError(
@@ -252,14 +262,14 @@ def _current(files: Files) -> Any:
 
 def _snapshot_id(place: Place, metadata: Any) -> int | None:
     """Return the id of the snapshot that `place` asks for, or None for the latest."""
-    wanted = place.number
+    snapshot_id = place.number
     if place.as_of_ms is not None:
         earlier = [each for each in metadata.snapshot_log if each.timestamp_ms <= place.as_of_ms]
-        wanted = earlier[-1].snapshot_id if earlier else -1
-    if wanted is not None and metadata.snapshot_by_id(wanted) is None:
+        snapshot_id = earlier[-1].snapshot_id if earlier else -1
+    if snapshot_id is not None and metadata.snapshot_by_id(snapshot_id) is None:
         latest = ", ".join(str(each.snapshot_id) for each in metadata.snapshots[-3:])
         raise ValueError(f"the table has no such snapshot (latest snapshots: {latest or 'none'})")
-    return wanted
+    return snapshot_id
 
 
 def _is_read_by_name(metadata: Any) -> bool:
@@ -292,13 +302,13 @@ def _arrow(columns: Any, marks_uuids: bool = False) -> Any:
     """Convert an Iceberg schema to an Arrow schema with the ordinary string and binary types."""
     from pyiceberg.io.pyarrow import schema_to_pyarrow
 
-    usual = {
+    ordinary_types = {
         pa.large_string(): pa.string(),
         pa.large_binary(): pa.binary(),
         pa.uuid(): pa.uuid() if marks_uuids else pa.binary(16),
     }
     return pa.schema(
-        (each.name, usual.get(each.type, each.type))
+        (each.name, ordinary_types.get(each.type, each.type))
         for each in schema_to_pyarrow(columns, include_field_ids=False)
     )
 

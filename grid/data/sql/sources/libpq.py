@@ -61,9 +61,9 @@ def completed(place: Place) -> Place:
 
 def for_submission() -> dict[str, str]:
     """Return the environment that gives a submitted script the libpq settings of this process."""
-    found = {VARIABLES[key]: value for key, value in _defaults().items() if key in VARIABLES}
-    found |= {name: os.environ[name] for name in SERVER_SETTINGS if name in os.environ}
-    return {SUBMITTED: json.dumps(found)} if found else {}
+    variables = {VARIABLES[key]: value for key, value in _defaults().items() if key in VARIABLES}
+    variables |= {name: os.environ[name] for name in SERVER_SETTINGS if name in os.environ}
+    return {SUBMITTED: json.dumps(variables)} if variables else {}
 
 
 def _environment() -> dict[str, str]:
@@ -78,12 +78,12 @@ def password(place: Place) -> str | None:
 def _defaults(place: Place | None = None) -> UrlOptions:
     """Return the parameters from the environment and the service file, without passwords."""
     environment = _environment()
-    found = {"sslmode": "require"} if environment.get("PGREQUIRESSL", "")[:1] == "1" else {}
-    found |= {key: environment[name] for key, name in VARIABLES.items() if name in environment}
-    found.pop("service", None)
+    parameters = {"sslmode": "require"} if environment.get("PGREQUIRESSL", "")[:1] == "1" else {}
+    parameters |= {key: environment[name] for key, name in VARIABLES.items() if name in environment}
+    parameters.pop("service", None)
     return {
         key: os.path.abspath(value) if key in FILES and value != "system" else value
-        for key, value in (found | _service(place)).items()
+        for key, value in (parameters | _service(place)).items()
         if value and not _CONFIDENTIAL.search(key)
     }
 
@@ -105,12 +105,12 @@ def _service(place: Place | None) -> UrlOptions:
         except OSError:
             continue
         if f"[{name}]" in lines:
-            found: UrlOptions = {}
+            parameters: UrlOptions = {}
             for line in lines[lines.index(f"[{name}]") + 1 :]:
                 if line.startswith("["):
                     break
                 key, equals, value = line.partition("=")
                 if equals and not key.startswith("#"):
-                    found.setdefault(key, value)
-            return found
+                    parameters.setdefault(key, value)
+            return parameters
     return {"service": name}

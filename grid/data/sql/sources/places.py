@@ -170,11 +170,11 @@ def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
         return has(path) and not has(path, "/*")
 
     if text.startswith("sqlite:"):
-        rest = text.removeprefix("sqlite:").removeprefix("//")
-        rest = rest[1:] if rest.startswith("//") else rest
+        location = text.removeprefix("sqlite:").removeprefix("//")
+        location = location[1:] if location.startswith("//") else location
         # Also try a relative path, because that is what `sqlite:///path` means in SQLAlchemy.
-        for whole in (rest, rest.lstrip("/")):
-            for path, table in (whole.rpartition("/")[::2], (whole, "")):
+        for candidate in (location, location.lstrip("/")):
+            for path, table in (candidate.rpartition("/")[::2], (candidate, "")):
                 if is_file(path):
                     return Place("sqlite", path, table)
         raise SqlError(f"{text} names no database file. Write sqlite://FILE/TABLE")
@@ -183,20 +183,22 @@ def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
             f"tables at {scheme[0]} can't be read. Give a path, or a URL with grid://, "
             "s3://, https://, postgresql:// or sqlite://"
         )
-    if (found := _SQLITE.fullmatch(text)) and is_file(found[1]):
-        return Place("sqlite", found[1], found[2] or "")
-    travel = _TRAVEL.fullmatch(text)
-    path, options = (travel[1], {travel[2]: travel[3]}) if travel else (text, {})
+    if (match := _SQLITE.fullmatch(text)) and is_file(match[1]):
+        return Place("sqlite", match[1], match[2] or "")
+    time_travel = _TRAVEL.fullmatch(text)
+    path, options = (
+        (time_travel[1], {time_travel[2]: time_travel[3]}) if time_travel else (text, {})
+    )
     path = path.rstrip("/")
-    if found := re.fullmatch(r"(.*)/(metadata/[^/*]*\.metadata\.json)", path):
-        return checked_lake(Place("iceberg", found[1], found[2], options))
+    if match := re.fullmatch(r"(.*)/(metadata/[^/*]*\.metadata\.json)", path):
+        return checked_lake(Place("iceberg", match[1], match[2], options))
     for kind, marker in (("delta", "/_delta_log/*"), ("iceberg", "/metadata/*.metadata.json")):
         if "*" not in path and has(path, marker):
             return checked_lake(Place(kind, path, "", options))
-    if travel:
+    if time_travel:
         raise SqlError(
-            f"{path} is not the folder of a Delta or Iceberg table, so it has no {travel[2]}. "
-            f"Correct the path, or leave out ?{travel[2]}="
+            f"{path} is not the folder of a Delta or Iceberg table, so it has no {time_travel[2]}. "
+            f"Correct the path, or leave out ?{time_travel[2]}="
         )
     return Place("files", text)
 

@@ -103,28 +103,29 @@ class Postgres:
                 f"{self} is on the machine {machine}. Run this with grid submit or grid sql"
             )
         query = urllib.parse.urlencode(options, quote_via=urllib.parse.quote)
-        hidden = _hidden_files(options)
-        how = "".join(
-            f". The sandbox may hide {path}: type {how_to_share(path)}" for path in hidden.values()
+        hidden_files = _hidden_files(options)
+        sandbox_hint = "".join(
+            f". The sandbox may hide {path}: type {how_to_share(path)}"
+            for path in hidden_files.values()
         )
         # Without its root certificate, libpq would connect without checking the server's identity.
-        if "sslrootcert" in hidden and "require" in (
+        if "sslrootcert" in hidden_files and "require" in (
             options.get("sslmode"),
             os.getenv("PGSSLMODE"),
         ):
-            raise SqlError(f"can't read {self}: its root certificate is missing{how}")
+            raise SqlError(f"can't read {self}: its root certificate is missing{sandbox_hint}")
         try:
             return dbapi.connect(f"{self.place.path}?{query}")
         except dbapi.Error as error:
-            raise OSError(str(error).rstrip(".\n") + how) from None
+            raise OSError(str(error).rstrip(".\n") + sandbox_hint) from None
 
     def describe(self, cursor: Any) -> TableDescription:
-        name, declared = self._find(cursor)
+        name, declared_columns = self._find(cursor)
         wants_digits = "numeric" not in self.place.options
         measurements = {
-            each.name: postgres_types.measuring_sql(each, wants_digits)
-            for each in declared
-            if self.used is None or each.name.lower() in self.used
+            column.name: postgres_types.measuring_sql(column, wants_digits)
+            for column in declared_columns
+            if self.used is None or column.name.lower() in self.used
         }
         aggregates = [sql for by_field in measurements.values() for sql in by_field.values()]
         query = f"SELECT {', '.join([*aggregates, _ENCODING])}"
@@ -133,12 +134,14 @@ class Postgres:
         cursor.execute(query)
         results = iter(cursor.fetchall()[0])
         columns, why_text = {}, {}
-        for each in declared:
-            found = {field: next(results) for field in measurements.get(each.name, ())}
-            measured = Measured(**{key: value for key, value in found.items() if value})
-            columns[each.name] = postgres_types.column(each, measured, "scale" in found, str(self))
-            if why := postgres_types.why_text(each, measured, str(self)):
-                why_text[each.name] = why
+        for column in declared_columns:
+            extremes = {field: next(results) for field in measurements.get(column.name, ())}
+            measured = Measured(**{key: value for key, value in extremes.items() if value})
+            columns[column.name] = postgres_types.column(
+                column, measured, "scale" in extremes, str(self)
+            )
+            if why := postgres_types.why_text(column, measured, str(self)):
+                why_text[column.name] = why
         return TableDescription(replace(self, encoding=next(results)), name, columns, why_text)
 
     def _find(self, cursor: Any) -> tuple[str, list[Declared]]:
@@ -168,10 +171,10 @@ class Postgres:
 
     def batches(self, cursor: Any, statement: Statement) -> Iterator[Any]:
         cursor.execute(statement.text)
-        with_nan: dict[str, None] = {}
+        columns_with_nan: dict[str, None] = {}
         for batch in cursor.fetch_record_batch():
-            yield postgres_types.converted(batch, statement.schema, with_nan)
-        for name in with_nan:
+            yield postgres_types.converted(batch, statement.schema, columns_with_nan)
+        for name in columns_with_nan:
             warn(
                 f"the column {name} of {self} holds NaN, which is read as NULL because a decimal "
                 "can't be NaN. To keep NaN, cast the column to float8 in a view in the database"

@@ -67,9 +67,9 @@ class Measured(NamedTuple):
 
 def measuring_sql(declared: Declared, measures_digits: bool) -> dict[str, str]:
     """Return the SQL aggregate for each field of `Measured` that the column's type depends on."""
-    name, found = quoted(declared.name), {}
+    name, aggregates = quoted(declared.name), {}
     if declared.is_array:
-        found = {f"depth_{end}": f"{end}(array_ndims({name}))" for end in ("min", "max")}
+        aggregates = {f"depth_{end}": f"{end}(array_ndims({name}))" for end in ("min", "max")}
     if measures_digits and declared.type.startswith("numeric") and not declared.digits:
         # `scale` is null for NaN and for the infinities.
         for field, measure in {
@@ -77,12 +77,12 @@ def measuring_sql(declared: Declared, measures_digits: bool) -> dict[str, str]:
             "scale": "scale({0})",
             "has_non_finite": "({0} IS NOT NULL AND scale({0}) IS NULL)::int",
         }.items():
-            found[field] = (
+            aggregates[field] = (
                 f"max((SELECT max({measure.format('e.e')}) FROM unnest(t.{name}) AS e(e)))"
                 if declared.is_array
                 else f"max({measure.format(name)})"
             )
-    return found
+    return aggregates
 
 
 def why_text(declared: Declared, measured: Measured, table: str) -> str:
@@ -113,7 +113,7 @@ def column(declared: Declared, measured: Measured, knows_digits: bool, table: st
         return Column(pa.string(), f"{name}::text")
     base = re.sub(r"\(.*\)", "", declared.type).removesuffix(" without time zone")
     base = base.replace("character varying", "text")
-    kinds = {
+    arrow_types = {
         "boolean": pa.bool_(),
         "smallint": pa.int16(),
         "integer": pa.int32(),
@@ -127,35 +127,42 @@ def column(declared: Declared, measured: Measured, knows_digits: bool, table: st
         "timestamp": pa.timestamp("us"),
         "timestamp with time zone": pa.timestamp("us", "UTC"),
     }
-    each = "[]" if declared.is_array else ""
+    array_suffix = "[]" if declared.is_array else ""
     # The database driver doesn't know arrays of domains, so every array is cast to its base type.
-    selected, compared = f"{name}::{base}[]" if each and base in kinds else name, name
-    if base in kinds:
-        kind, replaced = kinds[base], _REPLACED.get(base, {}).items()
-        if each:
-            for old, new in replaced:
-                selected = f"array_replace({selected}, '{old}', '{new}')"
-        elif replaced:
-            cases = " ".join(f"WHEN '{old}' THEN '{new}'" for old, new in replaced)
-            selected = f"CASE {name} {cases} ELSE {name} END"
+    select_sql, filter_sql = (
+        f"{name}::{base}[]" if array_suffix and base in arrow_types else name,
+        name,
+    )
+    if base in arrow_types:
+        arrow_type, replacements = arrow_types[base], _REPLACED.get(base, {}).items()
+        if array_suffix:
+            for old, new in replacements:
+                select_sql = f"array_replace({select_sql}, '{old}', '{new}')"
+        elif replacements:
+            cases = " ".join(f"WHEN '{old}' THEN '{new}'" for old, new in replacements)
+            select_sql = f"CASE {name} {cases} ELSE {name} END"
     elif base == "numeric":
-        kind = _numeric(declared, measured if knows_digits else None, table)
-        selected += f"::{'text' if pa.types.is_decimal(kind) else 'float8'}{each}"
+        arrow_type = _numeric(declared, measured if knows_digits else None, table)
+        select_sql += f"::{'text' if pa.types.is_decimal(arrow_type) else 'float8'}{array_suffix}"
     elif base == "money":
-        kind, selected, compared = pa.decimal128(22, 3), f"{name}::numeric{each}::text{each}", ""
+        arrow_type, select_sql, filter_sql = (
+            pa.decimal128(22, 3),
+            f"{name}::numeric{array_suffix}::text{array_suffix}",
+            "",
+        )
     else:
-        kind, selected = pa.string(), f"{name}::text{each}"
+        arrow_type, select_sql = pa.string(), f"{name}::text{array_suffix}"
         # The cast to text would add /32 to a host's address.
         if base == "inet":
-            selected = f"{name}::text::text[]" if each else f"abbrev({name})"
-        compared = selected
-    if not each:
-        return Column(kind, selected, compared)
+            select_sql = f"{name}::text::text[]" if array_suffix else f"abbrev({name})"
+        filter_sql = select_sql
+    if not array_suffix:
+        return Column(arrow_type, select_sql, filter_sql)
     for _ in range(measured.depth_max):
-        kind = pa.list_(kind)
+        arrow_type = pa.list_(arrow_type)
     if measured.depth_max > 1:
-        selected += f", array_dims({name})"
-    return Column(kind, selected)
+        select_sql += f", array_dims({name})"
+    return Column(arrow_type, select_sql)
 
 
 def _numeric(declared: Declared, measured: Measured | None, table: str) -> Any:
@@ -184,9 +191,9 @@ def converted(batch: Any, schema: Any, with_nan: dict[str, None]) -> Any:
 
     A decimal can't be NaN, so NaN becomes null, and the column's name is added to `with_nan`.
     """
-    given, columns = iter(batch.columns), []
+    driver_columns, columns = iter(batch.columns), []
     for field in schema:
-        array, kind, depth = next(given), field.type, 0
+        array, kind, depth = next(driver_columns), field.type, 0
         while pa.types.is_list(kind):
             kind, depth = kind.value_type, depth + 1
         values = array.values if depth else array
@@ -196,7 +203,7 @@ def converted(batch: Any, schema: Any, with_nan: dict[str, None]) -> Any:
                 with_nan[field.name] = None
                 values = pc.if_else(is_nan, None, values)
         if depth > 1:
-            values = _nested(values, next(given).to_pylist(), depth, array.is_null())
+            values = _nested(values, next(driver_columns).to_pylist(), depth, array.is_null())
         elif depth:
             values = pa.ListArray.from_arrays(array.offsets, values, mask=array.is_null())
         columns.append(values)

@@ -63,31 +63,31 @@ def plan_reads(query: str, tables: Tables, asked: Mapping[str, Described]) -> di
     check = Checker(sample, is_final=False).check
     with local.scratch() as folder, session.explaining(query):
         context = session.open_session(folder, session.SPLIT)
-        marks = {key: f"grid_database_{number}" for number, key in enumerate(asked)}
+        markers = {key: f"grid_database_{number}" for number, key in enumerate(asked)}
         # The plan labels each scan with the registered name of the scanned files. Register each
         # table under a unique marker, so that its scans can be found even inside views.
-        for key, mark in marks.items():
-            (folder / mark).mkdir()
-            context.register_parquet(mark, f"{folder / mark}/", schema=tables[key].schema)
-            context.register_view(text.quoted(key), context.table(mark))
-        others = {
+        for key, marker in markers.items():
+            (folder / marker).mkdir()
+            context.register_parquet(marker, f"{folder / marker}/", schema=tables[key].schema)
+            context.register_view(text.quoted(key), context.table(marker))
+        file_tables = {
             key: table for key, table in tables.items() if key not in asked and not table.view
         }
-        paths = local.footers(files_of(others), folder)
-        catalog.register(context, others, paths, folder)
+        paths = local.footers(files_of(file_tables), folder)
+        catalog.register(context, file_tables, paths, folder)
         session.register_views(context, tables, check=check)
         plan = session.frame_of(context, query, tables, check=check).optimized_logical_plan()
         queries = queries_of(query, tables)
         has_clock = any(CLOCKS & text.names(each) for each in queries)
         _warn_of_text_order(plan.display_indent(), asked)
         statements = {}
-        for key, mark in marks.items():
-            scans = list(_scans(plan, mark))
-            if count := len(re.findall(rf"TableScan: {mark}\b", plan.display_indent())):
+        for key, marker in markers.items():
+            scans = list(_scans(plan, marker))
+            if scan_count := len(re.findall(rf"TableScan: {marker}\b", plan.display_indent())):
                 # `_scans` can't reach a scan inside a subquery expression. If the plan's text shows
                 # such a scan, fetch the whole table.
                 statements[key] = _StatementWriter(asked[key], has_clock).statement(
-                    scans if len(scans) == count else []
+                    scans if len(scans) == scan_count else []
                 )
         return statements
 
@@ -125,8 +125,8 @@ def _scans(plan: Any, mark: str) -> Iterator[Any]:
     """Yield the scans of the table that is registered as `mark` in the logical `plan`."""
     if re.match(rf"TableScan: {mark}\b", plan.display()):
         yield plan
-    for below in plan.inputs():
-        yield from _scans(below, mark)
+    for child in plan.inputs():
+        yield from _scans(child, mark)
 
 
 def _all(conditions: list[str]) -> str:
@@ -168,14 +168,19 @@ class _StatementWriter:
         """
         columns = self.table.columns
         if scans and all(" projection=[" in scan.display() for scan in scans):
-            needed = {name for scan in scans for _, name in scan.to_variant().projection()}
-            columns = {name: column for name, column in columns.items() if name in needed}
+            needed_names = {name for scan in scans for _, name in scan.to_variant().projection()}
+            columns = {name: column for name, column in columns.items() if name in needed_names}
         selected = ", ".join(column.selected for column in columns.values())
         sql = f"SELECT {selected or 1} FROM {self.table.name}"
-        filters = [scan.to_variant().filters() for scan in scans]
-        if where := _any([_all([self._condition(each) for each in some]) for some in filters]):
+        filters_by_scan = [scan.to_variant().filters() for scan in scans]
+        if where := _any(
+            [
+                _all([self._condition(expression) for expression in scan_filters])
+                for scan_filters in filters_by_scan
+            ]
+        ):
             sql += f" WHERE {where}"
-        if filters == [[]] and (limit := re.search(r", fetch=(\d+)$", scans[0].display())):
+        if filters_by_scan == [[]] and (limit := re.search(r", fetch=(\d+)$", scans[0].display())):
             sql += f" LIMIT {limit[1]}"
         return Statement(
             sql,
@@ -211,18 +216,18 @@ class _StatementWriter:
                 )
             if sign not in _MIRRORED:
                 return ""
-            return self._compared(left, sign, [right]) or self._compared(
+            return self._comparison(left, sign, [right]) or self._comparison(
                 right, _MIRRORED[sign], [left]
             )
         if kind == "InList":
-            return self._compared(node.expr(), "NOT IN" if node.negated() else "IN", node.list())
+            return self._comparison(node.expr(), "NOT IN" if node.negated() else "IN", node.list())
         if kind == "Like":
             is_plain = (
                 not node.negated()
                 and node.escape_char() is None
                 and not re.search(r"ILIKE|\\", str(expression))
             )
-            return self._compared(node.expr(), "LIKE", [node.pattern()]) if is_plain else ""
+            return self._comparison(node.expr(), "LIKE", [node.pattern()]) if is_plain else ""
         column = self._column(node.expr())
         if column and kind == "IsNull":
             # PostgreSQL's NaN is null in a decimal column.
@@ -238,7 +243,7 @@ class _StatementWriter:
             }[kind]
         )
 
-    def _compared(self, subject: Any, sign: str, constants: list[Any]) -> str:
+    def _comparison(self, subject: Any, sign: str, constants: list[Any]) -> str:
         """Translate the comparison of `subject` with `constants` by the operator `sign`."""
         column, values = self._column(subject), list(map(_value, constants))
         if not column or not values or None in values:

@@ -86,24 +86,27 @@ class Sqlite:
         table = self.table or (tables[0] if len(tables) == 1 else self.alias)
         # Leave out the hidden columns of a virtual table (1). A generated column (2) may call a
         # function that only the file's own program has, so leave it out unless the query needs it.
-        declared = {
+        declared_types = {
             name: kind
             for name, kind, hidden in rows(
                 f"SELECT name, lower(type), hidden FROM pragma_table_xinfo({self.string(table)})"
             )
             if hidden != 1 and (hidden != 2 or self.used is None or name.lower() in self.used)
         }
-        if not declared:
+        if not declared_types:
             name = self.file.name
             what = f"no table {table}" if self.table else f"{len(tables)} tables"
             raise SqlError(
                 f"{name} has {what}. Write {name}/TABLE with one of: {', '.join(tables)}"
             )
-        classes = (_CLASS.format(name, _IS_HUGE.format(name)) for name in map(quoted, declared))
-        lists = ", ".join(
-            f"coalesce(group_concat(DISTINCT ({each}) COLLATE BINARY), '')" for each in classes
+        class_expressions = (
+            _CLASS.format(name, _IS_HUGE.format(name)) for name in map(quoted, declared_types)
         )
-        (found,) = rows(f"SELECT {lists} FROM {quoted(table)}")
+        aggregates = ", ".join(
+            f"coalesce(group_concat(DISTINCT ({each}) COLLATE BINARY), '')"
+            for each in class_expressions
+        )
+        (classes_by_column,) = rows(f"SELECT {aggregates} FROM {quoted(table)}")
         ((encoding,),) = rows("PRAGMA encoding")
         # SQLite refuses to pass on a column whose collation only the file's own program has.
         schema = rows("SELECT CAST(sql AS text) FROM sqlite_master WHERE sql LIKE '%collate%'")
@@ -119,17 +122,21 @@ class Sqlite:
             return bytes.fromhex(data).decode(encoding, "replace")
 
         columns, why_text = {}, {}
-        for (name, kind), held in zip(declared.items(), found, strict=True):
-            columns[name] = _column(quoted(name) + collation, kind, held, encoding == "UTF-8")
+        for (name, kind), value_classes in zip(
+            declared_types.items(), classes_by_column, strict=True
+        ):
+            columns[name] = _column(
+                quoted(name) + collation, kind, value_classes, encoding == "UTF-8"
+            )
             if self.used is not None and name.lower() not in self.used:
                 continue
-            if columns[name].kind == "string" and re.search("integer|real", held):
+            if columns[name].kind == "string" and re.search("integer|real", value_classes):
                 value = cell(name, "typeof({0}) = 'text' AND trim({0}) COLLATE BINARY != ''")
                 why_text[name] = (
                     f"the column {name} of {self} is text, because it holds {value!r} among its "
                     f"numbers. Write try_cast({quoted(name)} AS DOUBLE)"
                 )
-            elif columns[name].kind == "double" and "huge" in held:
+            elif columns[name].kind == "double" and "huge" in value_classes:
                 value = cell(name, f"typeof({{0}}) = 'integer' AND {_IS_HUGE}")
                 warn(
                     f"the column {name} of {self} holds floats, so its integer {value} is rounded. "
@@ -156,10 +163,10 @@ class Sqlite:
             yield batch if number else batch[1:]
 
 
-def _column(name: str, declared: str, held: str, is_utf8: bool) -> Column:
+def _column(name: str, declared_type: str, held: str, is_utf8: bool) -> Column:
     """Return the Arrow type and SQL expressions for the column `name`.
 
-    `declared` is the column's declared type, and `held` lists the classes of its values, as
+    `declared_type` is the column's declared type, and `held` lists the classes of its values, as
     `_CLASS` names them.
     """
     hints = {
@@ -168,20 +175,22 @@ def _column(name: str, declared: str, held: str, is_utf8: bool) -> Column:
         "blob": "blob",
         "real": "real|floa|doub|num|dec",
     }
-    affinity = next((kind for kind, words in hints.items() if re.search(words, declared)), "")
+    affinity = next((kind for kind, words in hints.items() if re.search(words, declared_type)), "")
     classes = [kind for kind in _CLASSES if kind in held]
     if "blank" in held:
         if (classes or [affinity])[0] in ("integer", "real"):
             name = f"CASE typeof({name}) WHEN 'text' THEN NULL ELSE {name} END"
         elif "text" not in classes:
             classes.insert("blob" in classes, "text")
-    widest, *others = classes or [affinity or "text"]
+    widest, *narrower_classes = classes or [affinity or "text"]
     # SQLite stores 3.00 in a DECIMAL(10,2) column as an integer, but the user expects a float.
-    if (widest, affinity) == ("integer", "real") and "," in declared:
-        widest, others = "real", ["integer"]
+    if (widest, affinity) == ("integer", "real") and "," in declared_type:
+        widest, narrower_classes = "real", ["integer"]
     # Cast mixed values to one type. Text also needs a cast if its column isn't declared as text.
     # Otherwise SQLite would treat '10' as a number in comparisons with that column.
-    value = f"CAST({name} AS {widest})" if others or widest == "text" != affinity else name
+    value = (
+        f"CAST({name} AS {widest})" if narrower_classes or widest == "text" != affinity else name
+    )
     return Column(
         pa.type_for_alias(_CLASSES[widest]), value, value if is_utf8 or widest != "text" else ""
     )

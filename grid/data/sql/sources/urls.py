@@ -120,10 +120,12 @@ def _web(text: str) -> tuple[str, UrlOptions]:
     """Split a web URL. All parameters but ours are the server's, and stay as they were written."""
     address, _, query = text.partition("#")[0].partition("?")
     _check_host(address, "the URL")
-    ours = [each for each in query.split("&") if each.startswith(("secret=", f"{MACHINE}="))]
-    rest = "&".join(each for each in query.split("&") if each not in ours)
-    url = f"{address}?{rest}" if rest else address
-    return url, options_of(ours)
+    our_parameters = [
+        each for each in query.split("&") if each.startswith(("secret=", f"{MACHINE}="))
+    ]
+    server_query = "&".join(each for each in query.split("&") if each not in our_parameters)
+    url = f"{address}?{server_query}" if server_query else address
+    return url, options_of(our_parameters)
 
 
 def options_of(parameters: list[str]) -> UrlOptions:

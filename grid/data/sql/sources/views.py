@@ -54,8 +54,10 @@ def kinds(query: str, tables: Iterable[str]) -> set[str]:
 
     Raises the same exceptions as `Views.closure`.
     """
-    used = Views().closure(named(query, tables)).values()
-    texts = (place for view in used for each in view.tables.values() for place in each)
+    used_views = Views().closure(named(query, tables)).values()
+    texts = (
+        place for view in used_views for locations in view.tables.values() for place in locations
+    )
     return {kind for place in texts for kind in places.parse(place).kinds}
 
 
@@ -149,7 +151,7 @@ class Views:
         defined, so using one of them counts as a cycle. Raises SqlError if a view uses itself,
         directly or indirectly.
         """
-        found: dict[str, View] = {}
+        views: dict[str, View] = {}
 
         def visit(name: str, path: tuple[str, ...]) -> None:
             if name in path:
@@ -157,11 +159,11 @@ class Views:
                     f"a view can't use itself: {' uses '.join((*path, name))}. "
                     "Define one of these views again: grid view NAME QUERY"
                 )
-            if name not in found and (view := self.get(name)) is not None:
-                for used in view.uses:
-                    visit(used, (*path, name))
-                found[name] = view
+            if name not in views and (view := self.get(name)) is not None:
+                for dependency in view.uses:
+                    visit(dependency, (*path, name))
+                views[name] = view
 
         for name in names:
             visit(name, within)
-        return found
+        return views

@@ -42,13 +42,13 @@ def changed(url: str) -> SqlError:
     return SqlError(f"{url} was changed or removed while the query read it. Run the query again")
 
 
-def of_connection(said: str) -> str:
+def of_connection(error_text: str) -> str:
     """Explain a failure without an HTTP status, given a library's text.
 
     The result never quotes that text, because it may contain a signed URL.
     """
-    said = re.sub(r"https?://\S+", "", said)
+    error_text = re.sub(r"https?://\S+", "", error_text)
     return next(
-        (why for pattern, why in _CAUSES.items() if re.search(pattern, said, re.IGNORECASE)),
+        (why for pattern, why in _CAUSES.items() if re.search(pattern, error_text, re.IGNORECASE)),
         f"the connection was lost, in each of {RETRIES_MAX + 1} attempts. Try again later",
     )

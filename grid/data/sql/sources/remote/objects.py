@@ -48,11 +48,13 @@ def tags(*places: Place) -> tuple[str, ...]:
     The peer must have each place's secret. If the server's address is one such as `localhost`, the
     peer must also be on the machine where the query or view was entered.
     """
-    needed = {f"secret:{each.options['secret']}" for each in places if "secret" in each.options}
-    needed |= {
-        access.machine_tag(each.options.get(urls.MACHINE)) for each in places if each.is_local
+    required_tags = {
+        f"secret:{place.options['secret']}" for place in places if "secret" in place.options
     }
-    return tuple(sorted(needed))
+    required_tags |= {
+        access.machine_tag(place.options.get(urls.MACHINE)) for place in places if place.is_local
+    }
+    return tuple(sorted(required_tags))
 
 
 def check_machine(place: Place) -> None:

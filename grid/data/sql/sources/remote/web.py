@@ -64,8 +64,8 @@ def look_up(place: Place, url: str) -> tuple[int, str] | grid.File:
             return int(size[1]), _version(response)
         return None
 
-    found = _get(place, url, "0-0", examine)
-    return _get(place, url, "", functools.partial(_stored, url)) if found is None else found
+    result = _get(place, url, "0-0", examine)
+    return _get(place, url, "", functools.partial(_stored, url)) if result is None else result
 
 
 def download(place: Place, url: str, version: str, start: int, end: int, out: IO[bytes]) -> None:
@@ -76,9 +76,11 @@ def download(place: Place, url: str, version: str, start: int, end: int, out: IO
         if _version(response) != version:
             raise failures.changed(url)
         out.seek(position)
-        is_right = response.headers.get("Content-Range", "").startswith(f"bytes {start}-{end - 1}/")
+        is_requested_range = response.headers.get("Content-Range", "").startswith(
+            f"bytes {start}-{end - 1}/"
+        )
         # A server may answer a request for all bytes without a range.
-        if not is_right and (start, end) != (0, response.length):
+        if not is_requested_range and (start, end) != (0, response.length):
             raise SqlError(
                 f"can't read {url}: the server sent other bytes than were asked for. "
                 "Download the file, and store it with grid put"
@@ -134,10 +136,10 @@ def _get(place: Place, url: str, span: str, use: Callable[[Any], T]) -> T:
     Both steps are repeated after a passing failure, but no sooner than the server asks. Raises
     SqlError.
     """
-    asked_s = waited_s = 0.0
+    retry_after_s = waited_s = 0.0
     for attempt in range(failures.RETRIES_MAX + 1):
-        time.sleep(max(asked_s, failures.PAUSE_S * (2**attempt // 2)))
-        asked_s, waited_s = 0.0, waited_s + asked_s
+        time.sleep(max(retry_after_s, failures.PAUSE_S * (2**attempt // 2)))
+        retry_after_s, waited_s = 0.0, waited_s + retry_after_s
         try:
             with _opener().open(_request(place, url, span), timeout=failures.SILENCE_S) as response:
                 return use(response)
@@ -151,10 +153,10 @@ def _get(place: Place, url: str, span: str, use: Callable[[Any], T]) -> T:
             why = f"the server answered {error.code} {http.client.responses.get(error.code, '')}"
             if error.code not in (416, *_PASSING):
                 raise _refusal(place, url, error.code, why) from None
-            asked_s = _retry_after_s(error.headers)
-            if waited_s + asked_s > failures.RETRY_AFTER_MAX_S:
+            retry_after_s = _retry_after_s(error.headers)
+            if waited_s + retry_after_s > failures.RETRY_AFTER_MAX_S:
                 why += (
-                    f" and asks for a pause of {asked_s:.0f} seconds, but a request waits at most "
+                    f" and asks for a pause of {retry_after_s:.0f} seconds, but a request waits at most "
                     f"{failures.RETRY_AFTER_MAX_S} seconds in total. Run the query again later"
                 )
                 break
@@ -205,15 +207,15 @@ def _request(place: Place, url: str, span: str) -> urllib.request.Request:
     """Return the request for `url`, with the password and parameters of the place's secret."""
     parts, login = urllib.parse.urlsplit(url), ""
     if name := place.options.get("secret"):
-        whole = access.secret(name, url).strip()
-        found = re.fullmatch(r"(\w+)://(?:([^/?]*)@)?([^/?]+)[^?]*\??(.*)", whole)
+        secret_url = access.secret(name, url).strip()
+        match = re.fullmatch(r"(\w+)://(?:([^/?]*)@)?([^/?]+)[^?]*\??(.*)", secret_url)
         # Never send the secret to a server that it wasn't made for.
-        if not found or (found[1], found[3]) != (parts.scheme, parts.netloc):
+        if not match or (match[1], match[3]) != (parts.scheme, parts.netloc):
             raise SqlError(
                 f"the secret {name} is not a URL at {parts.scheme}://{parts.netloc}. "
                 f"Type: grid secret {name}, and give it the whole URL"
             )
-        parts, login = parts._replace(query=found[4] or parts.query), found[2]
+        parts, login = parts._replace(query=match[4] or parts.query), match[2]
     request = urllib.request.Request(
         urllib.parse.quote(parts.geturl(), safe="%/:=&?~+!$,;'@()*[]"),
         headers={"User-Agent": "peergrid", **({"Range": f"bytes={span}"} if span else {})},
