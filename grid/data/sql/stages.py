@@ -39,6 +39,7 @@ MERGED_MAX = 16
 keeps a few batches of each partition in memory.
 """
 _VOLATILE = re.compile(r"\b(rand|random|uuid)\(")
+"""Matches calls that give a different value each time."""
 
 Reader: TypeAlias = Callable[[Node, int], Node]
 """A function that takes a stage's plan and number, and returns a plan that reads its output."""
@@ -127,6 +128,7 @@ class Cutter:
             # order. A repartition that must keep the order therefore does not end a stage.
             keeps_order = "_order=true" in node.text
             return self._end(node, shuffles=True) if is_hashed and not keeps_order else node
+        # An operator "collects" if each of its partitions needs all partitions of its first input.
         if not node.collects or node.inputs[-1].partitions == 1:
             return node
         node = replace(node, inputs=(self._stored(node.inputs[0]), *node.inputs[1:]))
@@ -138,6 +140,7 @@ class Cutter:
         if (
             node.kind == Kind.HASH_JOIN
             and not node.is_separable
+            # A null-aware join (NOT IN) can't be partitioned, because one null affects all rows.
             and not get(node.settings, plan.JOIN_IS_NULL_AWARE)
         ):
             return self._to_partitioned_join(node)
@@ -158,6 +161,8 @@ class Cutter:
         if join.join_type != plan.FULL:
             right = plan.semi_join(left, right, keys, get(join.settings, plan.JOIN_NULL_EQUALITY))
         inputs = []
+        # The settings are Protocol Buffers. In each pair of keys, field 1 is the left key and field
+        # 2 the right one.
         for side, node in enumerate((left, right), 1):
             hash_settings = b"".join(field(plan.HASH_KEYS, get(pair, side)) for pair in keys)
             hash_settings += field(plan.HASH_COUNT, join.partitions)

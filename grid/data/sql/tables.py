@@ -55,6 +55,7 @@ def resolve(name: str, source: Any, query: str = "", reader: Reader | None = Non
     if hasattr(source, "__arrow_c_stream__") or isinstance(source, dict):
         return _of_frame(source)
     items = [source] if isinstance(source, str) or not hasattr(source, "__iter__") else list(source)
+    # A list of dicts is a list of rows.
     if items and all(isinstance(item, dict) for item in items):
         keys = dict.fromkeys(key for row in items for key in row)
         return _of_frame({key: [row.get(key) for row in items] for key in keys})
@@ -98,6 +99,8 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
             f"{name} is empty: it doesn't even have columns. Check the path, and that its files "
             "have been written"
         )
+    # In Hive partitioning, a folder such as `year=2024` defines a column that is constant within
+    # each file. The type is guessed from the text, and remarks tell the user about such guesses.
     hive = flags.get("hive_partitioning")
     partition_texts = {} if hive is False else partitions.spelled(found, everywhere=bool(hive))
     constant_columns = partitions.columns(partition_texts)
@@ -154,7 +157,8 @@ def _identified(
 ) -> tuple[str, list[grid.File]]:
     """Return the format of the table `name`, and its files as `signatures.identified` names them.
 
-    `requested_format` is the format that the query names, if any. Raises SqlError if the formats differ.
+    `requested_format` is the format that the query names, if any.
+    Raises SqlError if the formats differ.
     """
     # The planner checks each Parquet file anyway, when it reads the footer.
     if all(formats.of_path(file) == "parquet" and not formats.codec_of(file) for file in files):
@@ -164,6 +168,7 @@ def _identified(
     pairs = [pair for answer in answers for pair in answer]
     # Only the formats of text are guesses, which the query may overrule.
     guessed_formats = ("csv", "tsv", "json") if requested_format else ()
+    # `read_csv` also reads tab-separated files, so it doesn't overrule "tsv".
     example_by_format = {
         requested_format
         if kind in guessed_formats and (requested_format, kind) != ("csv", "tsv")

@@ -77,9 +77,11 @@ def _with_paths(root: Node, folder: Path) -> bytes:
     which refers to each file by its local path.
     """
     numbers = itertools.count()
+    # The arguments of `local.parquet` for each path that will link to a Parquet file.
     parquet_fetches: dict[Path, tuple[Any, ...]] = {}
 
     def placed(scan: Node, split: Split) -> Split:
+        """Return `split` (a file or byte range that `scan` reads) with a path in `folder`."""
         path = folder / f"in{next(numbers)}"
         if isinstance(split.source, bytes):
             path.write_bytes(split.source)
@@ -119,7 +121,8 @@ def whole_query(query: str, tables: Tables, frugal: bool, cores: int = 1) -> Res
             folder, {"execution.target_partitions": partitions}, frugal, 4 * cores, cores
         )
         files = files_of(tables)
-        # A file outside the grid is first copied without its columns. The plan says which it needs.
+        # For a file in S3 or on the web, planning needs only a sparse copy with the footer. That
+        # copy is then replaced by one with the columns that the plan reads.
         external = [file for file in dict.fromkeys(files) if local.is_external(file)]
         sparse_paths = dict(zip(external, local.footers(external, folder), strict=True))
         paths = [sparse_paths.get(file) or os.path.abspath(file) for file in files]

@@ -120,6 +120,7 @@ def table_names(text: str) -> list[str]:
 def used(text: str, given: Iterable[str]) -> list[str]:
     """Return those of the table names `given` that the query may use."""
     words = names(text)
+    # SHOW and `information_schema` can list all tables without naming them.
     return [name for name in given if words & {name.lower(), "show", "information_schema"}]
 
 
@@ -139,6 +140,8 @@ def columns(text: str) -> tuple[str, ...]:
     if not tree or is_describe(text) or words & {"natural", "information_schema"}:
         return ()
     for node in tree.walk():
+        # `count(*)` reads no column. `FROM t AS u(a, b)` renames columns by position, and PIVOT
+        # groups by all columns that it doesn't name.
         is_count = isinstance(node.parent, exp.Anonymous) and node.parent.name.lower() == "count"
         renames = isinstance(node, exp.Table) and node.alias_column_names
         if (isinstance(node, exp.Star) and not is_count) or renames or isinstance(node, exp.Pivot):

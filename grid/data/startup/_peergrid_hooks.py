@@ -42,6 +42,7 @@ def _prefer_peergrid():
     variable = os.environ.get("PYTHONPATH")
     if variable:
         user_folders = {os.path.abspath(entry) for entry in variable.split(os.pathsep)}
+        # The sort is stable, so it only moves these folders to the end.
         sys.path.sort(key=lambda entry: entry in user_folders and not _holds_peergrid(entry))
 
 
@@ -54,6 +55,7 @@ class _Finder:
 
     def find_spec(self, name, path=None, target=None):
         is_lazy = "grid" in getattr(sys, "lazy_modules", ()) and "grid" not in sys.modules
+        # A top-level module (`path` is None) outside the standard library may be the user's.
         is_due = is_lazy and path is None and name not in ("grid", *sys.stdlib_module_names)
         # The program may have an unrelated module named `grid`.
         if is_due and self._find_outside_peergrid("grid") is None:

@@ -39,7 +39,7 @@ from grid.data.streams.log_files import File, MovedError
 POLL_S: Final = 0.1
 SPOILED_POLLS_MAX: Final = 3000
 """The number of polls in a row that may fail because files moved, which takes at least five
-minutes. A rotation spoils only a few.
+minutes. A rotation makes only a few polls fail.
 """
 ROTATION_S: Final = 60
 """The time after which a copy should have been followed by a truncation, and a compressed file
@@ -85,7 +85,9 @@ class _State(msgspec.Struct, array_like=True):
 
     generations: list[Generation] = []
     partitions: int = 0
-    """The number of generations so far. Their partitions count down from -1, unlike inodes."""
+    """The number of generations so far. Their partitions are numbered -1, -2 and so on, so that
+    they can't clash with the inodes by which release 0.1.0 numbers partitions.
+    """
     waiting: bool = False
     """True if the source has not appeared yet."""
     told: list[str] = []
@@ -109,8 +111,8 @@ def read(source: str, follow: bool, position: Position | None) -> Batch:
                 return batch
         time.sleep(POLL_S)
     raise OSError(
-        f"files of {source} were removed, renamed or overwritten during each of {failed_polls} attempts "
-        "to read it: name only the files to which lines are appended, with a pattern such as *.log"
+        f"files of {source} were removed, renamed or overwritten during each of {failed_polls} "
+        "attempts to read it: name only the files to which lines are appended, with a pattern such as *.log"
     )
 
 
@@ -132,7 +134,12 @@ def poll(source: str, follow: bool, position: Position | None) -> Batch:
 
 
 class _Poll:
-    """One look at the source. It has no effect unless the files stay in place until its end."""
+    """One attempt to read a batch. It has no effect if a file is rotated before it ends.
+
+    `_before` is the position from the previous poll, or None at first. `_after` is the position
+    that this poll builds. `holders` maps each generation to the files that contain its text,
+    longest first. A generation is `behind` if it has lines that did not fit into the batch.
+    """
 
     def __init__(self, source: str, follow: bool, before: Position | None) -> None:
         self._source, self._follow, self._before = source, follow, before
@@ -234,14 +241,17 @@ class _Poll:
         began_ns = self._began_ns(holders)
         for generation, holding_files in holders.items():
             file = holding_files[0]
+            # A generation without sightings (records of its files from the last poll) is new.
             if not generation.sightings:
                 self._state.partitions += 1
                 generation.partition = -self._state.partitions
                 if self._predates_stream(file, began_ns):
                     generation.offset = SKIPPED if file.compressed else file.size
             partition = self._source if self._single else generation.partition
+            # Read only if lines were left over, or if the file may have changed.
             if generation.behind or not any(s.is_unchanged(file) for s in generation.sightings):
                 data = self._take(generation, file, room_bytes)
+                # Later generations must wait until this one has been read to its end.
                 room_bytes = 0 if generation.behind else max(0, room_bytes - len(data))
                 if lines := _lines(data):
                     records.setdefault(partition, []).extend(lines)
@@ -272,6 +282,7 @@ class _Poll:
         start = file.after_hole(generation.offset)
         data = file.text(start, max(0, min(room, file.length - start)))
         generation.behind = start + len(data) < file.length
+        # Leave an unfinished last line for the next poll, unless no more text will come.
         if generation.behind or self._follow:
             data = data[: data.rfind(b"\n") + 1]
         if generation.behind and not data and room == BATCH_BYTES:
@@ -313,7 +324,11 @@ class _Poll:
         return not file.named and not was_listed and file.mtime_ns <= began_ns
 
     def _report_losses(self, lost_generations: list[Generation], files: list[File]) -> None:
-        """Raise OSError if unread lines are gone, and warn if unseen lines may be."""
+        """Report the generations that are in no file any more.
+
+        Raise OSError if one was known to have unread lines. Otherwise warn, because lines may have
+        been appended between the previous poll and the removal.
+        """
         paths = {file.path for file in files}
         for generation in lost_generations:
             sighting = generation.sightings[0]
@@ -329,8 +344,8 @@ class _Poll:
             # Files may be removed from a folder all the time, so that is reported only once.
             self._tell(
                 "" if self._single or sighting.path in paths else "removed",
-                f"warning: {sighting.path} was removed or overwritten, so any lines that it got since "
-                "the stream last read it are lost: rotate it to a name such as "
+                f"warning: {sighting.path} was removed or overwritten, so any lines that it got "
+                "since the stream last read it are lost: rotate it to a name such as "
                 f"{os.path.basename(sighting.path)}.1, and keep rotated files for longer",
             )
 
@@ -338,6 +353,7 @@ class _Poll:
         """Report damaged files and copies, once no rotation in progress can explain them."""
 
         def is_final(file: File) -> bool:
+            """Return whether `file` belongs to the source and is no longer being rotated."""
             return file.wanted and (not self._follow or generations.age_s(file) > ROTATION_S)
 
         for file in files:
@@ -351,8 +367,9 @@ class _Poll:
                 if holding_files[0].path in copy.originals and is_final(copy):
                     self._tell(
                         "copy",
-                        f"warning: {copy.path} repeats the beginning of {holding_files[0].path}, so its "
-                        "lines count only once: if it is not a copy, give it an unrelated name",
+                        f"warning: {copy.path} repeats the beginning of {holding_files[0].path}, "
+                        "so its lines count only once: "
+                        "if it is not a copy, give it an unrelated name",
                     )
 
     def _cannot_read(self, why: str, fatal: bool) -> None:

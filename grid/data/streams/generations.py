@@ -24,7 +24,7 @@ and a fingerprint of its text up to that length. The next poll assigns the files
 
 1. A file continues a sighting if it still begins with the text that was seen, and if a rotation
    could have led from the one to the other: it has the same inode or path, or a name that is
-   derived from that path. The text rules out reused names and inodes, and the descent keeps
+   derived from that path. The text rules out reused names and inodes, and the second test keeps
    unrelated logs with equal texts apart. Each sighting is continued at most once. Longer sightings
    choose first, because a header alone proves little. They prefer their own inode, and then the
    oldest file, because generations are rotated in the order in which they were written.
@@ -132,6 +132,7 @@ class Generation(msgspec.Struct, array_like=True, eq=False):
 
 
 Holders = dict[Generation, list[File]]
+"""The files that hold each generation. `assign` puts the longest first."""
 
 
 def assign(known: list[Generation], files: list[File]) -> Holders:
@@ -151,6 +152,8 @@ def assign(known: list[Generation], files: list[File]) -> Holders:
     compressed_inodes = {
         sighting.inode for each in known for sighting in each.sightings if sighting.compressed
     }
+    # These files are not assigned yet. A new compressed file is ignored while its original exists,
+    # because it may be unfinished.
     free_files = dict.fromkeys(
         file
         for file in files
@@ -188,6 +191,7 @@ def _continue_sightings(holders: Holders, free_files: _Files) -> None:
         inode_matches = [
             (sighting, by_inode.get(sighting.inode)) for sighting in generation.sightings
         ]
+        # If a generation had only one file and that file is unchanged, no text need be compared.
         for sighting, file in inode_matches:
             if (
                 file is not None
@@ -278,8 +282,9 @@ def _add_other_files(
             if file.wanted:
                 holders[Generation()] = [file]
     group_by_file = {file: group for group in holders.values() for file in group}
+    # Shorter names come first, so that a copy of a copy finds its original assigned.
     for file, original in sorted(copies, key=lambda pair: len(pair[0].path)):
-        # A file that is empty or all hole fits every text, so it is left out until it has some.
+        # A file that is empty or all NUL bytes fits every generation, so it is left out for now.
         if file.after_hole(0) < file.length and original in group_by_file:
             group_by_file[file] = group_by_file[original]
             group_by_file[file].append(file)
@@ -303,6 +308,8 @@ def carry_cut_lines(known: list[Generation], holders: Holders) -> None:
     for newest, files in holders.items():
         if not files or (previous := previous_by_file.get((files[0].path, files[0].inode))) is None:
             continue
+        # These generations were rotated out of this log since the last poll, oldest first: the one
+        # that was seen there, and any that began after that poll.
         chain = [
             candidate
             for candidate in rotated_by_log.get(files[0].path, ())
@@ -310,6 +317,7 @@ def carry_cut_lines(known: list[Generation], holders: Holders) -> None:
         ]
         for older, newer in zip(chain, [*chain[1:], newest], strict=False):
             file = holders[older][0]
+            # Carry text over only if `newer` is still unread and `older` ends in mid-line.
             if newer.offset == 0 and file.length and file.text(file.length - 1, 1) != b"\n":
                 start = max(file.after_hole(older.offset), file.length - BATCH_BYTES)
                 unread_text = older.carried + file.text(start, max(0, file.length - start))

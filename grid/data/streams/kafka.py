@@ -11,8 +11,9 @@ before it. Machines of all releases can therefore take turns at reading one stre
 its script.
 
 An attempt to read gives a whole batch or nothing, so a failed one can simply be repeated. Kafka has
-dozens of errors that pass by themselves, and librdkafka doesn't mark them for consumers. We
-therefore retry every error for a limited time, and list only those that are unlikely to pass.
+dozens of transient errors, and librdkafka doesn't mark them for consumers. We
+therefore retry every error for a limited time, and list only those that are probably permanent,
+such as a wrong password (`REFUSALS`).
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ REFUSALS: Final = {
     ),
     "TOPIC_EXCEPTION": "A topic's name has only letters, digits and the characters . _ -",
 }
-"""The advice for each error that is unlikely to pass, by librdkafka's name for the error."""
+"""The advice for each error that is probably permanent, by librdkafka's name for the error."""
 NO_ANSWER: Final = ("_RESOLVE", "_TRANSPORT", "_ALL_BROKERS_DOWN", "_TIMED_OUT")
 """The errors that mean that a broker didn't answer, with the most telling one first."""
 UNREACHABLE: Final = (
@@ -146,8 +147,9 @@ class _Connection:
                 "reading Kafka needs a package: grid submit --with confluent-kafka"
             ) from None
         self._settings = settings = {**SETTINGS, "bootstrap.servers": self._brokers}
+        # The following setting needs librdkafka 2.2.
         if self._kafka.libversion()[1] >= 0x02020000:
-            # By default, the client rests for a second whenever its queue has been full.
+            # By default, the client pauses for a second whenever its queue has been full.
             settings["fetch.queue.backoff.ms"] = 10
         # A password may really begin with "$", so an unset variable is no error by itself.
         self._unset: list[str] = []
@@ -247,6 +249,8 @@ class _Connection:
                             [self._at(number) for number in full_partitions]
                         )
                 now_s = time.monotonic()
+                # A partition is silent until it has given a message or its end. The batch waits for
+                # all of them, and fails if no further one answers for `CONNECT_S`.
                 if not backlog.silent:
                     done = backlog.is_complete() and (backlog.size or not follow)
                     if done or now_s - began_s > WAIT_S:
@@ -302,6 +306,7 @@ class _Connection:
         )
 
     def _failure(self, what: str, advice: str) -> OSError:
+        """Return the error for the user. An unset variable in the URL replaces `advice`."""
         if self._unset:
             advice = (
                 f"The URL names the variable {self._unset[0]}, which is not set in the task: "

@@ -16,8 +16,9 @@ Each partition also gives at least one message beyond these limits. Suppose that
 time 100, and that a slow partition has events at 0 and 500. Only the event at 500 shows that this
 partition has passed 100.
 
-A further message can only push others out of the batch. A partition that has lost a message in this
-way is therefore *full* for good, and the read stops fetching it.
+Fetching more messages can push others out of the batch, but can never bring one back. Once one of a
+partition's messages has been pushed out, none of its later ones can fit. The partition is then
+*full*, and the read stops fetching it. The next read fetches the dropped messages again.
 
 This module does no I/O.
 """
@@ -33,7 +34,7 @@ from grid.data.streams.batch import BATCH_BYTES, Batch
 EVEN_BYTES: Final = BATCH_BYTES // 4
 """The part of a batch that is spread over the partitions in proportion to their backlogs."""
 RUN_BYTES: Final = 4 << 10
-"""The size at which a run ends. Sorting runs is much faster than sorting single messages."""
+"""The size at which a `_Run` ends. Sorting runs is much faster than sorting single messages."""
 MESSAGE_BYTES: Final = 8
 """The size that a message counts for besides its value, so that empty messages fill a batch too."""
 
@@ -89,6 +90,7 @@ class Backlog:
             first, length = self._spans[partition]
             timestamp, fraction = message.timestamp()[1], (offset - first) / length
             if runs:
+                # Sort keys must not decrease, or sorting would reorder the partition's runs.
                 timestamp = max(timestamp, runs[-1].timestamp)
                 fraction = max(fraction, runs[-1].fraction)
             runs.append(_Run(partition, timestamp, fraction, offset))
@@ -120,6 +122,7 @@ class Backlog:
         counts_by_fraction = self._fitting(sorted(runs, key=lambda run: run.fraction), EVEN_BYTES)
         newly_full = []
         for partition, partition_runs in self._runs.items():
+            # The extra run shows how far the partition has advanced (see the top of the file).
             keep_count = max(counts_by_time[partition], counts_by_fraction[partition]) + 1
             if len(partition_runs) > keep_count:
                 del partition_runs[keep_count:]

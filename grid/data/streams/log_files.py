@@ -58,10 +58,12 @@ class File:
         """
         self.compressed = plain_name(path) != path
         self.originals = originals(path, follow)
+        """The paths from which this file may have been rotated: `app.log` for `app.log.1`."""
         self.known_length: int | None = None if self.compressed else self.size
         self.damage = ""
         """The reason why the file can't be decompressed, once `length` has found one."""
         self._pieces: dict[tuple[int, int], bytes] = {}
+        """The bytes that were read, by offset and size."""
 
     @property
     def length(self) -> int:
@@ -171,6 +173,11 @@ class _Decompressor:
         self._recent, self._end, self._damage = bytearray(), 0, ""
 
     def _advance(self, end: int, keep: int = 0) -> None:
+        """Decompress up to the offset `end`, unless the text ends or is damaged before it.
+
+        `_end` is the offset reached, and `_recent` is the text just before it. It retains at least
+        `keep` bytes before `end`.
+        """
         while self._end < end and not self._damage:
             try:
                 block = self._stream.read(BLOCK_BYTES)
@@ -251,6 +258,7 @@ def originals(path: str, follow: bool) -> tuple[str, ...]:
 
 
 def _unrotated(name: str) -> list[str]:
+    """Return each name that remains without a rotation suffix: `app.log` for `app.log.1`."""
     starts = (found.start() for found in re.finditer(r"[.-]\d", name))
     return [name[:start] for start in starts if start and ROTATED.fullmatch(name, start)]
 
@@ -283,6 +291,8 @@ def listing(source: str, follow: bool, known: dict[int, str]) -> list[File]:
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             status = os.stat(path)
             same_inode_file = files_by_inode.get(status.st_ino)
+            # Among the names of one inode, prefer one that the source matches, and then the first
+            # in alphabetical order.
             if stat.S_ISREG(status.st_mode) and (
                 same_inode_file is None
                 or (not same_inode_file.named, same_inode_file.path)
@@ -325,7 +335,10 @@ def _relatives(known: dict[int, str], listed: dict[str, None], follow: bool) -> 
 
 
 def _age(file: File) -> int:
-    """Order files with the same modification time: numbers grow with age, and dates fall."""
+    """Return a sort key, oldest first, for files with the same modification time.
+
+    `log.2` is older than `log.1`, but `log-20260102` is newer than `log-20260101`.
+    """
     digits = "".join(re.findall(r"\d", os.path.basename(plain_name(file.path))))
     return int(digits or 0) * (1 if len(digits) >= len("20260101") else -1)
 

@@ -140,7 +140,7 @@ The position None means the beginning of the source.
 
 
 def _open(source: str, follow: bool, tags: Iterable[str], has_checkpoints: bool) -> Source:
-    """Return the reader for `source`. `has_checkpoints` says whether the stream makes checkpoints."""
+    """Return the reader for `source`. `has_checkpoints` says whether the stream is saved."""
     read: Callable[[str, bool, Any], Batch] = files.read
     if source.startswith("tcp://"):
         if not has_checkpoints:
@@ -172,6 +172,7 @@ def _open(source: str, follow: bool, tags: Iterable[str], has_checkpoints: bool)
             f"{source} names the job's own copy of the file, which doesn't grow: "
             "give an absolute path, or pass follow=False"
         )
+    # `pure=False` keeps the grid from starting a second copy of a slow read.
     read_options = grid.options(pure=False, tags=tags)
     return contextlib.nullcontext(
         lambda position: read_options.submit(read, source, follow, position).result()
@@ -185,8 +186,10 @@ def _run(
     progress, loop = _Progress(), None
     if state is not None:
         loop = Loop((progress, state))
+        # The calling frame runs the user's loop. Its variables are watched for `_may_save`.
         variables = LoopState(sys._getframe(1), state, state, is_stream=True)
         progress, saved_state = loop.state
+        # A different object means that a checkpoint was restored.
         if saved_state is not state:
             state.clear()
             dict.update(state, saved_state)

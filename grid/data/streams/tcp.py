@@ -44,6 +44,7 @@ class Socket:
         self._follow = follow
         self._socket: socket.socket | None = None
         self._rest = b""
+        """The beginning of a line whose newline has not arrived yet."""
 
     def __enter__(self) -> Callable[[Any], Batch]:
         return self._read
@@ -54,6 +55,9 @@ class Socket:
         self._socket, self._rest = None, b""
 
     def _read(self, position: bool | None) -> Batch:
+        """Return the next lines. While connected, the batch lists partition 0 as `behind`, so that
+        a stream with `follow=False` continues until the server closes the connection.
+        """
         if self._socket is None:
             self._socket = self._connect(again=bool(position))
             return Batch({}, [0], position=True)

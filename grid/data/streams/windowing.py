@@ -107,6 +107,7 @@ def aggregate(rules: Rules, records: list[bytes]) -> Partial:
                 )
             event_time, key, value = event
             event_s = seconds(event_time)
+            # The event belongs to all windows numbered from `first_window` to `last_window`.
             slides = event_s / rules.slide_s
             last_window = math.floor(slides)
             first_window = min(last_window, math.floor(slides - overlap) + 1)

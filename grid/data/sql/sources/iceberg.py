@@ -52,8 +52,11 @@ def snapshot(place: Place, files: Files, takes_parts: bool) -> Table:
     """
     # A keyword would keep the call from matching one that an earlier release has recorded.
     schema, ready_files, other_files = grid.submit(
-        read_iceberg_metadata, place, files, True
-    ).result()  # noqa: FBT003
+        read_iceberg_metadata,
+        place,
+        files,
+        True,  # noqa: FBT003
+    ).result()
     stored_names = json.loads((schema.metadata or {}).get(_RENAMED, "{}") if takes_parts else "{}")
     schema, rewrites = schema.remove_metadata(), []
     files_by_names: dict[tuple[str, ...], list[grid.File]] = {}

@@ -23,6 +23,7 @@ from grid.data.sql.sources.urls import UrlOptions
 
 FILES = ("passfile", "sslcert", "sslkey", "sslrootcert", "sslcrl", "sslcrldir")
 """The connection parameters whose values are paths."""
+# The parameters whose variable is "PG" plus the upper-case name without underscores.
 _REGULAR = """host hostaddr port user options channel_binding require_auth requirepeer
     target_session_attrs load_balance_hosts min_protocol_version max_protocol_version
     sslmode sslnegotiation sslcompression sslcertmode sslsni ssl_min_protocol_version
@@ -67,6 +68,7 @@ def for_submission() -> dict[str, str]:
 
 
 def _environment() -> dict[str, str]:
+    """Return this process's variables, with the submitter's libpq variables as defaults."""
     return {**json.loads(os.environ.get(SUBMITTED, "{}")), **os.environ}
 
 
@@ -82,6 +84,7 @@ def _defaults(place: Place | None = None) -> UrlOptions:
     parameters |= {key: environment[name] for key, name in VARIABLES.items() if name in environment}
     parameters.pop("service", None)
     return {
+        # `sslrootcert=system` is not a path. It selects the system's certificates.
         key: os.path.abspath(value) if key in FILES and value != "system" else value
         for key, value in (parameters | _service(place)).items()
         if value and not _CONFIDENTIAL.search(key)

@@ -101,6 +101,7 @@ class Place:
                 ipaddress.ip_address(host).is_loopback or ipaddress.ip_address(host).is_unspecified
             )
         except ValueError:
+            # A host that starts with "/" or "@" is a Unix socket.
             return host == "localhost" or urllib.parse.unquote(host)[0] in "/@"
 
     @property
@@ -174,6 +175,7 @@ def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
         location = location[1:] if location.startswith("//") else location
         # Also try a relative path, because that is what `sqlite:///path` means in SQLAlchemy.
         for candidate in (location, location.lstrip("/")):
+            # The last part of the path names either a table or the database file itself.
             for path, table in (candidate.rpartition("/")[::2], (candidate, "")):
                 if is_file(path):
                     return Place("sqlite", path, table)
@@ -215,9 +217,11 @@ def checked_lake(place: Place) -> Place:
 
 
 def _postgres(text: str) -> Place:
+    """Parse `postgresql://USER@HOST/DATABASE/TABLE?OPTIONS`. Raises SqlError."""
     address, _, query = text.partition("?")
     path, _, table = address.rpartition("/")
     options = dict(urllib.parse.parse_qsl(query))
+    # Check the decoded names too, because percent-encoding could hide the word "password".
     refuse_password("postgresql://?" + "".join(f"&{key}=" for key in options))
     if address.count("/") != 4 or not table:
         raise SqlError(f"{address} names no table. Write postgresql://USER@HOST/DATABASE/TABLE")

@@ -45,7 +45,10 @@ SELECT DISTINCT ON (number) attrelid::regclass::text, attname::text,
 FROM layers JOIN pg_type ON pg_type.oid = type
      JOIN pg_attribute ON attrelid = to_regclass({0}) AND attnum = number
 ORDER BY number, depth DESC"""
-"""Lists a table's columns. The recursion unwraps each column's domains and its array, if any."""
+"""Lists a table's columns. The recursion unwraps each column's domains and its array, if any.
+
+Each row has the table's name, followed by the fields of `Declared`.
+"""
 
 
 @dataclass(frozen=True)
@@ -55,7 +58,7 @@ class Postgres:
     place: Place
     used: tuple[str, ...] | None = ()
     """The lower-case names of the columns that the query may read, or None for all. Only these
-    are measured, because measuring takes a pass over the table.
+    are searched for their numbers of digits and dimensions, which takes a pass over the table.
     """
     encoding: str = "UTF8"
     """The database's encoding. `describe` finds it."""
@@ -127,6 +130,8 @@ class Postgres:
             for column in declared_columns
             if self.used is None or column.name.lower() in self.used
         }
+        # One query measures all columns. Its single row is consumed below in the same order, and
+        # ends with the encoding.
         aggregates = [sql for by_field in measurements.values() for sql in by_field.values()]
         query = f"SELECT {', '.join([*aggregates, _ENCODING])}"
         if aggregates:

@@ -51,6 +51,7 @@ class Declared(NamedTuple):
         if not (found := re.fullmatch(r"numeric\((\d+),(-?\d+)\)", self.type)):
             return None
         precision, scale = int(found[1]), int(found[2])
+        # PostgreSQL's scale may be negative or exceed the precision: numeric(2,-3) holds 99000.
         precision = max(precision, scale, precision - scale)
         return (precision, max(scale, 0)) if precision <= DECIMAL_DIGITS_MAX else None
 
@@ -145,6 +146,7 @@ def column(declared: Declared, measured: Measured, knows_digits: bool, table: st
         arrow_type = _numeric(declared, measured if knows_digits else None, table)
         select_sql += f"::{'text' if pa.types.is_decimal(arrow_type) else 'float8'}{array_suffix}"
     elif base == "money":
+        # With an empty `filter_sql`, no filter on this column is passed to the server.
         arrow_type, select_sql, filter_sql = (
             pa.decimal128(22, 3),
             f"{name}::numeric{array_suffix}::text{array_suffix}",

@@ -29,6 +29,7 @@ from grid.data.sql.sources.databases import Database, Described, Statement, read
 from grid.data.sql.sources.postgres import Postgres
 from grid.data.sql.table import Table, Tables, files_of, queries_of
 
+# The SQL functions that return the current time. See `_StatementWriter.has_clock`.
 CLOCKS = frozenset(
     {
         "now",
@@ -47,6 +48,7 @@ a hundred nested brackets.
 FLOAT_SLACK = 1e-6
 """The relative margin by which comparisons of floats are widened, to cover 32-bit rounding."""
 _MIRRORED = {"=": "=", "!=": "!=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
+"""The operator that means the same once the operands are swapped: `1 < x` is `x > 1`."""
 
 
 def plan_reads(query: str, tables: Tables, asked: Mapping[str, Described]) -> dict[str, Statement]:
@@ -173,6 +175,7 @@ class _StatementWriter:
         selected = ", ".join(column.selected for column in columns.values())
         sql = f"SELECT {selected or 1} FROM {self.table.name}"
         filters_by_scan = [scan.to_variant().filters() for scan in scans]
+        # A row is needed if it passes all filters of any one scan.
         if where := _any(
             [
                 _all([self._condition(expression) for expression in scan_filters])
@@ -180,10 +183,13 @@ class _StatementWriter:
             ]
         ):
             sql += f" WHERE {where}"
+        # A limit is safe only for a single scan without filters. A translated filter may accept
+        # extra rows, which would use up the limit.
         if filters_by_scan == [[]] and (limit := re.search(r", fetch=(\d+)$", scans[0].display())):
             sql += f" LIMIT {limit[1]}"
         return Statement(
             sql,
+            # A query such as `count(*)` needs no column, so "(row)" names the constant 1.
             pa.schema(
                 {name: column.kind for name, column in columns.items()} or {"(row)": pa.int64()}
             ),
@@ -206,6 +212,7 @@ class _StatementWriter:
             kind not in ("BinaryExpr", "InList", "Like", "IsNull", "IsNotNull", "Not")
             or depth > DEPTH_MAX
         ):
+            # A boolean column is a condition by itself. Anything else is not passed on.
             return self._column(expression)
         node = expression.to_variant()
         if kind == "BinaryExpr":

@@ -35,6 +35,7 @@ _CLASS = """CASE typeof({0})
 _IS_HUGE = "{0} COLLATE BINARY != CAST({0} AS real)"
 _CUSTOM_COLLATION = re.compile(r"(?i)\bcollate\b\W*+(?!(binary|nocase|rtrim)\b)")
 _SAMPLES = {"binary": "x'00'", "string": "'a'", "double": "0.5"}
+"""A SQL literal for each Arrow type other than int64. `Sqlite.batches` explains their use."""
 
 
 @dataclass(frozen=True)
@@ -99,6 +100,7 @@ class Sqlite:
             raise SqlError(
                 f"{name} has {what}. Write {name}/TABLE with one of: {', '.join(tables)}"
             )
+        # One pass over the table lists the classes in each column, such as "integer,null".
         class_expressions = (
             _CLASS.format(name, _IS_HUGE.format(name)) for name in map(quoted, declared_types)
         )
@@ -175,8 +177,10 @@ def _column(name: str, declared_type: str, held: str, is_utf8: bool) -> Column:
         "blob": "blob",
         "real": "real|floa|doub|num|dec",
     }
+    # "Affinity" is SQLite's term for the storage class that a declared type suggests.
     affinity = next((kind for kind, words in hints.items() if re.search(words, declared_type)), "")
     classes = [kind for kind in _CLASSES if kind in held]
+    # Blank strings are null among numbers. Otherwise they are text, which ranks after blob.
     if "blank" in held:
         if (classes or [affinity])[0] in ("integer", "real"):
             name = f"CASE typeof({name}) WHEN 'text' THEN NULL ELSE {name} END"

@@ -105,7 +105,8 @@ def for_submission() -> dict[str, str]:
     """Return the environment that gives a submitted script this process's S3 endpoint and region.
 
     Without it, the script would read Amazon's bucket of the same name. The job's record must not
-    hold a credential, so an endpoint that has one is replaced by one that `split` refuses likewise.
+    hold a credential, so an endpoint that has one is replaced by a placeholder with a user name.
+    `split` then raises the same error as for the real endpoint.
     """
     environment = {}
     for key, names in _VARIABLES.items():

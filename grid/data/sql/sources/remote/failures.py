@@ -16,6 +16,7 @@ SILENCE_S = 30
 """The time after which a server that sends nothing counts as lost."""
 CHUNK_BYTES = 1 << 20
 """The amount of a response that is held in memory."""
+# The explanation for each pattern in a library's error text. The first match counts.
 _CAUSES = {
     "certificate": (
         "its certificate is not trusted or not valid for that host. For a private authority, "

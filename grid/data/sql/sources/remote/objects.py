@@ -22,7 +22,7 @@ RANGE_BYTES_MAX = 32 << 20
 
 @dataclass(frozen=True)
 class Object(External):
-    """One version of an object. `place` is its table's, and says how to connect."""
+    """One version of an object. `place` is the table's parsed URL, which says how to connect."""
 
     place: Place
     url: str

@@ -54,9 +54,14 @@ def look_up(place: Place, url: str) -> tuple[int, str] | grid.File:
     """
 
     def examine(response: Any) -> tuple[int, str] | grid.File | None:
+        """Interpret the response to a request for the first byte.
+
+        Return None if ranges are not reliable, so that the whole file must be requested.
+        """
         is_html = response.headers.get_content_type() == "text/html"
         if is_html and response.peek(1).lstrip()[:1] in b"<":
             raise Unavailable(f"{url} is a web page, not a table. Use the link to the raw file")
+        # Without 206 (Partial Content), the server has ignored the range and sends everything.
         if response.status != 206:
             return _stored(url, response)
         size = re.fullmatch(r"bytes 0-0/(\d+)", response.headers.get("Content-Range", ""))
@@ -92,6 +97,7 @@ def download(place: Place, url: str, version: str, start: int, end: int, out: IO
 
 
 def _version(response: Any) -> str:
+    """Return the file's ETag or modification time with its size, or "" if it has neither."""
     tag = response.headers.get("ETag", "W/")
     # A weak ETag doesn't promise equal bytes.
     version = response.headers.get("Last-Modified") if tag.startswith("W/") else tag
@@ -125,6 +131,7 @@ def _copy(url: str, response: Any, out: IO[bytes]) -> int:
                 f"can't read {url}: it has over {DOWNLOAD_BYTES_MAX >> 30} GiB, and the server "
                 "doesn't send parts of it. Download it, and store it with grid put"
             )
+    # `length` is the number of announced bytes that have not been read.
     if response.length:
         raise ConnectionError
     return size
@@ -133,7 +140,7 @@ def _copy(url: str, response: Any, out: IO[bytes]) -> int:
 def _get(place: Place, url: str, span: str, use: Callable[[Any], T]) -> T:
     """Request the bytes `span` of `url`, or all if it is empty, and return `use(response)`.
 
-    Both steps are repeated after a passing failure, but no sooner than the server asks. Raises
+    Both steps are repeated after a transient failure, but no sooner than the server asks. Raises
     SqlError.
     """
     retry_after_s = waited_s = 0.0
@@ -156,7 +163,8 @@ def _get(place: Place, url: str, span: str, use: Callable[[Any], T]) -> T:
             retry_after_s = _retry_after_s(error.headers)
             if waited_s + retry_after_s > failures.RETRY_AFTER_MAX_S:
                 why += (
-                    f" and asks for a pause of {retry_after_s:.0f} seconds, but a request waits at most "
+                    f" and asks for a pause of {retry_after_s:.0f} seconds, "
+                    "but a request waits at most "
                     f"{failures.RETRY_AFTER_MAX_S} seconds in total. Run the query again later"
                 )
                 break
@@ -191,6 +199,7 @@ def _time_s(text: str) -> float:
 
 
 def _refusal(place: Place, url: str, status: int, why: str) -> SqlError:
+    """Return the error for an HTTP status that is not worth a retry."""
     if status in (401, 403) and "secret" in place.options:
         why += f". If the URL has expired, type: grid secret {place.options['secret']}"
     elif status in (401, 403):
@@ -208,6 +217,7 @@ def _request(place: Place, url: str, span: str) -> urllib.request.Request:
     parts, login = urllib.parse.urlsplit(url), ""
     if name := place.options.get("secret"):
         secret_url = access.secret(name, url).strip()
+        # The groups are the scheme, USER:PASSWORD, HOST:PORT and the query.
         match = re.fullmatch(r"(\w+)://(?:([^/?]*)@)?([^/?]+)[^?]*\??(.*)", secret_url)
         # Never send the secret to a server that it wasn't made for.
         if not match or (match[1], match[3]) != (parts.scheme, parts.netloc):
