@@ -88,6 +88,8 @@ class FileAccess:
         present.
         """
         what = request.event.operation if isinstance(request, asked.Commit) else request
+        # Two cases are stricter than `RULES`: `Found(anyway=True)` abandons an unreachable
+        # catalogue, and a forged view could steal a database password (see `views.py`).
         who = (
             Who.SUBMITTER
             if what == asked.Found(anyway=True) or _changes_views(what)
@@ -122,6 +124,7 @@ class FileAccess:
         if self.peers.may_submit(peer):
             return Source.SUBMITTER
         since_s = boot_time_s() - ALONE_S
+        # `match` is Raft's match index, which is 0 until the follower has stored an entry.
         if any(
             node.peer == peer and each.match and each.contact_s > since_s
             for node, each in replica.raft.progress.items()

@@ -124,6 +124,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
     def __post_init__(self) -> None:
         self.table = Table(self.files, self.blocks)
         self.links = self.table.links
+        """The number of paths that refer to each blob. A blob without any is garbage."""
 
     def encode(self) -> bytes:
         """Return the catalogue's snapshot. The order of the dictionaries is preserved, because it
@@ -173,6 +174,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         for path, blob in files.items():
             if fault := self._obstacle(path, write.overwrite):
                 return Outcome(fault, path)
+            # One write must not use a path both as a file and as a folder.
             if blob not in self.contents or any(parent in files for parent in _parents(path)):
                 return Outcome(Errno.EINVAL, path)
         growth = sum(cost(path) for path in files if self.table.get(path) is None)
@@ -222,6 +224,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         if not source or not target or target.startswith(source + "/"):
             return Outcome(Errno.EINVAL, target)
         fault = self._obstacle(target, rename.overwrite)
+        # `_obstacle` assumes that a file is written, so its answer is adjusted for a folder.
         is_onto_folder = not of_file and fault == Errno.EISDIR
         if is_onto_folder and not rename.overwrite:
             fault = Errno.EEXIST
@@ -314,6 +317,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
     def _set_aside(self, path: str, file: File, dot: Dot) -> None:
         """Add a file below `CONFLICTS`, under a name made from its path and its hash."""
         aside = f"{CONFLICTS}/{path}.{file.blob.hex()[:12]}"
+        # If that name is unusable or has other content, use a name in the root folder instead.
         if self._obstacle(aside, overwrite=True) or _content(
             self.table.get(aside) or file
         ) != _content(file):
@@ -347,7 +351,9 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             if not keep and all(seen) and other._lacks_folder_of(key, entry):
                 self.table.unlink_block(key)
                 continue
+            # Comparing with the other side's block first saves a lookup for each unchanged file.
             alike = dict(other.table.neighbours(key))
+            # With `keep`, a file that is already in `CONFLICTS` stays where it is.
             for path, mine in files_of(key, entry):
                 if (
                     alike.get(path) != mine
@@ -426,6 +432,7 @@ def _claims_future_entries(clock: Clock, dot: Dot) -> bool:
     Such entries do not exist yet. Once they do, they may write files. If we accepted the clock,
     later merges would treat those files as removed.
     """
+    # The term is in decimal, so lengths are compared first: "10" must come after "9".
     ours = (
         (len(term), term, index)
         for term, index in clock.items()

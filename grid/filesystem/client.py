@@ -81,6 +81,7 @@ class CatalogueClient:
         self._peers = peers
         self._group = group
         self._stale: tuple[PeerId, float] | None = None
+        """The replica that answers queries while there is no leader, and until what time."""
 
     async def commit(self, operation: Operation, job: bytes = b"") -> Outcome:
         """Apply `operation` to the catalogue on behalf of `job`, and return the outcome.
@@ -110,6 +111,7 @@ class CatalogueClient:
         """
         began_s, forced = trio.current_time(), anyway or few
         with trio.move_on_after(WAIT_S):
+            # `ask` returns None as long as no peer has heard of a catalogue.
             while forced or await self.ask(List(), Any) is None:
                 if forced or self.is_conclusive:
                     with suppress(NoAnswer):
@@ -222,6 +224,8 @@ class CatalogueClient:
         """
         statuses = await self._peers.survey()
         reported = [status.standing for status in statuses.values() if status.standing]
+        # A standing is one replica's report on its log and its Raft group. `end[1]` is the index of
+        # its last entry, so this leaves out the replicas with empty logs.
         standings = [
             each for each in leader_claims.believed(statuses, self._peers.may_submit) if each.end[1]
         ]
@@ -233,10 +237,13 @@ class CatalogueClient:
             # them. So wait until there is a confirmed leader, which can merge the files.
             pass
         elif standings:
+            # An election is possible if a majority of some group has answered.
             if not patient or not any(
                 2 * sum(each.node in one.members for each in reported) > len(one.members)
                 for one in standings
             ):
+                # Prefer the history (the version of the catalogue after a network split) with the
+                # most replicas, and within it the most up-to-date log.
                 replicas = Counter(each.history for each in standings)
                 best = max(
                     standings, key=lambda each: (replicas[each.history], each.history, each.end)

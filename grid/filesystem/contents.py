@@ -56,6 +56,7 @@ class Contents:
         self._store = node.fetcher.store
         self._numbers = itertools.count()
         self._cached = BoundedTable[BlobId, tuple[int, float]](CACHED_MAX)
+        """Each cached blob's ctime and `boot_time_s() // TRUST_S` at its last verification."""
 
     async def write(
         self,
@@ -67,9 +68,12 @@ class Contents:
         """Store local files in `grid://`. Either all of them get their paths or none does.
 
         Each item of `files` is a path in `grid://` and the local file to move there. If the path is
-        in `parts`, the local file is a pack, which other items may name too. `job` is the id of the
-        writing job, or b"" for this machine's user. Return the catalogue's outcome and the smallest
-        number of copies that any of the files has. Raises OSError, StoreFull or ValueError.
+        in `parts`, the local file is a pack (many small files joined together), which other items
+        may name too.
+
+        `job` is the id of the writing job, or b"" for this machine's user. Return the catalogue's
+        outcome and the smallest number of copies that any of the files has. Raises OSError,
+        StoreFull or ValueError.
         """
         node, store, pins = self._node, self._store, f"write:{next(self._numbers)}"
         await node.catalogue.ensure()
@@ -82,6 +86,7 @@ class Contents:
             named = [(path, blobs[source]) for path, source in files]
             began_s = boot_time_s()
             await self._copy(contents, named)
+            # Only views that the user writes are signed, so that a job cannot forge one.
             signed = [
                 (path, views.sign(path, blob, self._membership))
                 for path, blob in named
@@ -120,6 +125,7 @@ class Contents:
         """
         peers = self._node.peers
         plan = PlacementPlan(statuses := await peers.recent())
+        # A holder from a previous call counts again only once it has confirmed its copy.
         earlier = {blob: plan.kept(content) for blob, content in contents.items()}
         contents |= {blob: Content(blob, content.size) for blob, content in contents.items()}
         tried: dict[BlobId, list[PeerId]] = {blob: [] for blob in contents}
@@ -146,6 +152,7 @@ class Contents:
                 break
             await each(plan.fetch, send)
             plan.fetch.clear()
+        # `mesh.hello` is None unless there is a connection to the peer.
         alone = not any(
             status.stores and peers.mesh.hello(peer) for peer, status in statuses.items()
         )

@@ -4,7 +4,8 @@ Users name these files with URLs that start with `grid://`. The catalogue is a r
 five peers each hold one replica of it, and form a Raft group. Every peer has one `Group`
 object, which creates, loads and deletes the replica on that peer. On the leader, the `Group` object
 also adds and removes members. The object bases its decisions on surveys, in which it asks all
-reachable peers for their status.
+reachable peers for their status. A status includes a `Standing` if the peer has a replica. It names
+the replica's leader, the group's members and the end of its log.
 
 Founding: the catalogue is created when the first file is written. Three rules avoid a second one:
 
@@ -128,11 +129,13 @@ class Group:
         self._entropy = entropy
         self._supervisor = supervisor
         self._alone_s = 0.0
+        """The time for which the local replica has had no leader."""
         self._unread = False
         """True if a log on disk could not be opened yet. No new replica may overwrite that log."""
         self._founder: tuple[PeerId, float] | None = None
         """The peer that is about to create the catalogue, and the time until which it may."""
         self._wake = trio.Event()
+        """Set to start the next survey early."""
 
     def event(self, operation: Operation) -> Event:
         """Wrap `operation` in an event with a random id, by which a retry is recognised."""
@@ -181,6 +184,8 @@ class Group:
         The connected peer may be able to join the group, or may hold another history.
         """
         if self.replica is not None:
+            # Writes wait until a survey has looked for new members (`complete`). On a provisional
+            # branch, reads also wait until it has looked for other histories (`united`).
             self.replica.complete = False
             self.replica.united &= not self.replica.state.awaited
             self.wake()
@@ -332,6 +337,7 @@ class Group:
         return self.replica
 
     def _places(self) -> list[Path]:
+        """Return the folders of this peer's Raft logs, oldest first."""
         return sorted(self._folder.glob("raft-*"))
 
     async def _drop(self, replica: CatalogueReplica) -> None:
@@ -391,6 +397,8 @@ class Group:
                 and (doubted or best.rank < mine.rank)
             ):
                 await self._merge(replica, PeerId(best.node.peer))
+            # There has been no leader for `ALONE_S`. The replica is useless if its log is empty
+            # (`end[1]` is its last index), or if a leader's group doesn't include it.
             elif min(self._alone_s, boot_time_s() - replica.loop.heard_s) >= ALONE_S:
                 if not mine.end[1] or (best is not None and mine.node not in best.members):
                     await self._drop(replica)
@@ -406,16 +414,19 @@ class Group:
                 _resign_to_better_connected(replica, statuses, self._peers.me)
 
     async def _branch(self, replica: CatalogueReplica) -> None:
+        """Replace the replica with the only voter of a new, provisional history."""
         log.warning(
             "most of the machines that store the grid:// catalogue are unreachable, "
             "so the remaining machines continue without them"
         )
         await replica.stop()
         state = replica.latest()
+        # A branch of a provisional branch still waits for the voters of the original group.
         state.awaited = state.awaited or peers_of(replica.raft.log.config.voters)
         await self._create(state)
 
     async def _confirm(self, replica: CatalogueReplica, statuses: Statuses) -> None:
+        """Make a provisional branch permanent if enough of the old voters answer."""
         if replica.state.awaited and last_replicas.are_back(
             replica.state.awaited, replica.history, statuses, self._peers.members.revoked()
         ):
@@ -433,6 +444,7 @@ class Group:
         """
         await replica.stop()
         state = replica.latest()
+        # Nothing need be sent if the leader has all our changes, perhaps from another replica.
         seen = Seen(dots=tuple(state.clock.items()))
         with suppress(NoAnswer):
             if await self._peers.ask(leader, seen, bool) or await self._send(state, leader, seen):
@@ -468,6 +480,8 @@ class Group:
                 # Another replica is probably merging at the same time. Give it time to finish.
                 await trio.sleep(self._rng.random() * ALONE_S)
                 break
+            # The leader distrusted our version vector, and put our new files into `lost+found`.
+            # They are safe, although it will never report them as seen.
             if outcome.path == CONFLICTS:
                 return True
         return bool(await self._peers.ask(leader, seen, bool))
@@ -505,6 +519,7 @@ async def _repair_members(replica: CatalogueReplica, peers: Peers, statuses: Sta
     raft, config = replica.raft, replica.raft.log.config
     if not (membership.is_settled(raft) and replica.leads()):
         return False
+    # Once small files share blobs (packs), only releases that can read those may join.
     ranks = {
         peer: placement.rank(hello.info, float("inf"))
         for peer, status in statuses.items()
@@ -522,6 +537,7 @@ async def _repair_members(replica: CatalogueReplica, peers: Peers, statuses: Sta
         with suppress(NoAnswer):
             newcomer = await peers.ask(peer, Enlist(replica.history, raft.term), NodeId | None)
             if newcomer is not None and newcomer.peer == peer:
+                # The members may have changed during the request.
                 if raft.log.config == config:
                     replica.loop.push(fx.Change(membership.with_learner(config, newcomer)))
                 return False

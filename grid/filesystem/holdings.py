@@ -134,8 +134,11 @@ class Holdings:
         self._me = me
         self._rng = rng
         self._reserved_bytes = 0
+        """The part of the quota that is set aside for downloads in progress."""
         self._tidied = 0
+        """The number of calls of `tidy` so far. It is part of the name of readers' pins."""
         self._unwanted: dict[BlobId, None] = {}
+        """The released blobs that are still in the store, because they were in use."""
         shutil.rmtree(folder / "tmp", ignore_errors=True)
         for path in sorted(folder.glob("held/*")):
             with suppress(ValueError, OSError):
@@ -179,12 +182,14 @@ class Holdings:
         arrivals, arrived = trio.open_memory_channel[_Fetched](SYNCS_MAX)
 
         async def fetch(content: Content) -> None:
+            """Download one blob and queue it for `secure`, unless a good copy is here already."""
             blob = content.blob
             if (copy := self.copies.get(blob)) is not None:
                 copy.wanted_s = boot_time_s()
             if await self.check(blob):
                 held.append(blob)
                 return
+            # Replacing a damaged copy needs no further room.
             room = 0 if blob in self.copies else allocated(content.size)
             if blob in reserved or (
                 room and self.used_bytes + self._reserved_bytes + room > self.quota_bytes
@@ -208,6 +213,7 @@ class Holdings:
                 failures.append(error)
 
         async def secure() -> None:
+            """Flush the downloaded files to the disk in batches, and record them as copies."""
             async for first in arrived:
                 batch = [
                     first,

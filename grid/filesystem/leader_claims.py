@@ -38,15 +38,18 @@ def believed(statuses: Mapping[PeerId, Status], may_submit: PeerPredicate) -> li
 
     This stops a lone worker from declaring itself the leader.
     """
+    # A peer may report only on its own replica.
     reported = {
         peer: status.standing
         for peer, status in statuses.items()
         if status.standing and status.standing.node.peer == peer
     }
+    # `end[1]` is the index of a replica's last entry, so replicas with empty logs don't count.
     largest_group = min(
         VOTERS,
         max(Counter(each.history for each in reported.values() if each.end[1]).values(), default=0),
     )
+    # The followers, by history and then by leader.
     followers: defaultdict[bytes, defaultdict[PeerId, list[PeerId]]] = defaultdict(
         lambda: defaultdict(list)
     )

@@ -178,6 +178,8 @@ class FileNode:
         if leader is not None:
             self.wake()
             self.group.hear(leader)
+            # The leader of a provisional catalogue (one that split off without a majority) doesn't
+            # displace a known leader.
             if self.catalogue.leader != peer and (
                 self.catalogue.leader is None or not leader.provisional
             ):
@@ -213,8 +215,11 @@ class FileNode:
         if replica is None:
             raise NoAnswer("this peer does not keep the catalogue")
         await self._settle(
+            # `complete` means that the group needs no more voters, and `united` that no other
+            # catalogue is left to merge. A merge must not wait for itself.
             lambda: replica.complete and (replica.united or isinstance(operation, Merge))
         )
+        # In a merge, the first byte of the first piece shows whether the other catalogue has packs.
         brings_packs = isinstance(operation, WritePacked) or (
             isinstance(operation, Merge) and not operation.offset and operation.data[:1] == PACKED
         )
@@ -256,14 +261,17 @@ class FileNode:
                 await trio.sleep(CHANGING_S)
 
     async def _query(self, peer: PeerId, query: asked.Query) -> Any:
+        """Answer a read of the catalogue. Raises NoAnswer if this peer's replica may not."""
         statuses = await self.peers.survey() if isinstance(query, asked.Count) else {}
         replica = self.group.replica
         await self._settle(
+            # A merging peer sends `Seen`, so that query must not wait for the merge.
             lambda: replica is None or replica.united or isinstance(query, asked.Seen)
         )
         if replica is None or not replica.applied or not (query.stale or replica.leads()):
             raise NoAnswer("this peer does not lead the catalogue")
         state = replica.state if replica.leads() else replica.latest()
+        # `awaited` is not empty while the catalogue continues without a majority of its old voters.
         stale = bool(state.awaited) or not replica.leads()
         match query:
             case asked.List():

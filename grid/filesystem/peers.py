@@ -96,8 +96,10 @@ class Peers:
         """
         self.members = members
         self._last: tuple[float, list[PeerId], Statuses] = -RECENT_S, [], {}
+        """The last survey's start time, the peers that were connected then, and the answers."""
         self._contacts = contacts
         self._silent: dict[PeerId, float] = {}
+        """The peers that failed to answer, each with the time until which it is not dialled."""
 
     async def ask(
         self, peer: PeerId, request: Request, kind: Any = None, timeout_s: float = ANSWER_S

@@ -100,10 +100,12 @@ class PlacementPlan:
             for peer in sorted(kept, key=self._order)[COPIES:] if len(kept) > COPIES else ():
                 self.drop[peer].append(content.blob)
                 self._used[peer] -= allocated(content.size)
+            # A holder whose quota is 0 no longer offers storage, so it drops its copy too.
             for peer in content.holders:
                 if peer in self._statuses and not self._statuses[peer].quota_bytes:
                     self.drop[peer].append(content.blob)
         elif len(kept) < len(self._used):
+            # Holders that are expected back count, but a last copy always gets a second one.
             lacking = COPIES - len(kept) - sum(peer in expected for peer in content.holders)
             for peer in self.targets(content)[: max(lacking, int(len(kept) <= 1))]:
                 self._copy(peer, content)
@@ -115,6 +117,7 @@ class PlacementPlan:
         kept, size = self.kept(content), allocated(content.size)
         if len(kept) == COPIES and size and (targets := self.targets(content)):
             source, target = max(kept, key=self.fill), targets[0]
+            # The bound of 1 makes a holder that exceeds its quota always give up copies.
             worth_it = self.fill(source) > min(1, IMBALANCE * self.fill(target, size))
             if worth_it and not self._statuses[target].is_borrowed and self._copy(target, content):
                 self._used[source] -= size

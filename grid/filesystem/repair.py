@@ -96,6 +96,7 @@ class Repair:
         self._orphans_s: dict[PeerId, dict[BlobId, float]] = {}
         """The time at which each orphan was first seen on each peer."""
         self._inventories: dict[PeerId, tuple[int, dict[BlobId, None]]] = {}
+        """Each peer's `Status.version`, and the copies that the peer had at that version."""
         self._settled: object = None
         """A summary of the last round's inputs if that round left nothing to do, or else None. A
         round with the same inputs ends after step 1.
@@ -130,6 +131,8 @@ class Repair:
         async for part in _Batches(named):
             for content in part:
                 plan.repair(content, expected)
+        # Balance only while disk usage is stable: no repair, returning peer or deletion is pending.
+        # `state.awaited` is not empty while the catalogue continues without a majority.
         if plan.uneven and not (
             plan.fetch or expected or state.awaited or self._garbage_waits(now_s)
         ):
@@ -153,6 +156,7 @@ class Repair:
         return bool(made)
 
     def _garbage_waits(self, now_s: float) -> bool:
+        """Return whether some garbage is still too recent to be deleted."""
         return any(now_s - since_s < GARBAGE_S for since_s in self._garbage_s.values())
 
     async def _reconcile_holders(self, before: list[Content], statuses: Statuses) -> Statuses:
@@ -222,6 +226,7 @@ class Repair:
             for blob, since_s in self._garbage_s.items()
             if now_s - since_s >= GARBAGE_S
         ]
+        # A blob's record is removed once no holder is left, or after `ORPHAN_S` if one stays away.
         done = [
             each.blob
             for each in due

@@ -75,6 +75,7 @@ class CatalogueReplica:
         """
         self.state = Catalogue()
         self.applied = 0
+        """The index of the last entry that was applied to `state`."""
         self.complete = False
         """True if this replica is the leader and its group needs no more voters: either the group
         is full, or no other peer is willing to join.
@@ -89,8 +90,10 @@ class CatalogueReplica:
         self.closed = trio.Event()
         self._journal = journal
         self._own_term = 0
+        """The term in which this replica leads and has applied an entry of its own, or else 0."""
         self._compact = False
         self._latest: tuple[tuple[int, int], Catalogue] | None = None
+        """The log's last (term, index), and the result of `latest` that is cached for it."""
         self._progress = trio.lowlevel.ParkingLot()
         self._running = trio.CancelScope()
 
@@ -170,6 +173,7 @@ class CatalogueReplica:
         await self.closed.wait()
 
     async def _take(self, effect: fx.Effect) -> None:
+        """Carry out what Raft asks of the state machine."""
         match effect:
             case fx.Commit():
                 for entry in effect.entries:
@@ -198,6 +202,8 @@ class CatalogueReplica:
 
     def _apply(self, state: Catalogue, entry: Entry) -> None:
         if entry.kind is Kind.DATA:
+            # Each event gets a unique id (a `table.Dot`), by which merges tell new files from
+            # removed ones. An entry holds several events, so the index is scaled.
             term = b"%s%d" % (self.history, entry.term)
             for number, event in enumerate(msgspec.msgpack.decode(entry.data, type=list[Event])):
                 state.apply(event, (term, entry.index * BATCH_EVENTS + number))

@@ -51,8 +51,11 @@ class Scrubber:
         self._peers = peers
         self._catalogue = catalogue
         self._asked_s = -SCRUB_S
+        """The time of the last call of `check_all`."""
         self._swept_s = -SCRUB_S
+        """The time at which the last finished pass over the copies began."""
         self._tried_s: dict[BlobId, float] = {}
+        """The time of the last attempt to assemble each blob from chunks."""
         self._salvaging = trio.Lock()
         self._wake = trio.Event()
 

@@ -168,6 +168,7 @@ class FileService:
         """Return the number of files that an operation affected, or raise OSError if it failed."""
         if not outcome.errno:
             return outcome.files
+        # An outcome has Linux's error number, which may differ from this system's.
         local: dict[int, int] = {code: getattr(errno, code.name) for code in Errno}
         number = local.get(outcome.errno, outcome.errno)
         text = REASONS.get(number) or os.strerror(number)
@@ -180,6 +181,7 @@ class FileService:
         raise OSError(number, text, outcome.path)
 
     def _check_role(self, job: bytes) -> None:
+        """Raise OSError if this machine's user may not change files. The leader checks jobs."""
         if not job and not self.node.peers.may_submit(self.node.peers.me):
             self._check(Outcome(Errno.EACCES))
 

@@ -6,10 +6,10 @@ are therefore stored in *packs*, blobs that contain many files. Copies, repairs 
 collection see only the packs.
 
 The table must still know every name, or the replicas could not tell by themselves whether a path
-is taken, and could not merge two histories file by file. It keeps the records of packed files in
-compressed *blocks*, like the leaves of a B-tree. A block holds up to 200 neighbouring paths at
-about ten bytes each. A block is unrelated to a pack: after a folder was put again, a block refers
-to several packs.
+is taken, and could not merge their tables file by file after a network split. It keeps the records
+of packed files in compressed *blocks*, like the leaves of a B-tree. A block holds up to 200
+neighbouring paths at about ten bytes each. Blocks group names, whereas packs group contents: if
+some files of a folder are written again, one block refers to several packs.
 
 - The table's *entries* are blocks and single files. A block is keyed by its first path, and no
   other entry lies between its first and its last path.
@@ -54,6 +54,7 @@ DECODED_MAX: Final = 32
 Dot: TypeAlias = tuple[bytes, int]
 """The identity of a log entry: its history and Raft term as one byte string, and its index."""
 _Columns: TypeAlias = tuple[list[str], list[int], list[int], list[Offset]]
+"""The four lists of `Block.columns`: path endings, positions in `origins`, gaps and sizes."""
 
 
 class File(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -128,10 +129,12 @@ class Table:
         and the last entry of each subfolder are included, which is enough to name all children.
         """
         at, end = self._span(folder)
+        # A block that starts before the folder may reach into it.
         at -= self._block_around(folder + "/") is not None
         found = []
         while at < end:
             found.append((key := self._keys[at], self._entry(key)))
+            # With `shallow`, jump from a subfolder's first entry to its last.
             cut = key.find("/", len(folder) + 1) if shallow and is_below(key, folder) else -1
             at = at + 1 if cut < 0 else max(at + 1, self._span(key[:cut])[1] - 1)
         return found
@@ -211,11 +214,11 @@ class Table:
     def close(self) -> None:
         """Compress the packed files that are single entries into blocks."""
         paths, self._opened = sorted(self._opened), set()
-        # A path's position exceeds its number by the same amount as long as no other entry is in
-        # between.
+        # A block must not span another entry, so find the runs of paths that are adjacent in
+        # `_keys`. Within a run, the index in `_keys` minus the index in `paths` is constant.
         runs = groupby(enumerate(paths), lambda each: bisect_left(self._keys, each[1]) - each[0])
         for run in [[path for _, path in run] for _, run in runs]:
-            # Equal shares keep a block that has grown by one file from leaving that file alone.
+            # Split evenly: 201 files give blocks of 100 and 101, and not of 200 and 1.
             count = -(-len(run) // BLOCK_FILES_MAX)
             for number in range(count):
                 share = run[len(run) * number // count : len(run) * (number + 1) // count]
@@ -230,11 +233,13 @@ class Table:
         if self.get(path) is not None:
             self._open(path)
             return (at := bisect_left(self._keys, path)), at + 1
+        # These two keys are the bounds of the folder (see `_span`).
         self._open(path + "/")
         self._open(path + "0")
         return self._span(path)
 
     def _open(self, path: str) -> None:
+        """Replace the block around `path`, if there is one, with an entry for each file."""
         if (key := self._block_around(path)) is not None:
             files, at = dict(files_of(key, self._blocks[key])), bisect_left(self._keys, key)
             self._cut(at, at + 1)
@@ -298,6 +303,7 @@ def files_of(key: str, entry: Entry) -> Sequence[tuple[str, File]]:
 
 def _compress(paths: list[str], files: list[PackedFile]) -> Block:
     shared = len(shared_start(paths[0], paths[-1]))
+    # Each (pack, time, dot) maps to [position in `origins`, number of files, total size].
     sums: dict[tuple[BlobId, float, Dot], list[int]] = {}
     numbers, gaps, end = [], [], 0
     for file in files:
