@@ -87,15 +87,15 @@ class FileAccess:
         """Return whether `peer` may make this request. Raises NoAnswer if that cannot be decided at
         present.
         """
-        what = request.event.operation if isinstance(request, asked.Commit) else request
+        action = request.event.operation if isinstance(request, asked.Commit) else request
         # Two cases are stricter than `RULES`: `Found(anyway=True)` abandons an unreachable
         # catalogue, and a forged view could steal a database password (see `views.py`).
-        who = (
+        allowed_group = (
             Who.SUBMITTER
-            if what == asked.Found(anyway=True) or _changes_views(what)
-            else RULES.get(type(what), Who.NOBODY)
+            if action == asked.Found(anyway=True) or _changes_views(action)
+            else RULES.get(type(action), Who.NOBODY)
         )
-        match who:
+        match allowed_group:
             case Who.SUBMITTER:
                 return self.peers.may_submit(peer)
             case Who.JOB if isinstance(request, asked.Commit):
@@ -110,9 +110,11 @@ class FileAccess:
                     if self.group.replica is not None
                     else ()
                 )
-                known = self.peers.may_submit(peer) or peer in asked.peers_of(members)
-                return known or await self.catalogue.is_leader(peer)
-        return who is Who.MEMBER
+                is_submitter_or_replica = self.peers.may_submit(peer) or peer in asked.peers_of(
+                    members
+                )
+                return is_submitter_or_replica or await self.catalogue.is_leader(peer)
+        return allowed_group is Who.MEMBER
 
     def source(self, peer: PeerId, replica: CatalogueReplica) -> Source:
         """Return the level of trust for a catalogue that `peer` asks to merge into ours.
@@ -126,8 +128,8 @@ class FileAccess:
         since_s = boot_time_s() - ALONE_S
         # `match` is Raft's match index, which is 0 until the follower has stored an entry.
         if any(
-            node.peer == peer and each.match and each.contact_s > since_s
-            for node, each in replica.raft.progress.items()
+            node.peer == peer and progress.match and progress.contact_s > since_s
+            for node, progress in replica.raft.progress.items()
         ):
             raise NoAnswer(
                 "the merge is refused, because its sender was recently following this leader"
@@ -135,15 +137,15 @@ class FileAccess:
         return Source.WORKER
 
 
-def _changes_views(what: object) -> bool:
+def _changes_views(operation: object) -> bool:
     """Return whether an operation changes the root folder itself, or the folder of SQL views or its
     contents. Only submitters may make such changes.
     """
-    match what:
+    match operation:
         case events.Write(files):
             paths = tuple(path for path, _ in files)
         case events.Remove():
-            paths = what.paths
+            paths = operation.paths
         case events.Rename(source, target):
             paths = source, target
         case _:

@@ -167,7 +167,7 @@ def health(
     be lost if `asker` left the grid. A file is also unavailable if `asker` can't read it, because
     its copies are all on the peers in `cut_off`.
     """
-    wanted = min(COPIES, sum(status.stores for status in statuses.values()))
+    wanted_copies = min(COPIES, sum(status.stores for status in statuses.values()))
     entries: list[tuple[str, Entry]] = [*state.files.items(), *state.blocks.items()]
     # Files with the same holders are equally available, so each set of holders is judged once.
     files_by_holders = Counter[_Holders]()
@@ -182,7 +182,7 @@ def health(
     unreachable: set[_Holders] = set()
     for holders, count in files_by_holders.items():
         online = [peer for peer in holders if peer in statuses]
-        if 0 < len(online) < wanted:
+        if 0 < len(online) < wanted_copies:
             under_replicated += count
         if asker in online and all(peer == asker or statuses[peer].leaving for peer in online):
             only_here += count
@@ -194,7 +194,7 @@ def health(
     return Health(
         files=files_by_holders.total(),
         bytes=size,
-        wanted=wanted,
+        wanted=wanted_copies,
         under_replicated=under_replicated,
         unavailable=unavailable,
         only_here=only_here,

@@ -216,8 +216,8 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
 
     def _rename(self, rename: Rename, dot: Dot) -> Outcome:
         source, target, table = rename.source, rename.target, self.table
-        of_file, moved = table.get(source) is not None, table.moved(source, target, dot)
-        if not moved:
+        is_file, new_entries = table.get(source) is not None, table.moved(source, target, dot)
+        if not new_entries:
             return Outcome(Errno.ENOENT, source)
         if source == target:
             return Outcome()
@@ -225,45 +225,47 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             return Outcome(Errno.EINVAL, target)
         fault = self._obstacle(target, rename.overwrite)
         # `_obstacle` assumes that a file is written, so its answer is adjusted for a folder.
-        is_onto_folder = not of_file and fault == Errno.EISDIR
+        is_onto_folder = not is_file and fault == Errno.EISDIR
         if is_onto_folder and not rename.overwrite:
             fault = Errno.EEXIST
         elif is_onto_folder:
             fault = 0 if rename.replace else Errno.ENOTEMPTY
-        elif not of_file and table.get(target):
+        elif not is_file and table.get(target):
             fault = Errno.ENOTDIR
         if fault or any(
             (entry.longest if isinstance(entry, Block) else len(key.encode())) > PATH_BYTES_MAX
-            for key, entry in moved.items()
+            for key, entry in new_entries.items()
         ):
             return Outcome(fault or Errno.ENAMETOOLONG, target)
         growth = (
-            sum(map(cost, moved, moved.values()))
+            sum(map(cost, new_entries, new_entries.values()))
             if rename.copy
-            else len(moved) * (cost(target) - cost(source))
+            else len(new_entries) * (cost(target) - cost(source))
         )
         if table.bytes + growth > BYTES_MAX:
             return Outcome(Errno.ENFILE)
         if not rename.copy:
             table.unlink(source)
         table.unlink(target)
-        for key, entry in moved.items():
+        for key, entry in new_entries.items():
             table.link(key, entry)
-        return Outcome(files=sum(count for each in moved.values() for _, count, _ in origins(each)))
+        return Outcome(
+            files=sum(count for each in new_entries.values() for _, count, _ in origins(each))
+        )
 
     def _add_holders(self, content: Content) -> None:
-        known = self.contents.get(content.blob, content)
-        holders = tuple(dict.fromkeys(known.holders + content.holders))
-        self.contents[content.blob] = replace(known, holders=holders[-HOLDERS_MAX:])
+        record = self.contents.get(content.blob, content)
+        holders = tuple(dict.fromkeys(record.holders + content.holders))
+        self.contents[content.blob] = replace(record, holders=holders[-HOLDERS_MAX:])
 
     def _place(self, placed: Placed) -> None:
         for blob in placed.gained:
-            if known := self.contents.get(blob):
-                self._add_holders(replace(known, holders=(placed.peer,)))
+            if record := self.contents.get(blob):
+                self._add_holders(replace(record, holders=(placed.peer,)))
         for blob in placed.lost:
-            if known := self.contents.get(blob):
+            if record := self.contents.get(blob):
                 self.contents[blob] = replace(
-                    known, holders=tuple(peer for peer in known.holders if peer != placed.peer)
+                    record, holders=tuple(peer for peer in record.holders if peer != placed.peer)
                 )
 
     # ---- merging ----
@@ -305,24 +307,24 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         """
         files = (each for entry in other.table.entries() for each in files_of(*entry))
         unseen = (each for each in files if not covers(self.clock, [each[1].dot]))
-        new = dict(islice(unseen, BYTES_MAX // FILE_BYTES))
+        new_files = dict(islice(unseen, BYTES_MAX // FILE_BYTES))
         # An untrusted catalogue must not use up the space that other writers need.
-        if self.table.bytes + sum(map(cost, new)) > BYTES_MAX // 2:
+        if self.table.bytes + sum(map(cost, new_files)) > BYTES_MAX // 2:
             return Outcome(Errno.ENFILE)
-        for path, file in new.items():
+        for path, file in new_files.items():
             self.contents.setdefault(file.blob, other.contents[file.blob])
             self._set_aside(path, file, dot)
-        return Outcome(path=CONFLICTS, files=len(new))
+        return Outcome(path=CONFLICTS, files=len(new_files))
 
     def _set_aside(self, path: str, file: File, dot: Dot) -> None:
         """Add a file below `CONFLICTS`, under a name made from its path and its hash."""
-        aside = f"{CONFLICTS}/{path}.{file.blob.hex()[:12]}"
+        new_path = f"{CONFLICTS}/{path}.{file.blob.hex()[:12]}"
         # If that name is unusable or has other content, use a name in the root folder instead.
-        if self._obstacle(aside, overwrite=True) or _content(
-            self.table.get(aside) or file
+        if self._obstacle(new_path, overwrite=True) or _content(
+            self.table.get(new_path) or file
         ) != _content(file):
-            aside = f"{CONFLICTS}.{_content(file)}"
-        self.table.link(aside, replace(file, dot=dot))
+            new_path = f"{CONFLICTS}.{_content(file)}"
+        self.table.link(new_path, replace(file, dot=dot))
 
     def _merge(self, other: Catalogue, dot: Dot, keep: bool) -> int:
         """Apply the changes that `other` has made since the two histories split. Return the number
@@ -345,65 +347,71 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         """
         conflicts = 0
         for key, entry in self.table.entries():
-            seen = [covers(other.clock, [file.dot]) for file, _, _ in origins(entry)]
-            if not any(seen) or other.blocks.get(key) == entry:
+            seen_by_other = [covers(other.clock, [file.dot]) for file, _, _ in origins(entry)]
+            if not any(seen_by_other) or other.blocks.get(key) == entry:
                 continue
-            if not keep and all(seen) and other._lacks_folder_of(key, entry):
+            if not keep and all(seen_by_other) and other._lacks_folder_of(key, entry):
                 self.table.unlink_block(key)
                 continue
             # Comparing with the other side's block first saves a lookup for each unchanged file.
-            alike = dict(other.table.neighbours(key))
+            their_block_files = dict(other.table.neighbours(key))
             # With `keep`, a file that is already in `CONFLICTS` stays where it is.
-            for path, mine in files_of(key, entry):
+            for path, our_file in files_of(key, entry):
                 if (
-                    alike.get(path) != mine
-                    and covers(other.clock, [mine.dot])
-                    and other.table.get(path) != mine
+                    their_block_files.get(path) != our_file
+                    and covers(other.clock, [our_file.dot])
+                    and other.table.get(path) != our_file
                     and not (keep and path.startswith(CONFLICTS))
                 ):
                     self.table.unlink(path)
                     if keep:
-                        self._set_aside(path, mine, dot)
+                        self._set_aside(path, our_file, dot)
                         conflicts += 1
             self.table.close()
         return conflicts
 
     def _merge_additions(self, other: Catalogue, dot: Dot, keep: bool) -> int:
         """Add the files of `other` that our clock doesn't cover. Return the number of conflicts."""
-        whole, by_file = [], []
+        whole_blocks, entries_to_expand = [], []
         for key, entry in other.table.entries():
-            new = [file for file, _, _ in origins(entry) if not covers(self.clock, [file.dot])]
-            for file in new:
+            new_files = [
+                file for file, _, _ in origins(entry) if not covers(self.clock, [file.dot])
+            ]
+            for file in new_files:
                 self._add_holders(other.contents[file.blob])
             # The paths in a less trusted peer's block must be checked, so it is never taken whole.
-            if not keep and len(new) == len(origins(entry)) and self._lacks_folder_of(key, entry):
-                whole.append((key, entry))
-            elif new:
-                by_file.append((key, entry))
-        for key, entry in whole:
+            if (
+                not keep
+                and len(new_files) == len(origins(entry))
+                and self._lacks_folder_of(key, entry)
+            ):
+                whole_blocks.append((key, entry))
+            elif new_files:
+                entries_to_expand.append((key, entry))
+        for key, entry in whole_blocks:
             self.table.link(key, entry)
         conflicts = 0
-        for key, entry in by_file:
+        for key, entry in entries_to_expand:
             conflicts += sum(self._merge_file(*each, dot) for each in files_of(key, entry))
             self.table.close()
         return conflicts
 
-    def _merge_file(self, path: str, theirs: File, dot: Dot) -> bool:
+    def _merge_file(self, path: str, their_file: File, dot: Dot) -> bool:
         """Add another history's file if it is new. Return whether its path was in conflict."""
-        if covers(self.clock, [theirs.dot]):
+        if covers(self.clock, [their_file.dot]):
             return False
-        rival = self.table.get(path)
-        if rival is None and not self._obstacle(path, overwrite=True):
-            self.table.link(path, theirs)
+        our_file = self.table.get(path)
+        if our_file is None and not self._obstacle(path, overwrite=True):
+            self.table.link(path, their_file)
             return False
         # Both sides wrote this path, and we keep our file. A third replica may have merged the same
         # two histories the other way round, and kept the other file. Its clock then covers our
         # file's old dot, so a later merge with that replica would treat our file as removed. A new
         # dot prevents this.
-        if rival is not None:
-            self.table.link(path, replace(rival, dot=dot))
-        if rival is None or _content(rival) != _content(theirs):
-            self._set_aside(path, theirs, dot)
+        if our_file is not None:
+            self.table.link(path, replace(our_file, dot=dot))
+        if our_file is None or _content(our_file) != _content(their_file):
+            self._set_aside(path, their_file, dot)
         return True
 
     def _lacks_folder_of(self, key: str, entry: File | Block) -> bool:
@@ -433,12 +441,12 @@ def _claims_future_entries(clock: Clock, dot: Dot) -> bool:
     later merges would treat those files as removed.
     """
     # The term is in decimal, so lengths are compared first: "10" must come after "9".
-    ours = (
+    claimed_entries = (
         (len(term), term, index)
         for term, index in clock.items()
         if term[:HISTORY_BYTES] == dot[0][:HISTORY_BYTES]
     )
-    return any(each > (len(dot[0]), *dot) for each in ours)
+    return any(each > (len(dot[0]), *dot) for each in claimed_entries)
 
 
 def _parents(path: str) -> Iterator[str]:

@@ -80,7 +80,7 @@ class CatalogueClient:
         """False if the last search for a catalogue reached too few members to rule one out."""
         self._peers = peers
         self._group = group
-        self._stale: tuple[PeerId, float] | None = None
+        self._stale_source: tuple[PeerId, float] | None = None
         """The replica that answers queries while there is no leader, and until what time."""
 
     async def commit(self, operation: Operation, job: bytes = b"") -> Outcome:
@@ -123,7 +123,7 @@ class CatalogueClient:
                 else:
                     await self._peers.members.test()
                     if self._peers.cut_off():
-                        raise self._too_few()
+                        raise self._too_few_error()
                     # The others seem to be switched off. If they have a catalogue after all, the
                     # two are merged when they return.
                     log.warning("creating grid:// although most members are unreachable")
@@ -131,7 +131,7 @@ class CatalogueClient:
             return
         raise OSError(errno.ETIMEDOUT, "no machine could create grid://: see grid doctor")
 
-    def _too_few(self) -> OSError:
+    def _too_few_error(self) -> OSError:
         return OSError(
             errno.EHOSTUNREACH,
             "this machine reaches too few others to tell whether the grid has files. "
@@ -150,10 +150,14 @@ class CatalogueClient:
         """
         members = self._peers.members
         covered = statuses.keys() | {
-            peer for peer, via in members.beyond().items() if any(each in statuses for each in via)
+            peer
+            for peer, neighbours in members.beyond().items()
+            if any(each in statuses for each in neighbours)
         }
-        lead = len(covered) - sum(peer not in covered for peer in members.all())
-        return lead > 0 or (lead == 0 and members.creator() in covered) or len(statuses) >= VOTERS
+        margin = len(covered) - sum(peer not in covered for peer in members.all())
+        return (
+            margin > 0 or (margin == 0 and members.creator() in covered) or len(statuses) >= VOTERS
+        )
 
     async def ask(self, request: Commit | List | Locate | Count, kind: Any) -> Any:
         """Send `request`, retrying as necessary, and return the answer decoded as the type `kind`.
@@ -175,20 +179,22 @@ class CatalogueClient:
                 if leader is not None:
                     return await self._peers.ask(leader, request, kind)
                 if (
-                    self._stale
-                    and trio.current_time() < self._stale[1]
+                    self._stale_source
+                    and trio.current_time() < self._stale_source[1]
                     and not isinstance(request, Commit)
                 ):
-                    return await self._peers.ask(self._stale[0], replace(request, stale=True), kind)
+                    return await self._peers.ask(
+                        self._stale_source[0], replace(request, stale=True), kind
+                    )
             except NoAnswer:
-                self.leader = self._stale = None
+                self.leader = self._stale_source = None
                 if isinstance(request, Commit) and not self._peers.may_submit(self._peers.me):
                     # `grants` proves that this peer runs tasks of the job. That proof can be large
                     # and the leader needs it only once, so it is sent only after a failed attempt.
                     request = replace(request, grants=self.grants(request.job))
             await trio.sleep(pause_s)
             pause_s = min(pause_s + RETRY_S, RETRY_S_MAX)
-            if not await self._search(patient=waited_s < ELECTION_WAIT_S):
+            if not await self._find_leader(patient=waited_s < ELECTION_WAIT_S):
                 return None
         raise OSError(
             errno.ETIMEDOUT,
@@ -210,10 +216,10 @@ class CatalogueClient:
         survey the peers first.
         """
         if peer != self.leader:
-            await self._search(patient=True)
+            await self._find_leader(patient=True)
         return peer == self.leader
 
-    async def _search(self, patient: bool) -> bool:
+    async def _find_leader(self, patient: bool) -> bool:
         """Survey the peers to find the leader, or else a replica that can give stale answers.
 
         If `patient` is set, the caller prefers to wait for an election. No replica is then chosen
@@ -223,39 +229,41 @@ class CatalogueClient:
         and `patient` is not set.
         """
         statuses = await self._peers.survey()
-        reported = [status.standing for status in statuses.values() if status.standing]
+        all_standings = [status.standing for status in statuses.values() if status.standing]
         # A standing is one replica's report on its log and its Raft group. `end[1]` is the index of
         # its last entry, so this leaves out the replicas with empty logs.
-        standings = [
+        credible_standings = [
             each for each in leader_claims.believed(statuses, self._peers.may_submit) if each.end[1]
         ]
-        if best := leader_claims.best_leader(standings):
+        if best := leader_claims.best_leader(credible_standings):
             self.leader = best.leader
-        elif leader_claims.best_leader(reported):
+        elif leader_claims.best_leader(all_standings):
             # A peer claims to lead, but too few other peers confirm the claim. That peer might have
             # files that the other replicas lack, and a stale answer from those replicas would omit
             # them. So wait until there is a confirmed leader, which can merge the files.
             pass
-        elif standings:
+        elif credible_standings:
             # An election is possible if a majority of some group has answered.
             if not patient or not any(
-                2 * sum(each.node in one.members for each in reported) > len(one.members)
-                for one in standings
+                2 * sum(each.node in group_view.members for each in all_standings)
+                > len(group_view.members)
+                for group_view in credible_standings
             ):
                 # Prefer the history (the version of the catalogue after a network split) with the
                 # most replicas, and within it the most up-to-date log.
-                replicas = Counter(each.history for each in standings)
+                replica_counts = Counter(each.history for each in credible_standings)
                 best = max(
-                    standings, key=lambda each: (replicas[each.history], each.history, each.end)
+                    credible_standings,
+                    key=lambda each: (replica_counts[each.history], each.history, each.end),
                 )
-                self._stale = PeerId(best.node.peer), trio.current_time() + STALE_S
+                self._stale_source = PeerId(best.node.peer), trio.current_time() + STALE_S
         elif not any(status.knows_files for status in statuses.values()):
             self.is_conclusive = self._is_conclusive(statuses)
             if self.is_conclusive or len(statuses) > 1 or self._peers.members.creator() in statuses:
                 return False
             # This machine has joined and is alone. It may be about to meet the others.
             if not patient:
-                raise self._too_few()
+                raise self._too_few_error()
         elif not patient:
             raise OSError(
                 errno.EHOSTUNREACH,

@@ -75,34 +75,40 @@ class Contents:
         outcome and the smallest number of copies that any of the files has. Raises OSError,
         StoreFull or ValueError.
         """
-        node, store, pins = self._node, self._store, f"write:{next(self._numbers)}"
+        node, store, pin_owner = self._node, self._store, f"write:{next(self._numbers)}"
         await node.catalogue.ensure()
         contents: dict[BlobId, Content] = {}
         blobs, outcome = {}, None
         try:
             for source in dict.fromkeys(source for _, source in files):
-                blob = blobs[source] = await store.adopt(source, owner=pins, guard=bool(job))
+                blob = blobs[source] = await store.adopt(source, owner=pin_owner, guard=bool(job))
                 contents[blob] = Content(blob, store.size(blob) or 0)
-            named = [(path, blobs[source]) for path, source in files]
+            path_blobs = [(path, blobs[source]) for path, source in files]
             began_s = boot_time_s()
-            await self._copy(contents, named)
+            await self._copy(contents, path_blobs)
             # Only views that the user writes are signed, so that a job cannot forge one.
-            signed = [
+            signatures = [
                 (path, views.sign(path, blob, self._membership))
-                for path, blob in named
+                for path, blob in path_blobs
                 if not job and views.is_view(path)
             ]
-            fields = tuple(named), tuple(contents.values()), time.time(), overwrite, tuple(signed)
+            fields = (
+                tuple(path_blobs),
+                tuple(contents.values()),
+                time.time(),
+                overwrite,
+                tuple(signatures),
+            )
             write = Write(*fields) if parts is None else WritePacked(*fields, dict(parts))
             outcome = await node.catalogue.commit(write, job)
             # A holder promises to keep a requested copy for `LEASE_S`. After that, the holder may
             # mistake the copy for the remains of a deleted file with the same content, and delete
             # the copy. A slow write may have outlasted the promise, so we request the copies again.
             if not outcome.errno and boot_time_s() - began_s > LEASE_S / 2:
-                await self._copy(contents, named)
+                await self._copy(contents, path_blobs)
             return outcome, min((len(each.holders) for each in contents.values()), default=0)
         finally:
-            store.unpin(pins)
+            store.unpin(pin_owner)
             for blob in contents:
                 store.discard(blob)
             if outcome is None and contents:
@@ -126,41 +132,41 @@ class Contents:
         peers = self._node.peers
         plan = PlacementPlan(statuses := await peers.recent())
         # A holder from a previous call counts again only once it has confirmed its copy.
-        earlier = {blob: plan.kept(content) for blob, content in contents.items()}
+        previous_holders = {blob: plan.kept(content) for blob, content in contents.items()}
         contents |= {blob: Content(blob, content.size) for blob, content in contents.items()}
-        tried: dict[BlobId, list[PeerId]] = {blob: [] for blob in contents}
-        failed: dict[PeerId, None] = {}
+        tried_peers: dict[BlobId, list[PeerId]] = {blob: [] for blob in contents}
+        failed_peers: dict[PeerId, None] = {}
 
         async def send(peer: PeerId) -> None:
             try:
-                held = await hold(peers, peer, plan.fetch[peer])
+                stored_blobs = await hold(peers, peer, plan.fetch[peer])
             except NoAnswer:
-                failed[peer] = None
+                failed_peers[peer] = None
                 return
-            for blob in held:
+            for blob in stored_blobs:
                 contents[blob] = Content(blob, contents[blob].size, (*contents[blob].holders, peer))
 
         while True:
             for blob, content in contents.items():
                 for peer in (
-                    earlier.pop(blob, None)
-                    or plan.targets(content, tried[blob])[: COPIES - len(content.holders)]
+                    previous_holders.pop(blob, None)
+                    or plan.targets(content, tried_peers[blob])[: COPIES - len(content.holders)]
                 ):
-                    tried[blob].append(peer)
+                    tried_peers[blob].append(peer)
                     plan.add(peer, Content(blob, content.size, (peers.me,)))
             if not plan.fetch:
                 break
             await each(plan.fetch, send)
             plan.fetch.clear()
         # `mesh.hello` is None unless there is a connection to the peer.
-        alone = not any(
+        is_only_store = not any(
             status.stores and peers.mesh.hello(peer) for peer, status in statuses.items()
         )
         for path, blob in named:
-            if not any(alone or peer != peers.me for peer in contents[blob].holders):
-                raise self._no_copy(path, [peer for peer in failed if peer != peers.me])
+            if not any(is_only_store or peer != peers.me for peer in contents[blob].holders):
+                raise self._no_copy_error(path, [peer for peer in failed_peers if peer != peers.me])
 
-    def _no_copy(self, path: str, failed: list[PeerId]) -> OSError:
+    def _no_copy_error(self, path: str, failed: list[PeerId]) -> OSError:
         """Return the error for a file that no other machine took. The peers in `failed` had room
         for it, but the transfer to them failed.
         """

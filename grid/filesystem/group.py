@@ -128,9 +128,9 @@ class Group:
         self._rng = rng
         self._entropy = entropy
         self._supervisor = supervisor
-        self._alone_s = 0.0
+        self._leaderless_s = 0.0
         """The time for which the local replica has had no leader."""
-        self._unread = False
+        self._has_unopened_log = False
         """True if a log on disk could not be opened yet. No new replica may overwrite that log."""
         self._founder: tuple[PeerId, float] | None = None
         """The peer that is about to create the catalogue, and the time until which it may."""
@@ -208,17 +208,19 @@ class Group:
         the older log. The newest log that has entries is therefore used, and the others are
         deleted.
         """
-        self.replica, self._unread = None, True
-        for place in reversed(self._places()):
+        self.replica, self._has_unopened_log = None, True
+        for log_folder in reversed(self._places()):
             try:
-                journal = await open_journal(place, self._disk)
+                journal = await open_journal(log_folder, self._disk)
             except JournalDamaged as error:
-                kept = aside.move(
-                    self.home, place, f"this copy of the grid:// catalogue can't be read ({error})"
+                moved_to = aside.move(
+                    self.home,
+                    log_folder,
+                    f"this copy of the grid:// catalogue can't be read ({error})",
                 )
                 log.warning(
                     "this machine's copy of the grid:// catalogue was set aside in %s: %s",
-                    kept,
+                    moved_to,
                     error,
                 )
                 continue
@@ -228,11 +230,11 @@ class Group:
                 )
                 aside.report(
                     self.home,
-                    place,
+                    log_folder,
                     f"this copy of the grid:// catalogue can't be opened ({error})",
                 )
                 return
-            aside.withdraw(self.home, place)
+            aside.withdraw(self.home, log_folder)
             if (
                 self.replica is None
                 and journal.durable.last_index
@@ -241,8 +243,8 @@ class Group:
                 self._start(journal)
             else:
                 await journal.close()
-                await destroy(place, self._disk)
-        self._unread = False
+                await destroy(log_folder, self._disk)
+        self._has_unopened_log = False
 
     async def found(self, anyway: bool) -> bool:
         """Create an empty catalogue if the grid has none. Return whether this peer has a replica.
@@ -256,7 +258,7 @@ class Group:
                 status.standing or (status.knows_files and not anyway)
                 for status in statuses.values()
             )
-            if not (exists or self._unread):
+            if not (exists or self._has_unopened_log):
                 await self._create(Catalogue())
             return self.replica is not None
 
@@ -268,7 +270,7 @@ class Group:
         """
         # Waiting for the lock could deadlock. The task that holds the lock may be merging, and a
         # merge waits for the same leader that sent this request.
-        if self._unread or self.lock.locked():
+        if self._has_unopened_log or self.lock.locked():
             return None
         async with self.lock:
             replica = self.replica or await self._create(None, history)
@@ -282,7 +284,7 @@ class Group:
                     return None
                 await self._drop(replica)
                 replica = await self._create(None, history)
-            self._alone_s = 0.0
+            self._leaderless_s = 0.0
             return replica.raft.node
 
     async def _is_replaced(self, replica: CatalogueReplica) -> bool:
@@ -291,13 +293,20 @@ class Group:
         Two conditions must hold. The group's leader has removed the replica from the group, and the
         leader's log is at least as up to date as the replica's.
         """
-        best = leader_claims.best_leader(
+        leader_standing = leader_claims.best_leader(
             leader_claims.believed(await self._peers.survey(), self._peers.may_submit)
         )
-        mine = replica.standing
-        if best is None or best.history != mine.history or mine.leader is not None:
+        our_standing = replica.standing
+        if (
+            leader_standing is None
+            or leader_standing.history != our_standing.history
+            or our_standing.leader is not None
+        ):
             return False
-        return mine.node not in best.members and best.end >= mine.end
+        return (
+            our_standing.node not in leader_standing.members
+            and leader_standing.end >= our_standing.end
+        )
 
     async def _create(self, state: Catalogue | None, history: bytes = b"") -> CatalogueReplica:
         """Start a new replica, and delete any earlier one.
@@ -305,16 +314,18 @@ class Group:
         If `state` is given, the replica is the only voter of a new history that begins with that
         state. Otherwise the replica joins `history` with an empty log.
         """
-        node, earlier = (
+        node, old_folders = (
             NodeId(self._peers.me, int.from_bytes(self._entropy(8)) >> 2),
             self._places(),
         )
         # A history's name starts with its creation time, so that older histories sort first and win
         # a merge.
         history = history or int(time.time()).to_bytes(5) + self._rng.randbytes(5)
-        place = self._folder / f"raft-{int(earlier[-1].name[5:]) + 1 if earlier else 0:09}"
+        log_folder = (
+            self._folder / f"raft-{int(old_folders[-1].name[5:]) + 1 if old_folders else 0:09}"
+        )
         journal = await Journal.create(
-            place,
+            log_folder,
             ReplicaInfo(CATALOGUE, Branch(history), node, SignedSpec(b"", b"", ())),
             self._disk,
         )
@@ -327,12 +338,12 @@ class Group:
                 ]
             )
         replica = self._start(journal)
-        for place in earlier:
-            await destroy(place, self._disk)
+        for log_folder in old_folders:
+            await destroy(log_folder, self._disk)
         return replica
 
     def _start(self, journal: Journal) -> CatalogueReplica:
-        self.replica, self._alone_s = CatalogueReplica(journal, self._post, self._rng), 0.0
+        self.replica, self._leaderless_s = CatalogueReplica(journal, self._post, self._rng), 0.0
         self._supervisor.start_soon(self.replica.run)
         return self.replica
 
@@ -342,8 +353,8 @@ class Group:
 
     async def _drop(self, replica: CatalogueReplica) -> None:
         await replica.stop()
-        for place in self._places():
-            await destroy(place, self._disk)
+        for log_folder in self._places():
+            await destroy(log_folder, self._disk)
         self.replica = None
 
     # ---- upkeep ----
@@ -361,13 +372,15 @@ class Group:
                 await self._wake.wait()
             woken, self._wake = self._wake.is_set(), trio.Event()
             if (replica := self.replica) is None:
-                if self._unread:
+                if self._has_unopened_log:
                     await trio.sleep(ALONE_S)
                     await self.load()
                 continue
             waited_s = min(SURVEY_INTERVAL_S, trio.current_time() - began_s)
-            self._alone_s = 0.0 if replica.loop.hears_leader() else self._alone_s + waited_s
-            if woken or self._alone_s or replica.leads():
+            self._leaderless_s = (
+                0.0 if replica.loop.hears_leader() else self._leaderless_s + waited_s
+            )
+            if woken or self._leaderless_s or replica.leads():
                 await self._survey_and_act(replica)
 
     async def _survey_and_act(self, replica: CatalogueReplica) -> None:
@@ -377,14 +390,14 @@ class Group:
         the branch once enough of the old voters answer.
         """
         statuses = await self._peers.survey(replica.standing if replica.leads() else None)
-        mine = replica.standing
+        our_standing = replica.standing
         standings = leader_claims.believed(statuses, self._peers.may_submit)
         # A peer can falsely claim to lead, so `standings` omits any leader with too little support
         # from other peers, together with its followers. `doubted` is true if the local replica was
         # omitted.
-        best, doubted = (
+        leader_standing, doubted = (
             leader_claims.best_leader(standings),
-            all(each.node != mine.node for each in standings),
+            all(each.node != our_standing.node for each in standings),
         )
         async with self.lock:
             if replica is not self.replica:
@@ -392,21 +405,25 @@ class Group:
             if replica.closed.is_set():
                 await self.load()
             elif (
-                best is not None
-                and best.history != mine.history
-                and (doubted or best.rank < mine.rank)
+                leader_standing is not None
+                and leader_standing.history != our_standing.history
+                and (doubted or leader_standing.rank < our_standing.rank)
             ):
-                await self._merge(replica, PeerId(best.node.peer))
+                await self._merge(replica, PeerId(leader_standing.node.peer))
             # There has been no leader for `ALONE_S`. The replica is useless if its log is empty
             # (`end[1]` is its last index), or if a leader's group doesn't include it.
-            elif min(self._alone_s, boot_time_s() - replica.loop.heard_s) >= ALONE_S:
-                if not mine.end[1] or (best is not None and mine.node not in best.members):
+            elif min(self._leaderless_s, boot_time_s() - replica.loop.heard_s) >= ALONE_S:
+                if not our_standing.end[1] or (
+                    leader_standing is not None and our_standing.node not in leader_standing.members
+                ):
                     await self._drop(replica)
-                elif _is_to_branch(replica, standings):
+                elif _should_branch(replica, standings):
                     await self._branch(replica)
         if replica.leads():
             replica.united = all(
-                each.standing.history == mine.history for each in statuses.values() if each.standing
+                each.standing.history == our_standing.history
+                for each in statuses.values()
+                if each.standing
             )
             replica.complete = await _repair_members(replica, self._peers, statuses)
             await self._confirm(replica, statuses)
@@ -445,9 +462,11 @@ class Group:
         await replica.stop()
         state = replica.latest()
         # Nothing need be sent if the leader has all our changes, perhaps from another replica.
-        seen = Seen(dots=tuple(state.clock.items()))
+        seen_query = Seen(dots=tuple(state.clock.items()))
         with suppress(NoAnswer):
-            if await self._peers.ask(leader, seen, bool) or await self._send(state, leader, seen):
+            if await self._peers.ask(leader, seen_query, bool) or await self._send(
+                state, leader, seen_query
+            ):
                 await self._drop(replica)
                 return
         await self.load()
@@ -473,8 +492,8 @@ class Group:
             has_packs=bool(state.blocks),
         ).encode()
         digest = blob_id(data)
-        for at in range(0, len(data), SNAPSHOT_CHUNK_BYTES):
-            piece = Merge(digest, at, len(data), data[at : at + SNAPSHOT_CHUNK_BYTES])
+        for offset in range(0, len(data), SNAPSHOT_CHUNK_BYTES):
+            piece = Merge(digest, offset, len(data), data[offset : offset + SNAPSHOT_CHUNK_BYTES])
             outcome = await self._peers.ask(leader, Commit(self.event(piece)), Outcome)
             if outcome.errno:
                 # Another replica is probably merging at the same time. Give it time to finish.
@@ -487,16 +506,16 @@ class Group:
         return bool(await self._peers.ask(leader, seen, bool))
 
 
-def _is_to_branch(replica: CatalogueReplica, standings: list[Standing]) -> bool:
+def _should_branch(replica: CatalogueReplica, standings: list[Standing]) -> bool:
     """Return whether the group has lost its majority and `replica` should open the branch."""
-    ours = [each for each in standings if each.history == replica.history]
-    if not ours:
+    same_history = [each for each in standings if each.history == replica.history]
+    if not same_history:
         return False
     verdict = survey.decide(
         masked(replica.raft.node),
         [masked(node) for node in replica.raft.log.config.voters],
-        {each.node: each.end for each in ours},
-        has_leader=any(each.leader for each in ours),
+        {each.node: each.end for each in same_history},
+        has_leader=any(each.leader for each in same_history),
         break_tie=max,
     )
     return verdict.step is survey.Step.OPEN
@@ -527,13 +546,13 @@ async def _repair_members(replica: CatalogueReplica, peers: Peers, statuses: Sta
         and (hello := peers.mesh.hello(peer)) is not None
         and (peers.knows_packs(peer) or not replica.state.has_packs)
     }
-    spare = placement.newcomers(ranks, peers_of(config.members))
-    lost = _member_to_remove(replica, statuses, bool(spare))
-    if changed := membership.next_config(raft, VOTERS, lost):
-        replica.loop.push(fx.Change(changed))
-    if changed or config.learners:
+    candidates = placement.newcomers(ranks, peers_of(config.members))
+    node_to_remove = _member_to_remove(replica, statuses, bool(candidates))
+    if new_config := membership.next_config(raft, VOTERS, node_to_remove):
+        replica.loop.push(fx.Change(new_config))
+    if new_config or config.learners:
         return False
-    for peer in spare if membership.has_vacancy(config, VOTERS) else ():
+    for peer in candidates if membership.has_vacancy(config, VOTERS) else ():
         with suppress(NoAnswer):
             newcomer = await peers.ask(peer, Enlist(replica.history, raft.term), NodeId | None)
             if newcomer is not None and newcomer.peer == peer:

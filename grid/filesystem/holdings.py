@@ -135,7 +135,7 @@ class Holdings:
         self._rng = rng
         self._reserved_bytes = 0
         """The part of the quota that is set aside for downloads in progress."""
-        self._tidied = 0
+        self._tidy_count = 0
         """The number of calls of `tidy` so far. It is part of the name of readers' pins."""
         self._unwanted: dict[BlobId, None] = {}
         """The released blobs that are still in the store, because they were in use."""
@@ -175,11 +175,11 @@ class Holdings:
         caller doesn't blame this peer's disk for it. Raises OSError.
         """
         failures: list[Exception] = []
-        held: list[BlobId] = []
-        pins = f"hold:{self._rng.getrandbits(64)}"
-        bulk = sum(content.size for content in contents) > BULK_BYTES
-        reserved: dict[BlobId, int] = {}
-        arrivals, arrived = trio.open_memory_channel[_Fetched](SYNCS_MAX)
+        stored_blobs: list[BlobId] = []
+        pin_owner = f"hold:{self._rng.getrandbits(64)}"
+        is_bulk = sum(content.size for content in contents) > BULK_BYTES
+        reservations: dict[BlobId, int] = {}
+        send_channel, receive_channel = trio.open_memory_channel[_Fetched](SYNCS_MAX)
 
         async def fetch(content: Content) -> None:
             """Download one blob and queue it for `secure`, unless a good copy is here already."""
@@ -187,61 +187,66 @@ class Holdings:
             if (copy := self.copies.get(blob)) is not None:
                 copy.wanted_s = boot_time_s()
             if await self.check(blob):
-                held.append(blob)
+                stored_blobs.append(blob)
                 return
             # Replacing a damaged copy needs no further room.
-            room = 0 if blob in self.copies else allocated(content.size)
-            if blob in reserved or (
-                room and self.used_bytes + self._reserved_bytes + room > self.quota_bytes
+            needed_bytes = 0 if blob in self.copies else allocated(content.size)
+            if blob in reservations or (
+                needed_bytes
+                and self.used_bytes + self._reserved_bytes + needed_bytes > self.quota_bytes
             ):
                 return
-            reserved[blob] = room
-            self._reserved_bytes += room
+            reservations[blob] = needed_bytes
+            self._reserved_bytes += needed_bytes
             cold, sources = (
-                bulk and not self.store.has(blob),
+                is_bulk and not self.store.has(blob),
                 [peer for peer in content.holders if peer != self._me],
             )
             self._rng.shuffle(sources)
             try:
-                path = await self._fetcher.fetch(blob, content.size, sources, owner=pins)
-                await arrivals.send(_Fetched(blob, path, content.size, cold))
+                path = await self._fetcher.fetch(blob, content.size, sources, owner=pin_owner)
+                await send_channel.send(_Fetched(blob, path, content.size, cold))
             except (*BLOB_ERRORS, OSError) as error:
                 log.debug(
                     "this machine could not store a copy of blob %s: %s", short_hash(blob), error
                 )
-                self._reserved_bytes -= reserved.pop(blob)
+                self._reserved_bytes -= reservations.pop(blob)
                 failures.append(error)
 
         async def secure() -> None:
             """Flush the downloaded files to the disk in batches, and record them as copies."""
-            async for first in arrived:
+            async for first in receive_channel:
                 batch = [
                     first,
                     *(
-                        arrived.receive_nowait()
-                        for _ in range(arrived.statistics().current_buffer_used)
+                        receive_channel.receive_nowait()
+                        for _ in range(receive_channel.statistics().current_buffer_used)
                     ),
                 ]
-                for blob, status in await self.store.disk.run(self._secure, batch, self.temp()):
-                    self._reserved_bytes -= reserved.pop(blob)
+                for blob, status in await self.store.disk.run(
+                    self._flush_and_link, batch, self.temp()
+                ):
+                    self._reserved_bytes -= reservations.pop(blob)
                     self._add(
                         blob, Copy(status.st_size, boot_time_s(), boot_time_s(), status.st_ctime_ns)
                     )
-                    held.append(blob)
+                    stored_blobs.append(blob)
 
         try:
-            async with trio.open_nursery() as nursery, arrivals:
+            async with trio.open_nursery() as nursery, send_channel:
                 nursery.start_soon(secure)
                 await each(contents, fetch, FETCHES_AT_ONCE)
         finally:
-            self._reserved_bytes -= sum(reserved.values())
-            self.store.unpin(pins)
+            self._reserved_bytes -= sum(reservations.values())
+            self.store.unpin(pin_owner)
         await self.store.disk.run(files.sync_folder, self.store.disk, self.folder / "held")
         if strict and any(isinstance(error, BlobUnavailable) for error in failures):
             raise NoAnswer("the peer could not download a file from its holders")
-        return held
+        return stored_blobs
 
-    def _secure(self, batch: list[_Fetched], temp: Path) -> list[tuple[BlobId, os.stat_result]]:
+    def _flush_and_link(
+        self, batch: list[_Fetched], temp: Path
+    ) -> list[tuple[BlobId, os.stat_result]]:
         """Flush a batch of files and link them into `held/`. Return the blob and file status for
         each success. This runs in a thread.
         """
@@ -295,9 +300,11 @@ class Holdings:
         The blob store's quota changes by the same amount as `used_bytes`. Copies therefore don't
         use up the space for jobs.
         """
-        more = allocated(size) - (allocated(self.copies[blob].size) if blob in self.copies else 0)
-        self.used_bytes += more
-        self.store.extend_quota(more)
+        added_bytes = allocated(size) - (
+            allocated(self.copies[blob].size) if blob in self.copies else 0
+        )
+        self.used_bytes += added_bytes
+        self.store.extend_quota(added_bytes)
         self.damaged.pop(blob, None)
         self.version += 1
 
@@ -323,7 +330,7 @@ class Holdings:
 
     def pin_for_reader(self, blob: BlobId) -> None:
         """Keep a blob's file until `tidy` has run twice, so that a reader has time to open it."""
-        self.store.pin(f"read:{self._tidied}", blob)
+        self.store.pin(f"read:{self._tidy_count}", blob)
 
     def tidy(self) -> None:
         """Do the periodic cleanup.
@@ -331,8 +338,8 @@ class Holdings:
         This unpins the blobs that were pinned for readers before the previous call. It also tries
         again to delete the blobs that `release` could not delete because they were in use.
         """
-        self.store.unpin(f"read:{self._tidied - 1}")
-        self._tidied += 1
+        self.store.unpin(f"read:{self._tidy_count - 1}")
+        self._tidy_count += 1
         self._unwanted = {blob: None for blob in self._unwanted if not self.store.discard(blob)}
 
     def stamp(self, blob: BlobId) -> int:

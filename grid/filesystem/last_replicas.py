@@ -82,7 +82,7 @@ def are_back(
     them, so they don't count as part of any group. They may have known of a later group, so the
     groups that any answering peer remembers are checked instead.
     """
-    back = {
+    available_peers = {
         peer
         for peer, status in statuses.items()
         if status.standing is None or status.standing.history == history
@@ -90,10 +90,14 @@ def are_back(
     groups = [awaited]
     # `groups` grows during the loop, but by at most one group for each peer, so the loop ends.
     for group in groups:
-        staying = {peer for peer in group if peer not in revoked}
-        if staying and 2 * len(back & staying) <= len(staying):
+        valid_members = {peer for peer in group if peer not in revoked}
+        if valid_members and 2 * len(available_peers & valid_members) <= len(valid_members):
             return False
-        for peer in group if staying.issuperset(group) else statuses:
-            if peer in statuses and (later := statuses[peer].keepers) and later not in groups:
-                groups.append(later)
+        for peer in group if valid_members.issuperset(group) else statuses:
+            if (
+                peer in statuses
+                and (remembered_group := statuses[peer].keepers)
+                and remembered_group not in groups
+            ):
+                groups.append(remembered_group)
     return True

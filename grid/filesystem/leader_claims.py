@@ -39,7 +39,7 @@ def believed(statuses: Mapping[PeerId, Status], may_submit: PeerPredicate) -> li
     This stops a lone worker from declaring itself the leader.
     """
     # A peer may report only on its own replica.
-    reported = {
+    standings = {
         peer: status.standing
         for peer, status in statuses.items()
         if status.standing and status.standing.node.peer == peer
@@ -47,24 +47,32 @@ def believed(statuses: Mapping[PeerId, Status], may_submit: PeerPredicate) -> li
     # `end[1]` is the index of a replica's last entry, so replicas with empty logs don't count.
     largest_group = min(
         VOTERS,
-        max(Counter(each.history for each in reported.values() if each.end[1]).values(), default=0),
+        max(
+            Counter(
+                standing.history for standing in standings.values() if standing.end[1]
+            ).values(),
+            default=0,
+        ),
     )
     # The followers, by history and then by leader.
     followers: defaultdict[bytes, defaultdict[PeerId, list[PeerId]]] = defaultdict(
         lambda: defaultdict(list)
     )
-    for peer, each in reported.items():
-        if each.leader is not None:
-            followers[each.history][each.leader].append(peer)
-    doubted: set[PeerId] = set()
-    for peer, each in reported.items():
-        if each.leader == peer:
-            own, rivals = followers[each.history][peer], followers[each.history].values()
-            if len(own) < max(map(len, rivals)) or not (
-                2 * len(own) > largest_group or any(map(may_submit, own))
+    for peer, standing in standings.items():
+        if standing.leader is not None:
+            followers[standing.history][standing.leader].append(peer)
+    doubted_peers: set[PeerId] = set()
+    for peer, standing in standings.items():
+        if standing.leader == peer:
+            supporters, follower_lists = (
+                followers[standing.history][peer],
+                followers[standing.history].values(),
+            )
+            if len(supporters) < max(map(len, follower_lists)) or not (
+                2 * len(supporters) > largest_group or any(map(may_submit, supporters))
             ):
-                doubted.update(own)
-    return [each for peer, each in reported.items() if peer not in doubted]
+                doubted_peers.update(supporters)
+    return [standing for peer, standing in standings.items() if peer not in doubted_peers]
 
 
 def best_leader(standings: Iterable[Standing]) -> Standing | None:

@@ -188,16 +188,16 @@ class FileNode:
                 # `CatalogueClient` then asks the other peers.
                 self.catalogue.leader = peer if self.peers.may_submit(peer) else None
             await self._last_replicas.hear(leader)
-        held, replica = self.holdings, self.group.replica
+        holdings, replica = self.holdings, self.group.replica
         return asked.Status(
             replica.standing if replica is not None else None,
             self.awake or self.group.expects_other_founder(peer, founding=founding),
             self.leaving,
-            held.used_bytes,
-            held.quota_bytes,
-            len(held.damaged),
+            holdings.used_bytes,
+            holdings.quota_bytes,
+            len(holdings.damaged),
             self.scrubber.checking,
-            held.version,
+            holdings.version,
             boot_time_s(),
             self._last_replicas.last,
             len(self.peers.mesh.connected()),
@@ -223,8 +223,8 @@ class FileNode:
         brings_packs = isinstance(operation, WritePacked) or (
             isinstance(operation, Merge) and not operation.offset and operation.data[:1] == PACKED
         )
-        if brings_packs and (unfit := self._unfit_for_packs(replica)):
-            return Outcome(Errno.ENOTSUP, self.peers.names(unfit))
+        if brings_packs and (outdated_peers := self._unfit_for_packs(replica)):
+            return Outcome(Errno.ENOTSUP, self.peers.names(outdated_peers))
         if isinstance(operation, Merge):
             event = Event(event.id, replace(operation, source=self._access.source(peer, replica)))
         try:

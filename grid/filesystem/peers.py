@@ -128,7 +128,7 @@ class Peers:
         `standing` describes that group. `standing` is sent with each request, so the surveyed peers
         learn who leads. `founding` is explained at `Survey`.
         """
-        found: Statuses = {}
+        statuses: Statuses = {}
         now_s, connected = boot_time_s(), self.mesh.connected()
         # A machine that is switched off stays among the known contacts for a while. A peer that
         # failed to answer is therefore skipped for some time, so that it does not delay every
@@ -137,30 +137,30 @@ class Peers:
 
         async def ask(peer: PeerId) -> None:
             try:
-                found[peer] = await self.ask(peer, Survey(standing, founding), Status, SURVEY_S)
+                statuses[peer] = await self.ask(peer, Survey(standing, founding), Status, SURVEY_S)
             except NoAnswer:
                 self._silent[peer] = now_s + 4 * SURVEY_S
 
         await each(sorted(self.reachable()), ask)
-        self._last = now_s, connected, dict(sorted(found.items()))
+        self._last = now_s, connected, dict(sorted(statuses.items()))
         return self._last[2]
 
     async def recent(self) -> Statuses:
         """Return the last survey, or run a new one if it is old or the connections changed."""
-        at_s, connected, found = self._last
+        surveyed_s, connected, statuses = self._last
         return (
-            found
-            if boot_time_s() - at_s < RECENT_S and connected == self.mesh.connected()
+            statuses
+            if boot_time_s() - surveyed_s < RECENT_S and connected == self.mesh.connected()
             else await self.survey()
         )
 
     def reachable(self) -> set[PeerId]:
         """Return the peers that are likely to answer, without contacting them."""
-        hopeless = {*self._silent, *self.members.cut_off()}
+        skipped_peers = {*self._silent, *self.members.cut_off()}
         return {
             self.me,
             *self.mesh.connected(),
-            *(peer for peer in self._contacts() if peer not in hopeless),
+            *(peer for peer in self._contacts() if peer not in skipped_peers),
         }
 
     def cut_off(self) -> dict[PeerId, str]:
@@ -189,13 +189,13 @@ class Peers:
         """
         cut_off = {p: why for p, why in self.cut_off().items() if among is None or p in among}
         if cut_off:
-            are, why = "is" if len(cut_off) == 1 else "are", cut_off[min(cut_off)]
+            verb, why = "is" if len(cut_off) == 1 else "are", cut_off[min(cut_off)]
             return (
-                f"{self.names(cut_off)} {are} running but can't be reached from here ({why}). "
+                f"{self.names(cut_off)} {verb} running but can't be reached from here ({why}). "
                 "To find out what would help, type: grid doctor"
             )
-        wanted = self.members.all() if among is None else among
-        absent = [peer for peer in wanted if peer not in self._last[2]]
+        relevant_peers = self.members.all() if among is None else among
+        absent = [peer for peer in relevant_peers if peer not in self._last[2]]
         return f"There is no answer from {self.names(absent)}. {otherwise}" if absent else otherwise
 
 
@@ -203,14 +203,14 @@ async def each(
     items: Iterable[T], act: Callable[[T], Awaitable[object]], at_once: int = AT_ONCE
 ) -> None:
     """Call `act` on all `items`, up to `at_once` at a time, and ignore NoAnswer errors."""
-    listed = list(items)
-    left = iter(listed)
+    all_items = list(items)
+    remaining_items = iter(all_items)
 
     async def work() -> None:
-        for item in left:
+        for item in remaining_items:
             with suppress(NoAnswer):
                 await act(item)
 
     async with trio.open_nursery() as nursery:
-        for _ in range(min(at_once, len(listed))):
+        for _ in range(min(at_once, len(all_items))):
             nursery.start_soon(work)

@@ -47,7 +47,7 @@ class PlacementPlan:
         self.drop: defaultdict[PeerId, list[BlobId]] = defaultdict(list)
         self._statuses = statuses
         self._used = {peer: status.used_bytes for peer, status in statuses.items() if status.stores}
-        self._fetched: Counter[PeerId] = Counter()
+        self._fetch_bytes: Counter[PeerId] = Counter()
         self._kept: dict[tuple[PeerId, ...], tuple[PeerId, ...]] = {}
 
     def fill(self, peer: PeerId, more: int = 0) -> float:
@@ -62,8 +62,10 @@ class PlacementPlan:
         Peers that already hold a copy are left out, and so are the peers in `without`.
         """
         size = allocated(content.size)
-        free = (peer for peer in self._used if peer not in content.holders and peer not in without)
-        return sorted((peer for peer in free if self.fill(peer, size) <= 1), key=self._order)
+        candidates = (
+            peer for peer in self._used if peer not in content.holders and peer not in without
+        )
+        return sorted((peer for peer in candidates if self.fill(peer, size) <= 1), key=self._order)
 
     def _order(self, peer: PeerId) -> tuple[bool, float]:
         return self._statuses[peer].is_borrowed, self.fill(peer)
@@ -72,7 +74,7 @@ class PlacementPlan:
         """Plan that `peer` fetches a copy of `content`."""
         self.fetch[peer].append(content)
         self._used[peer] += allocated(content.size)
-        self._fetched[peer] += content.size
+        self._fetch_bytes[peer] += content.size
 
     def kept(self, content: Content) -> tuple[PeerId, ...]:
         """Return the holders of `content`, leaving out any copy that doesn't count towards
@@ -93,30 +95,34 @@ class PlacementPlan:
         `expected` contains the peers that have only just become unreachable and are expected to
         return.
         """
-        kept = self.kept(content)
-        if len(kept) == len(content.holders) == COPIES:
+        live_holders = self.kept(content)
+        if len(live_holders) == len(content.holders) == COPIES:
             return
-        if len(kept) >= COPIES:
-            for peer in sorted(kept, key=self._order)[COPIES:] if len(kept) > COPIES else ():
+        if len(live_holders) >= COPIES:
+            for peer in (
+                sorted(live_holders, key=self._order)[COPIES:] if len(live_holders) > COPIES else ()
+            ):
                 self.drop[peer].append(content.blob)
                 self._used[peer] -= allocated(content.size)
             # A holder whose quota is 0 no longer offers storage, so it drops its copy too.
             for peer in content.holders:
                 if peer in self._statuses and not self._statuses[peer].quota_bytes:
                     self.drop[peer].append(content.blob)
-        elif len(kept) < len(self._used):
+        elif len(live_holders) < len(self._used):
             # Holders that are expected back count, but a last copy always gets a second one.
-            lacking = COPIES - len(kept) - sum(peer in expected for peer in content.holders)
-            for peer in self.targets(content)[: max(lacking, int(len(kept) <= 1))]:
+            missing_copies = (
+                COPIES - len(live_holders) - sum(peer in expected for peer in content.holders)
+            )
+            for peer in self.targets(content)[: max(missing_copies, int(len(live_holders) <= 1))]:
                 self._copy(peer, content)
 
     def balance(self, content: Content) -> None:
         """Plan to move a copy of `content` from its fullest holder to the emptiest other peer, if
         the imbalance justifies it.
         """
-        kept, size = self.kept(content), allocated(content.size)
-        if len(kept) == COPIES and size and (targets := self.targets(content)):
-            source, target = max(kept, key=self.fill), targets[0]
+        live_holders, size = self.kept(content), allocated(content.size)
+        if len(live_holders) == COPIES and size and (targets := self.targets(content)):
+            source, target = max(live_holders, key=self.fill), targets[0]
             # The bound of 1 makes a holder that exceeds its quota always give up copies.
             worth_it = self.fill(source) > min(1, IMBALANCE * self.fill(target, size))
             if worth_it and not self._statuses[target].is_borrowed and self._copy(target, content):
@@ -134,7 +140,7 @@ class PlacementPlan:
         Return False instead if `peer` already has enough to fetch in this round, or if no holder is
         reachable.
         """
-        if self._fetched[peer] >= ROUND_BYTES or len(self.fetch.get(peer, ())) >= BLOBS_MAX:
+        if self._fetch_bytes[peer] >= ROUND_BYTES or len(self.fetch.get(peer, ())) >= BLOBS_MAX:
             return False
         if not (sources := tuple(holder for holder in content.holders if holder in self._statuses)):
             return False

@@ -97,7 +97,7 @@ class Repair:
         """The time at which each orphan was first seen on each peer."""
         self._inventories: dict[PeerId, tuple[int, dict[BlobId, None]]] = {}
         """Each peer's `Status.version`, and the copies that the peer had at that version."""
-        self._settled: object = None
+        self._idle_inputs: object = None
         """A summary of the last round's inputs if that round left nothing to do, or else None. A
         round with the same inputs ends after step 1.
         """
@@ -105,94 +105,102 @@ class Repair:
     async def round(self) -> bool:
         """Run one round, and return whether it made copies. Raises NoAnswer if leadership ends."""
         state = self._replica.state
-        before, applied = list(state.contents.values()), self._replica.applied
+        contents_before, applied = list(state.contents.values()), self._replica.applied
         statuses = await self._peers.survey(self._replica.standing)
         now_s = trio.current_time()
-        expected = {
+        expected_back = {
             peer: at_s
             for peer, at_s in self._seen_s.items()
             if peer not in statuses and now_s - at_s < GONE_S
         }
-        self._seen_s = expected | dict.fromkeys(statuses, now_s)
-        situation = (
+        self._seen_s = expected_back | dict.fromkeys(statuses, now_s)
+        round_inputs = (
             applied,
-            expected,
+            expected_back,
             now_s // IDLE_S,
             [(peer, each.version, each.stores) for peer, each in statuses.items()],
         )
-        if situation == self._settled:
+        if round_inputs == self._idle_inputs:
             return False
-        known = await self._reconcile_holders(before, statuses)
-        plan = PlacementPlan(known)
-        named = sorted(
+        inventoried_peers = await self._reconcile_holders(contents_before, statuses)
+        plan = PlacementPlan(inventoried_peers)
+        live_contents = sorted(
             (state.contents[blob] for blob in state.links),
             key=lambda content: len(plan.kept(content)),
         )
-        async for part in _Batches(named):
-            for content in part:
-                plan.repair(content, expected)
+        async for batch in _Batches(live_contents):
+            for content in batch:
+                plan.repair(content, expected_back)
         # Balance only while disk usage is stable: no repair, returning peer or deletion is pending.
         # `state.awaited` is not empty while the catalogue continues without a majority.
         if plan.uneven and not (
-            plan.fetch or expected or state.awaited or self._garbage_waits(now_s)
+            plan.fetch or expected_back or state.awaited or self._garbage_waits(now_s)
         ):
-            async for part in _Batches(named):
-                for content in part:
+            async for batch in _Batches(live_contents):
+                for content in batch:
                     plan.balance(content)
         if not state.awaited:
-            await self._free(plan, known, now_s)
-        made: list[BlobId] = []
+            await self._free(plan, inventoried_peers, now_s)
+        copied_blobs: list[BlobId] = []
 
         async def fetch(peer: PeerId) -> None:
-            made.extend(await hold(self._peers, peer, plan.fetch[peer]))
+            copied_blobs.extend(await hold(self._peers, peer, plan.fetch[peer]))
 
         await each(plan.fetch, fetch)
-        pending = (
+        has_more_work = (
             plan.fetch
             or (not state.awaited and (plan.drop or self._garbage_waits(now_s)))
-            or len(known) < len(statuses)
+            or len(inventoried_peers) < len(statuses)
         )
-        self._settled = None if pending else situation
-        return bool(made)
+        self._idle_inputs = None if has_more_work else round_inputs
+        return bool(copied_blobs)
 
     def _garbage_waits(self, now_s: float) -> bool:
         """Return whether some garbage is still too recent to be deleted."""
         return any(now_s - since_s < GARBAGE_S for since_s in self._garbage_s.values())
 
-    async def _reconcile_holders(self, before: list[Content], statuses: Statuses) -> Statuses:
+    async def _reconcile_holders(self, old_contents: list[Content], statuses: Statuses) -> Statuses:
         """Correct the catalogue from the peers' lists of copies. Return the statuses of the peers
         that sent their lists.
 
-        `before` holds the catalogue's entries from before the peers were asked. Only copies in
+        `old_contents` holds the catalogue's entries from before the peers were asked. Only copies in
         those entries can be recorded as lost. A copy that was made later might be missing from its
         peer's list just because the list is older than the copy.
         """
-        known: Statuses = {}
+        inventoried_peers: Statuses = {}
         contents, now_s = self._replica.state.contents, trio.current_time()
         self._inventories = {
-            peer: found for peer, found in self._inventories.items() if peer in statuses
+            peer: inventory for peer, inventory in self._inventories.items() if peer in statuses
         }
-        earlier, self._orphans_s = self._orphans_s, {}
+        previous_orphans_s, self._orphans_s = self._orphans_s, {}
 
         async def compare(peer: PeerId) -> None:
-            held = await self._inventory(peer, statuses[peer].version)
+            held_blobs = await self._inventory(peer, statuses[peer].version)
             async for lost in _Batches(
-                [old.blob for old in before if peer in old.holders and old.blob not in held]
+                [
+                    old.blob
+                    for old in old_contents
+                    if peer in old.holders and old.blob not in held_blobs
+                ]
             ):
                 await self._replica.commit(self._group.event(Placed(peer, lost=lost)))
             async for gained in _Batches(
-                [blob for blob in held if blob in contents and peer not in contents[blob].holders]
+                [
+                    blob
+                    for blob in held_blobs
+                    if blob in contents and peer not in contents[blob].holders
+                ]
             ):
                 await self._replica.commit(self._group.event(Placed(peer, gained)))
             self._orphans_s[peer] = {
-                blob: earlier.get(peer, {}).get(blob, now_s)
-                for blob in held
+                blob: previous_orphans_s.get(peer, {}).get(blob, now_s)
+                for blob in held_blobs
                 if blob not in contents
             }
-            known[peer] = statuses[peer]
+            inventoried_peers[peer] = statuses[peer]
 
         await each(statuses, compare)
-        return dict(sorted(known.items()))
+        return dict(sorted(inventoried_peers.items()))
 
     async def _inventory(self, peer: PeerId, version: int) -> dict[BlobId, None]:
         """Return a peer's undamaged copies, which are cached until it reports a new `version`."""
@@ -221,20 +229,20 @@ class Repair:
             for blob in state.contents
             if blob not in state.links
         }
-        due = [
+        expired_contents = [
             state.contents[blob]
             for blob, since_s in self._garbage_s.items()
             if now_s - since_s >= GARBAGE_S
         ]
         # A blob's record is removed once no holder is left, or after `ORPHAN_S` if one stays away.
-        done = [
+        blobs_to_forget = [
             each.blob
-            for each in due
+            for each in expired_contents
             if not each.holders or now_s - self._garbage_s[each.blob] > ORPHAN_S
         ]
         garbage = [
             each.blob
-            for each in due
+            for each in expired_contents
             if not each.holders or any(peer in statuses for peer in each.holders)
         ]
         for peer in statuses:
@@ -250,7 +258,7 @@ class Repair:
                     await self._peers.ask(peer, Release(blobs, statuses[peer].at_s))
 
         await each(plan.drop, release)
-        async for blobs in _Batches(done):
+        async for blobs in _Batches(blobs_to_forget):
             await self._replica.commit(self._group.event(Collected(blobs)))
 
 

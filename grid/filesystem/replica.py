@@ -84,9 +84,11 @@ class CatalogueReplica:
         """True if this replica leads and has found no other history to merge with. The value
         reflects the last time that it asked all peers for their status.
         """
-        self.raft, first = Raft.restart(journal.info.node, journal.durable, rng, boot_time_s())
+        self.raft, initial_effects = Raft.restart(
+            journal.info.node, journal.durable, rng, boot_time_s()
+        )
         self._batch = Batch()
-        self.loop = RaftLoop(self.raft, first, journal, self._batch, post, boot_time_s)
+        self.loop = RaftLoop(self.raft, initial_effects, journal, self._batch, post, boot_time_s)
         self.closed = trio.Event()
         self._journal = journal
         self._own_term = 0
@@ -107,8 +109,8 @@ class CatalogueReplica:
     def standing(self) -> Standing:
         """The description of this replica that is sent to other peers."""
         raft = self.raft
-        led = self.loop.hears_leader() and not self.closed.is_set()
-        leader = PeerId(raft.leader.peer) if raft.leader is not None and led else None
+        has_leader = self.loop.hears_leader() and not self.closed.is_set()
+        leader = PeerId(raft.leader.peer) if raft.leader is not None and has_leader else None
         end = raft.log.last_term, raft.log.last_index
         members = tuple(map(masked, raft.log.config.members))
         return Standing(
@@ -144,11 +146,11 @@ class CatalogueReplica:
             await self._progress.park()
         index = self.applied
         with trio.move_on_after(STRAGGLER_S):
-            while self._awaits(index):  # noqa: ASYNC110
+            while self._has_straggler(index):  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
         return outcome
 
-    def _awaits(self, index: int) -> bool:
+    def _has_straggler(self, index: int) -> bool:
         """Return whether a responsive member has yet to store entry `index`."""
         since_s = boot_time_s() - ELECTION_S
         return any(

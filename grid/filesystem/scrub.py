@@ -145,15 +145,15 @@ class Scrubber:
         if a chunk is damaged everywhere.
         """
         holdings, me, disk = self._holdings, self._peers.me, self._holdings.store.disk
-        sums, temp = await disk.run(holdings.path(blob, "sums").read_bytes), holdings.temp()
+        chunk_hashes, temp = await disk.run(holdings.path(blob, "sums").read_bytes), holdings.temp()
         sources = [me, *(peer for peer in await self._peers.survey() if peer != me)]
         try:
             with await disk.run(temp.open, "wb") as file:
-                for index, expected in enumerate(names_in(sums)):
+                for index, expected_hash in enumerate(names_in(chunk_hashes)):
                     for peer in sources:
                         with suppress(NoAnswer):
                             data = await self._peers.ask(peer, Chunk(blob, index), bytes)
-                            if blob_id(data) == expected:
+                            if blob_id(data) == expected_hash:
                                 await disk.run(file.write, data)
                                 break
                     else:

@@ -103,26 +103,28 @@ class FileService:
                 page = await self.node.catalogue.ask(
                     List(stale=False, path=path, depth=depth, cursor=bytes.fromhex(cursor)), Page
                 ) or Page(stale=not self.node.catalogue.is_conclusive)
-                there = self.node.peers.reachable()
+                reachable_peers = self.node.peers.reachable()
                 return (
-                    [_row(row, there, path, self._grid) for row in page.rows],
+                    [_row(row, reachable_peers, path, self._grid) for row in page.rows],
                     page.cursor.hex(),
                     page.stale,
                 )
             case file_requests.Read(blob, size, offset, length, into):
-                part = staging.private_path() if into else None
-                found = await self._contents.read(
-                    blob_id_from_hex(blob), size, offset, length, part
+                range_path = staging.private_path() if into else None
+                data_path = await self._contents.read(
+                    blob_id_from_hex(blob), size, offset, length, range_path
                 )
-                return str(staging.give(found, into) if found == part else found)
+                return str(staging.give(data_path, into) if data_path == range_path else data_path)
             case file_requests.Write(files, overwrite):
                 self._check_role(job)
                 parts = request.parts if isinstance(request, file_requests.WritePacked) else None
                 with ExitStack() as stack:
                     names = dict.fromkeys(name for _, name in files)
-                    taken = {name: stack.enter_context(staging.taking(name)) for name in names}
+                    staged_paths = {
+                        name: stack.enter_context(staging.taking(name)) for name in names
+                    }
                     outcome, copies = await self._contents.write(
-                        [(path, taken[name]) for path, name in files], parts, overwrite, job
+                        [(path, staged_paths[name]) for path, name in files], parts, overwrite, job
                     )
                 self._check(outcome)
                 return copies
@@ -237,23 +239,23 @@ class FileService:
             return
         node.leaving = True
         try:
-            left, alone = len(node.holdings.copies), True
+            only_here_count, alone = len(node.holdings.copies), True
             with suppress(OSError):
-                left, alone = await self._hand_over(note)
-            if left and strict:
+                only_here_count, alone = await self._hand_over(note)
+            if only_here_count and strict:
                 hint = (
                     "add a machine that has room for these files, "
                     "or leave anyway and lose them with: grid leave --forget --force"
                 )
                 raise ControlError(
                     "files-here",
-                    f"{left} of the files in grid:// are on no other reachable machine",
+                    f"{only_here_count} of the files in grid:// are on no other reachable machine",
                     hint,
                 )
-            if left:
+            if only_here_count:
                 await note(
                     f"no other {'reachable machine has' if alone else 'machine took'} "
-                    f"{left} of the files in grid://"
+                    f"{only_here_count} of the files in grid://"
                 )
         except BaseException:
             node.leaving = False
@@ -265,33 +267,37 @@ class FileService:
         Return (count, alone). `count` is the number of files that still exist only on this peer.
         `alone` is true if no other peer is available to take them.
         """
-        peers, before, moved_s = self.node.peers, None, 0.0
+        peers, last_usage, last_progress_s = self.node.peers, None, 0.0
         while True:
-            others = [status for status in (await peers.survey()).values() if not status.leaving]
+            other_statuses = [
+                status for status in (await peers.survey()).values() if not status.leaving
+            ]
             standings = [
                 status.standing
-                for status in others
+                for status in other_statuses
                 if status.standing is not None and status.standing.leader
             ]
             # `standings` has the other replicas' views of the catalogue's Raft group. This peer
             # counts as a member while any view lists it, or while none of them has a leader.
-            votes = not standings or any(peers.me in peers_of(each.members) for each in standings)
-            if before is None and votes and standings:
+            is_member = not standings or any(
+                peers.me in peers_of(each.members) for each in standings
+            )
+            if last_usage is None and is_member and standings:
                 await note(
                     "handing over the catalogue of grid://. If the other machines can't reach "
                     f"each other without this one, this step ends after about {STALLED_S:.0f} s"
                 )
             health = await self._health()
-            if before is None and health.only_here and others:
+            if last_usage is None and health.only_here and other_statuses:
                 await note(f"handing over {health.only_here} of the files in grid://")
-            if (progress := [status.used_bytes for status in others]) != before:
-                before, moved_s = progress, trio.current_time()
+            if (usage := [status.used_bytes for status in other_statuses]) != last_usage:
+                last_usage, last_progress_s = usage, trio.current_time()
             if (
-                not others
-                or not (votes or health.only_here)
-                or trio.current_time() - moved_s > STALLED_S
+                not other_statuses
+                or not (is_member or health.only_here)
+                or trio.current_time() - last_progress_s > STALLED_S
             ):
-                return health.only_here, not others
+                return health.only_here, not other_statuses
             await trio.sleep(POLL_S)
 
 

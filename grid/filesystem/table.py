@@ -114,8 +114,8 @@ class Table:
 
     def get(self, path: str) -> File | None:
         """Return the file at `path`, or None if there is none."""
-        found, file = self._next_in_block(path)
-        return file if found == path else self._files.get(path)
+        next_path, file = self._next_in_block(path)
+        return file if next_path == path else self._files.get(path)
 
     def is_folder(self, path: str) -> bool:
         """Return whether `path` is the root or has files below it."""
@@ -128,16 +128,16 @@ class Table:
         The first and the last entry may have other files as well. With `shallow`, only the first
         and the last entry of each subfolder are included, which is enough to name all children.
         """
-        at, end = self._span(folder)
+        index, end = self._span(folder)
         # A block that starts before the folder may reach into it.
-        at -= self._block_around(folder + "/") is not None
-        found = []
-        while at < end:
-            found.append((key := self._keys[at], self._entry(key)))
+        index -= self._block_around(folder + "/") is not None
+        entries = []
+        while index < end:
+            entries.append((key := self._keys[index], self._entry(key)))
             # With `shallow`, jump from a subfolder's first entry to its last.
-            cut = key.find("/", len(folder) + 1) if shallow and is_below(key, folder) else -1
-            at = at + 1 if cut < 0 else max(at + 1, self._span(key[:cut])[1] - 1)
-        return found
+            slash = key.find("/", len(folder) + 1) if shallow and is_below(key, folder) else -1
+            index = index + 1 if slash < 0 else max(index + 1, self._span(key[:slash])[1] - 1)
+        return entries
 
     def neighbours(self, path: str) -> Sequence[tuple[str, File]]:
         """Return the files of the block whose range of paths includes `path`, if there is one."""
@@ -156,10 +156,10 @@ class Table:
 
     def _block_around(self, path: str) -> str | None:
         """Return the key of the block whose range of paths includes `path`, if there is one."""
-        if at := bisect_right(self._keys, path) if self._blocks else 0:
-            block = self._blocks.get(self._keys[at - 1])
+        if index := bisect_right(self._keys, path) if self._blocks else 0:
+            block = self._blocks.get(self._keys[index - 1])
             if block is not None and path <= block.last:
-                return self._keys[at - 1]
+                return self._keys[index - 1]
         return None
 
     def _next_in_block(self, path: str) -> tuple[str, File | None]:
@@ -196,20 +196,20 @@ class Table:
 
     def moved(self, source: str, target: str, dot: Dot) -> dict[str, Entry]:
         """Return the entries that a file or folder would have under the name `target`."""
-        found: dict[str, Entry] = {}
+        new_entries: dict[str, Entry] = {}
         for key in self._keys[slice(*self._isolate(source))]:
             entry = self._entry(key)
             new_key = target + key[len(source) :]
             if isinstance(entry, File):
-                found[new_key] = replace(entry, dot=dot)
+                new_entries[new_key] = replace(entry, dot=dot)
             else:
-                found[new_key] = Block(
+                new_entries[new_key] = Block(
                     target + entry.last[len(source) :],
                     entry.longest + len(target.encode()) - len(source.encode()),
                     tuple((replace(file, dot=dot), *sums) for file, *sums in entry.origins),  # type: ignore[misc]
                     entry.columns,
                 )
-        return found
+        return new_entries
 
     def close(self) -> None:
         """Compress the packed files that are single entries into blocks."""
@@ -219,12 +219,16 @@ class Table:
         runs = groupby(enumerate(paths), lambda each: bisect_left(self._keys, each[1]) - each[0])
         for run in [[path for _, path in run] for _, run in runs]:
             # Split evenly: 201 files give blocks of 100 and 101, and not of 200 and 1.
-            count = -(-len(run) // BLOCK_FILES_MAX)
-            for number in range(count):
-                share = run[len(run) * number // count : len(run) * (number + 1) // count]
-                block = _compress(share, [self._files.pop(path) for path in share])  # type: ignore[misc]
-                del self._keys[(at := bisect_left(self._keys, share[0])) : at + len(share)]
-                self.link(share[0], block)
+            block_count = -(-len(run) // BLOCK_FILES_MAX)
+            for number in range(block_count):
+                block_paths = run[
+                    len(run) * number // block_count : len(run) * (number + 1) // block_count
+                ]
+                block = _compress(block_paths, [self._files.pop(path) for path in block_paths])  # type: ignore[misc]
+                del self._keys[
+                    (index := bisect_left(self._keys, block_paths[0])) : index + len(block_paths)
+                ]
+                self.link(block_paths[0], block)
 
     def _isolate(self, path: str) -> Range:
         """Return the positions of the entries of a file or folder, after opening the blocks that
@@ -241,9 +245,9 @@ class Table:
     def _open(self, path: str) -> None:
         """Replace the block around `path`, if there is one, with an entry for each file."""
         if (key := self._block_around(path)) is not None:
-            files, at = dict(files_of(key, self._blocks[key])), bisect_left(self._keys, key)
-            self._cut(at, at + 1)
-            self._keys[at:at] = files
+            files, index = dict(files_of(key, self._blocks[key])), bisect_left(self._keys, key)
+            self._cut(index, index + 1)
+            self._keys[index:index] = files
             self._files |= files
             self._opened.update(files)
 
@@ -302,22 +306,27 @@ def files_of(key: str, entry: Entry) -> Sequence[tuple[str, File]]:
 
 
 def _compress(paths: list[str], files: list[PackedFile]) -> Block:
-    shared = len(shared_start(paths[0], paths[-1]))
+    prefix_length = len(shared_start(paths[0], paths[-1]))
     # Each (pack, time, dot) maps to [position in `origins`, number of files, total size].
-    sums: dict[tuple[BlobId, float, Dot], list[int]] = {}
-    numbers, gaps, end = [], [], 0
+    totals: dict[tuple[BlobId, float, Dot], list[int]] = {}
+    origin_indexes, gaps, end = [], [], 0
     for file in files:
         offset, size = file.part
-        origin = sums.setdefault((file.blob, file.modified_s, file.dot), [len(sums), 0, 0])
+        origin = totals.setdefault((file.blob, file.modified_s, file.dot), [len(totals), 0, 0])
         origin[1:] = origin[1] + 1, origin[2] + size
-        numbers.append(origin[0])
+        origin_indexes.append(origin[0])
         gaps.append(offset - end)
         end = offset + size
-    columns = [path[shared:] for path in paths], numbers, gaps, [file.part[1] for file in files]
+    columns = (
+        [path[prefix_length:] for path in paths],
+        origin_indexes,
+        gaps,
+        [file.part[1] for file in files],
+    )
     return Block(
         paths[-1],
         max(len(path.encode()) for path in paths),
-        tuple((File(*origin), count, size) for origin, (_, count, size) in sums.items()),
+        tuple((File(*origin), count, size) for origin, (_, count, size) in totals.items()),
         zlib.compress(msgspec.msgpack.encode(columns)),
     )
 
@@ -327,15 +336,18 @@ def _decompress(key: str, block: Block) -> Sequence[tuple[str, File]]:
     """Return a block's files. A malformed block has none, because a faulty peer can send one to be
     merged, and an exception would stop every replica.
     """
-    shared, files = shared_start(key, block.last), [file for file, _, _ in block.origins]
+    prefix, files = shared_start(key, block.last), [file for file, _, _ in block.origins]
     try:
         data = zlib.decompressobj().decompress(block.columns, 2 * BLOCK_FILES_MAX * PATH_BYTES_MAX)
-        names, numbers, gaps, sizes = msgspec.msgpack.decode(data, type=_Columns)
+        names, origin_indexes, gaps, sizes = msgspec.msgpack.decode(data, type=_Columns)
         ends = accumulate(map(sum, zip(gaps, sizes, strict=True)))
-        rows = zip(names, map(files.__getitem__, numbers), ends, sizes, strict=True)
+        rows = zip(names, map(files.__getitem__, origin_indexes), ends, sizes, strict=True)
         return [
-            (shared + name, PackedFile(of.blob, of.modified_s, of.dot, b"", (end - size, size)))
-            for name, of, end, size in rows
+            (
+                prefix + name,
+                PackedFile(origin.blob, origin.modified_s, origin.dot, b"", (end - size, size)),
+            )
+            for name, origin, end, size in rows
             if size <= end <= BLOB_BYTES_MAX
         ][:BLOCK_FILES_MAX]
     except (zlib.error, ValueError, IndexError):
