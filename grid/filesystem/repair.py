@@ -163,9 +163,9 @@ class Repair:
         """Correct the catalogue from the peers' lists of copies. Return the statuses of the peers
         that sent their lists.
 
-        `old_contents` holds the catalogue's entries from before the peers were asked. Only copies in
-        those entries can be recorded as lost. A copy that was made later might be missing from its
-        peer's list just because the list is older than the copy.
+        `old_contents` holds the catalogue's entries from before the peers were asked.
+        Only copies in those entries can be recorded as lost. A copy that was made later might be
+        missing from its peer's list just because the list is older than the copy.
         """
         inventoried_peers: Statuses = {}
         contents, now_s = self._replica.state.contents, trio.current_time()

@@ -112,7 +112,8 @@ def read(source: str, follow: bool, position: Position | None) -> Batch:
         time.sleep(POLL_S)
     raise OSError(
         f"files of {source} were removed, renamed or overwritten during each of {failed_polls} "
-        "attempts to read it: name only the files to which lines are appended, with a pattern such as *.log"
+        "attempts to read it: "
+        "name only the files to which lines are appended, with a pattern such as *.log"
     )
 
 
