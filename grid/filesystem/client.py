@@ -126,7 +126,10 @@ class CatalogueClient:
                         raise self._too_few_error()
                     # The others seem to be switched off. If they have a catalogue after all, the
                     # two are merged when they return.
-                    log.warning("creating grid:// although most members are unreachable")
+                    log.warning(
+                        "creating grid:// although most members are unreachable. "
+                        "Nothing needs to be done: their files are merged in when they return"
+                    )
                     forced = True
             return
         raise OSError(errno.ETIMEDOUT, "no machine could create grid://: see grid doctor")

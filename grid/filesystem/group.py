@@ -219,14 +219,17 @@ class Group:
                     f"this copy of the grid:// catalogue can't be read ({error})",
                 )
                 log.warning(
-                    "this machine's copy of the grid:// catalogue was set aside in %s: %s",
+                    "this machine's copy of the grid:// catalogue was set aside in %s: %s. "
+                    "To check that the other machines have the files, type: grid fsck",
                     moved_to,
                     error,
                 )
                 continue
             except (OSError, JournalTooNew) as error:
                 log.warning(
-                    "this machine's copy of the grid:// catalogue can't be opened now: %s", error
+                    "this machine's copy of the grid:// catalogue can't be opened now: %s. "
+                    "The peer keeps trying. If this repeats, type: grid doctor",
+                    error,
                 )
                 aside.report(
                     self.home,
@@ -434,7 +437,8 @@ class Group:
         """Replace the replica with the only voter of a new, provisional history."""
         log.warning(
             "most of the machines that store the grid:// catalogue are unreachable, "
-            "so the remaining machines continue without them"
+            "so the remaining machines continue without them. "
+            "Nothing needs to be done: the changes are merged when they return"
         )
         await replica.stop()
         state = replica.latest()

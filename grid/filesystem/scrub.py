@@ -86,7 +86,8 @@ class Scrubber:
                 await each(damaged, self.repair, FETCHES_AT_ONCE)
                 if repaired := sum(blob not in holdings.damaged for blob in damaged):
                     log.warning(
-                        "repaired %d files of grid:// that were damaged on this machine's disk",
+                        "repaired %d files of grid:// that were damaged on this machine's disk. "
+                        "If this happens again, check the disk",
                         repaired,
                     )
             self._tried_s = {

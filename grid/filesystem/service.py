@@ -255,7 +255,8 @@ class FileService:
             if only_here_count:
                 await note(
                     f"no other {'reachable machine has' if alone else 'machine took'} "
-                    f"{only_here_count} of the files in grid://"
+                    f"{only_here_count} of the files in grid://. "
+                    "They can't be read until a machine that has them is back"
                 )
         except BaseException:
             node.leaving = False
