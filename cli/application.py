@@ -42,16 +42,18 @@ class _Group(TyperGroup):
     is_brief = False
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        first = {name: self.commands[name] for name in FIRST_WEEK if name in self.commands}
-        for name, command in first.items():
+        common_commands = {
+            name: self.commands[name] for name in FIRST_WEEK if name in self.commands
+        }
+        for name, command in common_commands.items():
             vars(command).update(short_help=FIRST_WEEK[name], rich_help_panel=None)
         for option in self.params:
             vars(option)["help"] = COMPLETION_HELP.get(str(option.name), vars(option)["help"])
         if self.is_brief:
-            self.commands, self.epilog = first, None
+            self.commands, self.epilog = common_commands, None
             self.params = [each for each in self.params if each.name not in COMPLETION_HELP]
         else:
-            self.commands = first | {**self.commands}
+            self.commands = common_commands | {**self.commands}
         super().format_help(ctx, formatter)
 
 
@@ -134,8 +136,8 @@ def _docstring(command: Command) -> str | None:
     """Return the docstring of a command's function, without running its module."""
     loader = cast(Any, importlib.util.find_spec(command.module)).loader
     codes = filter(inspect.iscode, loader.get_code(command.module).co_consts)
-    first = next(code for code in codes if code.co_name == command.function).co_consts[0]
-    return first if isinstance(first, str) else None
+    first_constant = next(code for code in codes if code.co_name == command.function).co_consts[0]
+    return first_constant if isinstance(first_constant, str) else None
 
 
 def _for_typer(function: parameters.Function, line: Sequence[str]) -> parameters.Function:
@@ -145,14 +147,20 @@ def _for_typer(function: parameters.Function, line: Sequence[str]) -> parameters
         parameters.call(function, values, line)
 
     signature = []
-    for each in parameters.parameters_of(function):
-        declare = typer.Option if each.names else typer.Argument
-        hint = Annotated[each.annotation, declare(*each.names, **each.declared.settings)]  # type: ignore[name-defined]
-        command.__annotations__[each.name] = hint
-        default = inspect.Parameter.empty if each.default is parameters.REQUIRED else each.default
+    for parameter in parameters.parameters_of(function):
+        declare = typer.Option if parameter.names else typer.Argument
+        hint = Annotated[
+            parameter.annotation, declare(*parameter.names, **parameter.declared.settings)
+        ]  # type: ignore[name-defined]
+        command.__annotations__[parameter.name] = hint
+        default = (
+            inspect.Parameter.empty
+            if parameter.default is parameters.REQUIRED
+            else parameter.default
+        )
         signature.append(
             inspect.Parameter(
-                each.name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=hint
+                parameter.name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=hint
             )
         )
     vars(command)["__signature__"] = inspect.Signature(signature)

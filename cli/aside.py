@@ -68,7 +68,7 @@ class Aside:
         place: Callable[[Destination, str, File], bool],
     ) -> None:
         self._into = into
-        self._first = os.path.join(into, f"grid-{job[:8]}")
+        self._first_folder = os.path.join(into, f"grid-{job[:8]}")
         self._bodies = bodies
         self._place = place
 
@@ -104,41 +104,46 @@ class Aside:
 
         They stay in their places too, so an interrupted download leaves no file missing.
         """
-        same = {path for path, file in files.items() if self._is_same(file, path)}
+        identical_paths = {path for path, file in files.items() if self._is_same(file, path)}
         # A SQLite database's latest rows may be only in its write-ahead log, the "-wal" file.
         differing = [
             path
             for path in files
-            if path not in same or (_has_data(f"{path}-wal") and f"{path}-wal" not in same)
+            if path not in identical_paths
+            or (_has_data(f"{path}-wal") and f"{path}-wal" not in identical_paths)
         ]
         for path in differing:
             databases.merge_log(os.path.realpath(path))
-        kept = {path: files[path] for path in differing if _has_data(path)}
-        if not kept:
+        files_to_save = {path: files[path] for path in differing if _has_data(path)}
+        if not files_to_save:
             return
         # A log that could not be merged must stay with its database.
-        logs = [path + suffix for path in kept for suffix in databases.LOGS]
-        paths = dict.fromkeys([*kept, *filter(_has_data, logs)])
+        logs = [path + suffix for path in files_to_save for suffix in databases.LOGS]
+        paths = dict.fromkeys([*files_to_save, *filter(_has_data, logs)])
         sources = dict(zip(self._names(paths, PREVIOUS), paths, strict=True))
         folder = self._folder({name: partial(_are_equal, path) for name, path in sources.items()})
         for name, path in sources.items():
             _save(path, os.path.join(folder, name))
         console.warn(
-            f"the job's output replaces {listed(self._shown(kept))}, which you did not "
+            f"the job's output replaces {listed(self._shown(files_to_save))}, which you did not "
             f"send. What you had is kept in {clean(os.path.join(folder, PREVIOUS))}. "
-            f"If the job should build on it, add {_options(kept.values())}"
+            f"If the job should build on it, add {_options(files_to_save.values())}"
         )
 
     def _write(self, files: _Files) -> tuple[str, list[str]]:
         """Write the job's `files` aside. Return the folder, and the names that were refused."""
-        named = dict(zip(self._names(files), files.values(), strict=True))
-        folder = self._folder({name: partial(self._is_same, file) for name, file in named.items()})
+        files_by_name = dict(zip(self._names(files), files.values(), strict=True))
+        folder = self._folder(
+            {name: partial(self._is_same, file) for name, file in files_by_name.items()}
+        )
         destination = Destination(folder, lambda name: folder)
         refused = []
-        for shown, (name, file) in zip(self._shown(files), named.items(), strict=True):
+        for display_name, (name, file) in zip(
+            self._shown(files), files_by_name.items(), strict=True
+        ):
             path = destination.path_of(name, file.mode or 0)
             if path is None or not self._place(destination, path, file):
-                refused.append(shown)
+                refused.append(display_name)
         return folder, refused
 
     def _shown(self, paths: Iterable[str]) -> list[str]:
@@ -159,11 +164,11 @@ class Aside:
 
         `wanted` has a test for each name, which says whether a file there has the right content.
         """
-        folder, numbers = self._first, itertools.count(2)
+        folder, numbers = self._first_folder, itertools.count(2)
         while os.path.lexists(folder):
             if is_ours(folder) and all(_can_take(folder, *each) for each in wanted.items()):
                 return folder
-            folder = f"{self._first}-{next(numbers)}"
+            folder = f"{self._first_folder}-{next(numbers)}"
         os.mkdir(folder)
         return folder
 

@@ -88,8 +88,8 @@ def _login_variables() -> dict[str, str]:
 
 def _is_release(release: str, since_s: float, *program: str | Path) -> bool:
     """Return whether a `grid` program is `release`, with no file changed after time `since_s`."""
-    found, _, changed_s = _last_line(*program, "add", "--identify").partition(" ")
-    return found == release and float(changed_s) <= since_s
+    program_release, _, changed_s = _last_line(*program, "add", "--identify").partition(" ")
+    return program_release == release and float(changed_s) <= since_s
 
 
 def _grid(python: str, env: Mapping[str, str], *words: str, stdin: str = "") -> None:
@@ -103,7 +103,7 @@ def _grid(python: str, env: Mapping[str, str], *words: str, stdin: str = "") -> 
         raise ControlError(**json.loads(last).get("error", crash))
 
 
-def _running(home: Home) -> str:
+def _running_version(home: Home) -> str:
     """Return the version of the home's peer, or "" if that is not running."""
     with suppress(NoPeer), Client.open(home.path) as client:
         return client.peer_version()
@@ -129,14 +129,14 @@ def _why_no_service(home: Home) -> str:
 
 def _start(home: Home, options: JoinOptions, invite: str) -> None:
     """Start the peer, as a service if possible. Raises ControlError."""
-    why = _why_no_service(home)
+    no_service_reason = _why_no_service(home)
     words = [
-        "-d" if why else "--service",
+        "-d" if no_service_reason else "--service",
         *as_arguments(replace(options, invite=invite, invites=NEVER)),
     ]
     _grid(sys.executable, os.environ, "join", *words, stdin=invite)
-    if why:
-        tell("note", text=f"its peer won't start again after a reboot, because {why}")
+    if no_service_reason:
+        tell("note", text=f"its peer won't start again after a reboot, because {no_service_reason}")
 
 
 def _update(home: Home, options: JoinOptions, release: str) -> str:
@@ -152,52 +152,60 @@ def _update(home: Home, options: JoinOptions, release: str) -> str:
     is_current = python == sys.executable or _is_release(
         release, lock.stat().st_mtime, python, "-P", "-m", "cli"
     )
-    wanted, saved = (_saved(home.settle(each, save=False)) for each in (options, JoinOptions()))
-    is_set = json.dumps(wanted) == json.dumps(saved)
-    if not (is_current and is_set):
+    new_settings, old_settings = (
+        _saved_settings(home.settle(each, save=False)) for each in (options, JoinOptions())
+    )
+    has_settings = json.dumps(new_settings) == json.dumps(old_settings)
+    if not (is_current and has_settings):
         ask("restart")
-    how = "--service" if service.unit_path(home).exists() else "-d"
+    start_flag = "--service" if service.unit_path(home).exists() else "-d"
     try:
         if not is_current:
             _grid(sys.executable, env, "set", "--restart")
     except ControlError as error:
-        if not _running(home):
-            _grid(python, env, "join", how)
+        if not _running_version(home):
+            _grid(python, env, "join", start_flag)
         message = f"{error.message}. It was not upgraded, and its earlier peer is running"
         raise ControlError(error.code, message, error.hint) from None
     _link(release)
     # If the peer can't start with these settings, it returns to its earlier ones by itself.
-    if not is_set:
-        _grid(sys.executable, env, "set", *as_arguments(JoinOptions(**_saved(options))))
+    if not has_settings:
+        _grid(sys.executable, env, "set", *as_arguments(JoinOptions(**_saved_settings(options))))
     if not is_current:
         return "upgraded"
-    return "current" if is_set else "changed"
+    return "current" if has_settings else "changed"
 
 
-def _saved(options: JoinOptions) -> dict[str, Any]:
+def _saved_settings(options: JoinOptions) -> dict[str, Any]:
     return {name: getattr(options, name) for name in SAVED}
 
 
 def _is_used(release: Path) -> bool:
     """Return whether any machine's link leads to this release, or another process runs it."""
-    users = [str(link.resolve()) for link in LINKS.glob("*")]
-    others = (each for each in psutil.process_iter(["cmdline"]) if each.pid != os.getpid())
-    users += [word for each in others for word in each.info["cmdline"] or ()]
-    return any(release.name in each for each in users)
+    references = [str(link.resolve()) for link in LINKS.glob("*")]
+    other_processes = (each for each in psutil.process_iter(["cmdline"]) if each.pid != os.getpid())
+    references += [word for each in other_processes for word in each.info["cmdline"] or ()]
+    return any(release.name in each for each in references)
 
 
 def _link(release: str) -> None:
     """Make `grid` run this release on this machine, and remove the release that it ran before."""
     link, launcher = LINKS / socket.gethostname(), Path.home() / ".local/bin/grid"
-    before = link.resolve()
-    if before.name != OWN.name:
+    old_release = link.resolve()
+    if old_release.name != OWN.name:
         LINKS.mkdir(exist_ok=True)
         link.unlink(missing_ok=True)
         link.symlink_to(f"../releases/{OWN.name}")
-        if before.exists() and before.parent.samefile(OWN.parent) and not _is_used(before):
+        if (
+            old_release.exists()
+            and old_release.parent.samefile(OWN.parent)
+            and not _is_used(old_release)
+        ):
             # Deleting may fail halfway, as on NFS. After the rename, `bootstrap.py` can't mistake
             # the remains for a whole installation.
-            shutil.rmtree(before.rename(before.with_name(f".{os.getpid()}")), ignore_errors=True)
+            shutil.rmtree(
+                old_release.rename(old_release.with_name(f".{os.getpid()}")), ignore_errors=True
+            )
     is_ours = launcher.exists() and launcher.read_bytes() == LAUNCHER
     if not (is_ours or _is_release(release, float("inf"), launcher)):
         launcher.parent.mkdir(parents=True, exist_ok=True)
@@ -209,7 +217,7 @@ def _link(release: str) -> None:
         variables = f"SHELL={SHELL_LIKE.get(shell, shell)}", f"UV_TOOL_BIN_DIR={launcher.parent}"
         _last_line("env", *variables, OWN / "bin/uv", "tool", "update-shell")
         os.environ["PATH"] = _login_variables().get("PATH", os.environ["PATH"])
-    if not (found := shutil.which("grid")) or not launcher.samefile(found):
+    if not (grid_on_path := shutil.which("grid")) or not launcher.samefile(grid_on_path):
         tell("note", text=f"to type grid there, put {launcher.parent} first on its PATH")
 
 
@@ -224,23 +232,27 @@ def _enrol() -> str:
     """
     orders = ask("orders")
     os.environ.update(_login_variables())
-    given = orders["home"] or os.environ.get("GRID_HOME")
-    home = Home.open(given)
-    if given:
+    home_path = orders["home"] or os.environ.get("GRID_HOME")
+    home = Home.open(home_path)
+    if home_path:
         os.environ["GRID_HOME"] = str(home.path)
     elif orders["account"] == account():
         return "skipped"
     options = SettingFlags(**orders["settings"]).checked(is_change=True)
-    saved = read(home, identity_of(home)) if home.joined and not home.out.exists() else None
-    if saved and saved[0].grid.hex() != orders["grid"]:
+    stored_membership = (
+        read(home, identity_of(home)) if home.joined and not home.out.exists() else None
+    )
+    if stored_membership and stored_membership[0].grid.hex() != orders["grid"]:
         raise ControlError(
             "other-grid",
-            f"it is in another grid ({saved[0].grid.hex()[:8]}), and was left alone",
+            f"it is in another grid ({stored_membership[0].grid.hex()[:8]}), and was left alone",
             "to move it to this one, type there: grid leave --forget, and run this again",
         )
-    if saved and not ask("member", peer=identity_of(home).id.hex(), name=socket.gethostname()):
+    if stored_membership and not ask(
+        "member", peer=identity_of(home).id.hex(), name=socket.gethostname()
+    ):
         return "skipped"
-    if order(version := _running(home)) > order(__version__):
+    if order(version := _running_version(home)) > order(__version__):
         message = f"it runs the newer peergrid {version}, and was left alone"
         raise ControlError("newer", message, "upgrade this machine first")
     if version:
@@ -248,9 +260,9 @@ def _enrol() -> str:
     else:
         # Link first, so that the user can type `grid doctor` there if the join fails.
         _link(orders["release"])
-        _start(home, options, "" if saved else ask("invite"))
-        outcome = "started" if saved else "added"
-    if not saved:
+        _start(home, options, "" if stored_membership else ask("invite"))
+        outcome = "started" if stored_membership else "added"
+    if not stored_membership:
         ask("member", peer=identity_of(home).id.hex(), name=socket.gethostname())
     with Client.open(home.path) as client:
         if warning := client.ask(Trust, "trust", peers=options.trust).warning:

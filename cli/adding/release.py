@@ -57,11 +57,13 @@ def _distributions() -> dict[str, metadata.Distribution]:
     """Return peergrid and its installed dependencies, transitively, keyed by "name==version"."""
     queue = [("peergrid", "")]
     for name, extra in queue:
-        for needed in map(Requirement, metadata.requires(name) or ()):
-            if needed.marker is None or needed.marker.evaluate({"extra": extra}):
-                queue += sorted({(needed.name, each) for each in ("", *needed.extras)} - {*queue})
-    found = (metadata.distribution(name) for name, _ in queue)
-    return {f"{each.name}=={each.version}": each for each in found}
+        for requirement in map(Requirement, metadata.requires(name) or ()):
+            if requirement.marker is None or requirement.marker.evaluate({"extra": extra}):
+                queue += sorted(
+                    {(requirement.name, each) for each in ("", *requirement.extras)} - {*queue}
+                )
+    installed = (metadata.distribution(name) for name, _ in queue)
+    return {f"{each.name}=={each.version}": each for each in installed}
 
 
 @functools.cache
@@ -79,26 +81,29 @@ def tarball(abi: str, python: str, machine: str, glibc: str) -> bytes:
 
     `glibc` is a version such as "2.36", or "" for another C library. Raises ControlError.
     """
-    own, *others = _distributions().values()
-    fits = (
+    peergrid, *dependencies = _distributions().values()
+    can_copy_installed = (
         abi == sysconfig.get_config_var("SOABI")
         # On macOS and the BSDs, the ABI doesn't name the processor.
         and machine == platform.machine()
         and order(f"{glibc}.0") >= order(f"{platform.libc_ver()[1]}.0")
         # The packages of conda and of distributions link to libraries outside of site-packages.
-        and all((each.read_text("INSTALLER") or "").strip() in ("uv", "pip") for each in others)
+        and all(
+            (distribution.read_text("INSTALLER") or "").strip() in ("uv", "pip")
+            for distribution in dependencies
+        )
     )
-    shipped = [own, *others] if fits else [own]
+    shipped = [peergrid, *dependencies] if can_copy_installed else [peergrid]
     files = {
         str(file): Path(str(file.locate()))
-        for each in shipped
-        for file in each.files or ()
+        for distribution in shipped
+        for file in distribution.files or ()
         # Wheels keep their shared libraries in folders such as `.libs`.
         if not LEFT_OUT.fullmatch(str(file)) or ".libs" in file.parts
     }
     packed = io.BytesIO()
     with tempfile.TemporaryDirectory(prefix="grid-") as folder:
-        if fits:
+        if can_copy_installed:
             files["bin/uv"] = Path(uv_program())
         else:
             files |= _download(Path(folder), python, _target(abi, machine, glibc), "t-" in abi)
@@ -138,20 +143,20 @@ def _download(folder: Path, python: str, target: str, is_free_threaded: bool) ->
     """Install the dependencies for another platform below `folder`, and return their files."""
     (folder / "pins.txt").write_text("\n".join(_distributions()))
     # We ask for peergrid's requirements, since a package "peergrid" in an index may be anybody's.
-    needed = [text for text in metadata.requires("peergrid") or () if "extra ==" not in text]
+    requirements = [text for text in metadata.requires("peergrid") or () if "extra ==" not in text]
     words = [uv_program(), "pip", "install", "--only-binary", ":all:", "--no-progress", "--quiet"]
     # uv chooses wheels for the kind of build of its interpreter, so it may have to find another.
     interpreter = sys.executable
     if is_free_threaded != ("t" in sys.abiflags):
         interpreter = "3t" if is_free_threaded else "3+gil"
     words += ["--python", interpreter, "--python-version", python, "--python-platform", target]
-    words += ["--project", "/", "--target", "site", "--constraint", "pins.txt", *needed]
-    done = subprocess.run(words, cwd=folder, capture_output=True, text=True, timeout=FETCH_S_MAX)
-    if done.returncode:
+    words += ["--project", "/", "--target", "site", "--constraint", "pins.txt", *requirements]
+    process = subprocess.run(words, cwd=folder, capture_output=True, text=True, timeout=FETCH_S_MAX)
+    if process.returncode:
         raise ControlError(
             "no-packages",
             f"this machine can't download the packages for its Python {python} on {target}: "
-            f"{' '.join(done.stderr.split())[:300]}",
+            f"{' '.join(process.stderr.split())[:300]}",
             "check this machine's package index, or install this machine's version of Python there",
         )
     return files_in(folder / "site")

@@ -50,11 +50,11 @@ def _status() -> Status:
     return typed(Status, call_peer("status"))
 
 
-def _alive(status: Status) -> set[str]:
+def _alive_ids(status: Status) -> set[str]:
     return {each.id for each in status.peers if each.state == "alive"}
 
 
-def _running(status: Status) -> list[JobRow]:
+def _live_jobs(status: Status) -> list[JobRow]:
     return [each for each in status.jobs if each.state in ("pending", "running")]
 
 
@@ -103,13 +103,13 @@ class Rollout:
         """Install, join or upgrade one host. A failure is returned, and not raised."""
         result = Added(host, "failed", "", [], None)
         try:
-            done = converse(host, self.python, partial(self._answer, result))
-            if done["outcome"] != "skipped" and _wait(
-                lambda: self._absence(result, _status()), time.monotonic() + BACK_S
+            final_report = converse(host, self.python, partial(self._answer, result))
+            if final_report["outcome"] != "skipped" and _wait(
+                lambda: self._why_absent(result, _status()), time.monotonic() + BACK_S
             ):
                 message = "its peer is running, but this machine gets no answer from it"
                 raise ControlError("unreachable", message, "type there: grid doctor")
-            result.outcome = done["outcome"]
+            result.outcome = final_report["outcome"]
         except ControlError as error:
             result.problem = Problem(error.code, error.message, error.hint)
         return result
@@ -152,10 +152,10 @@ class Rollout:
         Raises ControlError if another machine has reported the same peer.
         """
         result.peer, is_new = peer, peer not in self._names
-        if (first := self._names.setdefault(peer, name)) != name:
+        if (first_host := self._names.setdefault(peer, name)) != name:
             raise ControlError(
                 "twin",
-                f"it uses the same data folder as {first}, whose disk or machine id it shares",
+                f"it uses the same data folder as {first_host}, whose disk or machine id it shares",
                 "give it its own folder with --home DIR, on its own disk",
             )
         return is_new
@@ -164,37 +164,41 @@ class Rollout:
         """Return when the host's peer may restart. Raises ControlError if it must not."""
         self._deadline_s = self._deadline_s or time.monotonic() + SAFE_S
         replicas: dict[str, int] = {}
-        if why := _wait(lambda: self._danger(replicas), self._deadline_s):
+        if why := _wait(lambda: self._why_restart_is_unsafe(replicas), self._deadline_s):
             hint = "see: grid status. When that is fixed, run this again"
             raise ControlError("unsafe", f"its peer was not restarted, because {why}", hint)
         # A job without a second replica usually belongs to `grid.connect()`, and would end with
         # the peer that leads it.
-        for job in _running(_status()):
+        for job in _live_jobs(_status()):
             if job.leader == result.peer and job.replicas <= 1:
                 message = f"its peer was not restarted, because only it has the job {job.name}"
                 raise ControlError("jobs-here", message, "run this again when that job has ended")
         self._restarted, self._replicas, self._deadline_s = result, replicas, 0.0
         console.note("  updating its peer")
 
-    def _danger(self, replicas: dict[str, int]) -> str:
+    def _why_restart_is_unsafe(self, replicas: dict[str, int]) -> str:
         """Return why no peer may restart now, or "" if one may.
 
         The number of live replicas of each running job is written into `replicas`.
         """
         status = _status()
-        alive = _alive(status)
-        older = {each.id for each in status.updates if each.below_floor}
-        for job in _running(status):
-            shown = Description()
+        alive = _alive_ids(status)
+        below_min_version = {each.id for each in status.updates if each.below_floor}
+        for job in _live_jobs(status):
+            description = Description()
             with suppress(ControlError):
-                shown = typed(Description, call_peer("show", job=job.id))
-            replicas[job.id] = len(alive & {*shown.replicas}) if shown.leader in alive else 0
+                description = typed(Description, call_peer("show", job=job.id))
+            replicas[job.id] = (
+                len(alive & {*description.replicas}) if description.leader in alive else 0
+            )
             # An upgraded leader takes the older machines out of a job, and they can't come back.
-            eligible = alive - older.difference(shown.replicas)
-            wanted = min(self._replicas.get(job.id, 0), len(eligible))
-            if shown.uncopied_bytes or (replicas[job.id] < wanted and not shown.ended_s):
+            eligible = alive - below_min_version.difference(description.replicas)
+            replicas_needed = min(self._replicas.get(job.id, 0), len(eligible))
+            if description.uncopied_bytes or (
+                replicas[job.id] < replicas_needed and not description.ended_s
+            ):
                 return f"the job {job.name} lacks some of its copies"
-        return self._absence(self._restarted, status) if self._restarted else ""
+        return self._why_absent(self._restarted, status) if self._restarted else ""
 
-    def _absence(self, result: Added, status: Status) -> str:
-        return "" if result.peer in _alive(status) else f"{result.host} is not back in the grid"
+    def _why_absent(self, result: Added, status: Status) -> str:
+        return "" if result.peer in _alive_ids(status) else f"{result.host} is not back in the grid"

@@ -66,13 +66,13 @@ def remote_command(python: str | None) -> str:
     newline, and so means the same to sh, tcsh, fish and zsh.
     """
     check = "import sys; sys.exit(sys.implementation.cache_tag[-3:] not in sys.argv[1:])"
-    own = sysconfig.get_python_version().replace(".", "")
+    local_version = sysconfig.get_python_version().replace(".", "")
     supported = " ".join(VERSIONS).replace(".", "")
     return (
         f"""sh -c 'attempt() {{ "$1" -I -c "{check}" $2 </dev/null >/dev/null 2>&1 """
         f'&& echo {MARK} python && exec "$1" -I -c "exec(eval(input()))"; }}; '
         f'attempt {python or REMEMBERED} "{supported}"; '
-        f'for v in {own} "{supported}"; do for p in {python or PYTHONS}; do '
+        f'for v in {local_version} "{supported}"; do for p in {python or PYTHONS}; do '
         f"""attempt "$p" "$v"; done; done; echo {MARK} no-python'"""
     )
 
@@ -117,12 +117,12 @@ def converse(host: str, python: str | None, answer: _Answer) -> Any:
             process.kill()
             process.wait()
         errors.seek(0)
-        said = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
-    said = said or f"the session ended with status {process.returncode}"
+        last_error = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
+    last_error = last_error or f"the session ended with status {process.returncode}"
     if process.returncode == SSH_FAILED:
-        raise ControlError("ssh", said, f"check that this works: ssh {host} true")
+        raise ControlError("ssh", last_error, f"check that this works: ssh {host} true")
     hint = "check that it runs sh for you, or name another Python with --python"
-    raise ControlError("host-failed", said, hint)
+    raise ControlError("host-failed", last_error, hint)
 
 
 def _exchange(incoming: socket.socket, outgoing: socket.socket, answer: _Answer) -> Any:
@@ -146,7 +146,7 @@ def _exchange(incoming: socket.socket, outgoing: socket.socket, answer: _Answer)
                 outgoing.sendall(f"{Path(bootstrap.__file__).read_text('utf-8')!a}\n".encode())
             elif step:
                 # The timeout of `sendall` would cover a whole tarball, however slow the link is.
-                left = memoryview(answer(step, facts))
-                while left:
-                    left = left[outgoing.send(left) :]
+                unsent = memoryview(answer(step, facts))
+                while unsent:
+                    unsent = unsent[outgoing.send(unsent) :]
     raise ConnectionError

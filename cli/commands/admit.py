@@ -26,6 +26,6 @@ def admit(
         if not json:
             show_notes(stream)
         answer = stream.finish()
-    done = unless_json(Newcomer, answer)
-    what = "has joined the grid" if done.joined else "is a member already, and is connected"
-    console.say(f"{clean(done.name)} ({short(done.id)}) {what}")
+    newcomer = unless_json(Newcomer, answer)
+    outcome = "has joined the grid" if newcomer.joined else "is a member already, and is connected"
+    console.say(f"{clean(newcomer.name)} ({short(newcomer.id)}) {outcome}")

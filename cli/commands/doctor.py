@@ -224,14 +224,14 @@ def _peer(home: Home) -> Iterator[Check]:
 def _sandbox() -> Check:
     from grid.worker.sandbox.probe import probe
 
-    found = probe()
-    if found.why:
+    support = probe()
+    if support.why:
         text = (
-            f"no sandbox ({found.why}): this machine will run only its own jobs and those of "
+            f"no sandbox ({support.why}): this machine will run only its own jobs and those of "
             "machines that it trusts"
         )
-        return Check("sandbox", None, text, found.hint)
-    return Check("sandbox", ok=True, text=f"jobs will run in bubblewrap ({found.bwrap})")
+        return Check("sandbox", None, text, support.hint)
+    return Check("sandbox", ok=True, text=f"jobs will run in bubblewrap ({support.bwrap})")
 
 
 def _gpus(home: Home) -> list[Check]:
@@ -248,7 +248,7 @@ def _ports(home: Home) -> Check:
     from grid.peer.network.listening import free_address
 
     try:
-        found = trio.run(free_address, home, saved_options(home), RealNetwork())
+        address = trio.run(free_address, home, saved_options(home), RealNetwork())
     except ConfigError as error:
         return Check(
             "ports",
@@ -256,4 +256,4 @@ def _ports(home: Home) -> Check:
             text=error.message,
             hint="choose another port: grid set --listen HOST:PORT",
         )
-    return Check("ports", ok=True, text=f"TCP and UDP {format_address(found)} are free")
+    return Check("ports", ok=True, text=f"TCP and UDP {format_address(address)} are free")

@@ -25,22 +25,22 @@ def forget(
     json: bool = JSON,
 ) -> None:
     """Remove your ended jobs, with their output and files, from all machines."""
-    done, refused = [], []
+    answers, refusals = [], []
 
     def forget_one(job: str) -> int:
-        done.append(selection.client.call("forget", job=job))
-        result = typed(Forgotten, done[-1])
+        answers.append(selection.client.call("forget", job=job))
+        result = typed(Forgotten, answers[-1])
         if not json:
             _report(result, selection.label(job))
         return FAILED if result.kept_on and not result.removed_from else 0
 
     def refuse(job: str, error: ControlError) -> None:
-        refused.append(Refusal(error.code, error.message, error.hint, job))
+        refusals.append(Refusal(error.code, error.message, error.hint, job))
 
     with select("forget", words, every, state) as selection:
         selection.each(forget_one, refuse if json else None)
     if json:
-        console.record(Removals(done, refused))
+        console.record(Removals(answers, refusals))
     raise Exit(selection.status)
 
 

@@ -58,27 +58,28 @@ def matches(url: str) -> Matches:
     Raises FileNotFoundError if nothing matches.
     """
     pattern = remote(url)
-    files, fits = _noted(fs.glob(pattern)), matcher(pattern, whole=True)
+    files, fits_pattern = _warn_if_stale(fs.glob(pattern)), matcher(pattern, whole=True)
     if pattern and not files:
         raise fs.error(errno.ENOENT, pattern)
-    found: Matches = {}
+    files_by_match: Matches = {}
     for info in files:
-        top = pattern
+        matched_path = pattern
         if pattern and not f"{info.path}/".startswith(f"{pattern}/"):
             parts = info.path.split("/")
-            top = next(
-                filter(fits, ("/".join(parts[:count]) for count in range(1, len(parts)))), info.path
+            matched_path = next(
+                filter(fits_pattern, ("/".join(parts[:count]) for count in range(1, len(parts)))),
+                info.path,
             )
-        found.setdefault(top, []).append(info)
-    return found
+        files_by_match.setdefault(matched_path, []).append(info)
+    return files_by_match
 
 
-def _noted(found: fs.Listing) -> fs.Listing:
+def _warn_if_stale(listing: fs.Listing) -> fs.Listing:
     """Warn the user if the listing may be out of date, and return it."""
-    if found.stale:
+    if listing.stale:
         console.alert(fs.STALE)
         name_unreachable()
-    return found
+    return listing
 
 
 def name_unreachable() -> None:
@@ -106,27 +107,27 @@ def ls(
     """List the grid's files."""
     stale = False
     try:
-        listing = _noted(fs.ls(url, recursive))
-        found, stale = list(listing), listing.stale
+        listing = _warn_if_stale(fs.ls(url, recursive))
+        entries, stale = list(listing), listing.stale
     except FileNotFoundError:
         if not has_magic(url):
             raise
-        found = []
-        for top, files in matches(fs_link.SCHEME + fs.normal(url)).items():
-            if recursive or files[0].path == top:
-                found += files
+        entries = []
+        for matched_path, files in matches(fs_link.SCHEME + fs.normal(url)).items():
+            if recursive or files[0].path == matched_path:
+                entries += files
             else:
-                found.append(fs.Info(top))
+                entries.append(fs.Info(matched_path))
     if json:
-        console.record(Entries([_entry(info) for info in found]))
-    elif not found and stale:
+        console.record(Entries([_entry(info) for info in entries]))
+    elif not entries and stale:
         console.say("The machines within reach know of no files. See: grid fsck")
-    elif not found:
+    elif not entries:
         console.say("The grid has no files. Store some: grid put PATH grid://")
     elif long:
-        console.lines(table(("path", "size", "copies", "written"), map(_cells, found)))
+        console.lines(table(("path", "size", "copies", "written"), map(_cells, entries)))
     else:
-        console.data("\n".join(clean(info.url) + ("/" if info.is_dir else "") for info in found))
+        console.data("\n".join(clean(info.url) + ("/" if info.is_dir else "") for info in entries))
 
 
 def _entry(info: fs.Info) -> Entry:
@@ -156,7 +157,7 @@ def rm(
     json: bool = JSON,
 ) -> None:
     """Permanently remove files from the grid. Their space is freed in about a minute."""
-    found: Matches = {}
+    files_by_match: Matches = {}
     for url in urls:
         if not remote(url):
             raise UsageError(
@@ -164,16 +165,18 @@ def rm(
                 "to remove them all: grid rm -r 'grid://*'",
             )
         try:
-            found |= matches(url)
+            files_by_match |= matches(url)
         except FileNotFoundError:
             if not force:
                 raise
-    for top, files in found.items():
-        if files[0].path != top and not recursive:
+    for matched_path, files in files_by_match.items():
+        if files[0].path != matched_path and not recursive:
             raise ControlError(
-                "folder", f"grid://{top} is a folder", "to remove it and its contents, add -r"
+                "folder",
+                f"grid://{matched_path} is a folder",
+                "to remove it and its contents, add -r",
             )
-    _report(fs.remove(*found, recursive=recursive), "removed")
+    _report(fs.remove(*files_by_match, recursive=recursive), "removed")
 
 
 def mv(
@@ -194,19 +197,30 @@ def mv(
             "both a source and a new name are required",
             "for example: grid mv grid://draft.csv grid://final.csv",
         )
-    target, tops = remote(url), [top for source in sources for top in matches(source)]
-    into = len(tops) > 1 or (not replace and (url.endswith("/") or is_folder(target)))
-    moves = {f"{target}/{posixpath.basename(top)}" if into else target: top for top in tops}
-    if len(moves) < len(tops):
+    target, old_paths = (
+        remote(url),
+        [old_path for source in sources for old_path in matches(source)],
+    )
+    is_into_folder = len(old_paths) > 1 or (
+        not replace and (url.endswith("/") or is_folder(target))
+    )
+    moves = {
+        f"{target}/{posixpath.basename(old_path)}" if is_into_folder else target: old_path
+        for old_path in old_paths
+    }
+    if len(moves) < len(old_paths):
         raise UsageError("several sources have the same name", "move them into different folders")
     _report(
-        sum(fs.rename(top, to, not no_clobber, replace=replace) for to, top in moves.items()),
+        sum(
+            fs.rename(old_path, new_path, not no_clobber, replace=replace)
+            for new_path, old_path in moves.items()
+        ),
         "moved",
     )
 
 
-def _report(files: int, what: str) -> None:
-    console.report(Changed(files), f"{plural(files, 'file')} {what}")
+def _report(files: int, verb: str) -> None:
+    console.report(Changed(files), f"{plural(files, 'file')} {verb}")
 
 
 def fsck(
@@ -243,9 +257,9 @@ def fsck(
         ]
         console.lines(table(("machine", "used", "quota", "damaged", "read cache"), rows))
         console.data(f"{plural(report.files, 'file')}, {format_size(report.bytes)}")
-        if few := report.under_replicated:
+        if under_replicated := report.under_replicated:
             console.data(
-                f"{plural(few, 'file')} with fewer than {report.wanted} copies: "
+                f"{plural(under_replicated, 'file')} with fewer than {report.wanted} copies: "
                 "more copies will be made on machines that have free space"
             )
         if lost := report.unavailable:

@@ -123,17 +123,20 @@ def put(
             shutil.copyfileobj(sys.stdin.buffer, file, READ_BYTES)
             progress = _Progress(1, file.tell())
             progress.add(1, file.tell())
-        copies, where = fs.stat(target).copies, target
+        copies, stored_path = fs.stat(target).copies, target
     else:
-        into = (
+        is_into_folder = (
             url.endswith("/")
             or len(sources) > 1
             or (not os.path.isdir(sources[0]) and is_folder(target))
         )
-        tops = [fs.normal(f"{target}/{_name(source)}") if into else target for source in sources]
+        grid_roots = [
+            fs.normal(f"{target}/{_name(source)}") if is_into_folder else target
+            for source in sources
+        ]
         files: dict[str, str] = {}
-        for source, top in zip(sources, tops, strict=True):
-            for local, path in _walk(source, top, ()):
+        for source, grid_root in zip(sources, grid_roots, strict=True):
+            for local, path in _walk(source, grid_root, ()):
                 if files.setdefault(path, local) != local:
                     raise UsageError(
                         f"{files[path]} and {local} would both be stored at grid://{path}",
@@ -145,11 +148,15 @@ def put(
                 "store a file instead: in grid://, a folder exists only while it contains files",
             )
         progress = _Progress(len(files), sum(map(os.path.getsize, files.values())))
-        folders = [top for each, top in zip(sources, tops, strict=True) if os.path.isdir(each)]
+        folders = [
+            grid_root
+            for each, grid_root in zip(sources, grid_roots, strict=True)
+            if os.path.isdir(each)
+        ]
         _warn_of_absent(next(iter(files)))
         copies = _store(files, folders, progress, not no_clobber)
-        where = tops[0] if len(tops) == 1 else target
-    progress.end(f"stored at grid://{where}, on {plural(copies, 'machine')}", copies=copies)
+        stored_path = grid_roots[0] if len(grid_roots) == 1 else target
+    progress.end(f"stored at grid://{stored_path}, on {plural(copies, 'machine')}", copies=copies)
     if copies == 1:
         console.alert(
             "Only one machine has a copy. Other machines get a copy when they join or come back: "
@@ -236,14 +243,14 @@ def _name(source: str) -> str:
     return "." if name == ".." else name
 
 
-def _walk(local: str, path: str, above: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+def _walk(local: str, path: str, ancestors: tuple[str, ...]) -> Iterator[tuple[str, str]]:
     """Yield the local path and the grid path of each file at or below `local`.
 
-    `path` is the grid path of `local`. Symbolic links are followed, and `above` holds the enclosing
+    `path` is the grid path of `local`. Symbolic links are followed, and `ancestors` holds the enclosing
     folders so that loops are detected. Raises OSError for a loop or a special file.
     """
     if os.path.isdir(local):
-        if (real := os.path.realpath(local)) in above:
+        if (real := os.path.realpath(local)) in ancestors:
             raise OSError(
                 errno.ELOOP,
                 "this link leads to a folder that contains the link itself. "
@@ -251,7 +258,7 @@ def _walk(local: str, path: str, above: tuple[str, ...]) -> Iterator[tuple[str, 
                 local,
             )
         for name in sorted(os.listdir(local)):
-            yield from _walk(os.path.join(local, name), f"{path}/{name}", (*above, real))
+            yield from _walk(os.path.join(local, name), f"{path}/{name}", (*ancestors, real))
     elif os.path.isfile(local):
         yield local, fs.normal(path)
     else:
@@ -283,11 +290,23 @@ def get(
         urls, dest = paths[:-1], paths[-1]
     files: dict[Path, fs.Info] = {}
     for url in urls:
-        for top, found in matches(url).items():
-            into = dest.endswith("/") or os.path.isdir(dest) or len(urls) > 1 or top != remote(url)
-            for info in found:
+        for matched_path, matched_files in matches(url).items():
+            is_into_folder = (
+                dest.endswith("/")
+                or os.path.isdir(dest)
+                or len(urls) > 1
+                or matched_path != remote(url)
+            )
+            for info in matched_files:
                 local = Path(
-                    dest, fs.normal(info.path[len(posixpath.dirname(top) if into else top) :])
+                    dest,
+                    fs.normal(
+                        info.path[
+                            len(
+                                posixpath.dirname(matched_path) if is_into_folder else matched_path
+                            ) :
+                        ]
+                    ),
                 )
                 if files.setdefault(local, info) != info:
                     raise UsageError(
@@ -296,8 +315,8 @@ def get(
                     )
     root = Path(dest).parent if Path(dest) in files else Path(dest)
     names = LocalNames(root)
-    chosen = names.choose([str(local.relative_to(root)) for local in files])
-    files = {root / name: info for name, info in zip(chosen, files.values(), strict=True)}
+    safe_names = names.choose([str(local.relative_to(root)) for local in files])
+    files = {root / name: info for name, info in zip(safe_names, files.values(), strict=True)}
     for folder in {local.parent for local in files}:
         # Any member of the grid can choose file names, so a name must not lead through a local
         # symbolic link to a place outside the destination.
@@ -313,8 +332,8 @@ def get(
     pool = ThreadPoolExecutor(GETS_AT_ONCE)
     stopped: list[bool] = []
     try:
-        for done in pool.map(lambda each: _fetch(each, stopped), by_blob.values()):
-            progress.add(*done)
+        for count_and_size in pool.map(lambda each: _fetch(each, stopped), by_blob.values()):
+            progress.add(*count_and_size)
     finally:
         stopped.append(True)
         pool.shutdown(cancel_futures=True)
@@ -351,9 +370,9 @@ def _read(source: IO[bytes], info: fs.Info, start: int = 0) -> bytes:
 def cat(urls: list[str] = URLS) -> None:
     """Print the contents of files on the grid."""
     for url in urls:
-        for top, (info, *_) in matches(url).items():
-            if info.path != top:
-                raise fs.error(errno.EISDIR, top)
+        for matched_path, (info, *_) in matches(url).items():
+            if info.path != matched_path:
+                raise fs.error(errno.EISDIR, matched_path)
             with info.open() as source:
                 while data := _read(source, info):
                     console.raw(data)

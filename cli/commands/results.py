@@ -67,12 +67,12 @@ def logs(
 ) -> None:
     """Print the output of a job's script, or of one of its tasks."""
     stage, index = parse_task(task) if task else (None, None)
-    with open_job(job) as (home, client, full):
-        ask = partial(client.stream, "logs", job=full, follow=follow, stage=stage, index=index)
-        outcome = typed(Logs, _watch(client, full, ask)).outcome
+    with open_job(job) as (home, client, job_id):
+        ask = partial(client.stream, "logs", job=job_id, follow=follow, stage=stage, index=index)
+        outcome = typed(Logs, _watch(client, job_id, ask)).outcome
         if outcome and not json and (follow or outcome.state == "failed"):
-            report_end(client, full, outcome)
-            _offer_rerun(home, client, full, outcome)
+            report_end(client, job_id, outcome)
+            _offer_rerun(home, client, job_id, outcome)
 
 
 def _watch(
@@ -94,24 +94,24 @@ def _watch(
         return ask()
 
     progress = Progress(lasting=False)
-    stream, shown = ask(), {"stdout": 0, "stderr": 0}
-    skipped = dict(shown)
+    stream, shown_bytes = ask(), {"stdout": 0, "stderr": 0}
+    bytes_to_skip = dict(shown_bytes)
     try:
         while True:
             try:
                 for name, data, body in stream:
-                    if name not in shown:
+                    if name not in shown_bytes:
                         progress.take(name, data)
                         continue
                     offset = typed(Piece, data).offset
-                    if new := body[max(skipped[name] - offset, 0) :]:
-                        shown[name] = offset + len(body)
-                        _log(name, shown[name] - len(new), new, text)
+                    if unseen := body[max(bytes_to_skip[name] - offset, 0) :]:
+                        shown_bytes[name] = offset + len(body)
+                        _log(name, shown_bytes[name] - len(unseen), unseen, text)
                 return stream.result
             except ConnectionLost:
                 from cli.follow import reconnect
 
-                stream, skipped = reconnect(job, again, staging), dict(shown)
+                stream, bytes_to_skip = reconnect(job, again, staging), dict(shown_bytes)
     except KeyboardInterrupt:
         progress.close()
         console.say(f"The job keeps running. To cancel it: grid cancel {short(job)}")
@@ -251,17 +251,19 @@ def _result(selection: Selection, output: Path | None, now: bool, json: bool, fu
         # Imported here because it would take half the time of a job without files.
         from cli.download import FileList, fetch
     if text is not None:
-        named = [NamedFile(file.name, file.size) for file in FileList(client, full, files)]
+        named_files = [NamedFile(file.name, file.size) for file in FileList(client, full, files)]
         stdout = text.decode("utf-8", "surrogateescape")
-        console.record(OfJob(full), answer, Output(named, stdout, folder))
+        console.record(OfJob(full), answer, Output(named_files, stdout, folder))
     else:
         if status or outcome.error:
             report_end(client, full, outcome)
         if files and output is None:
-            left = FileList(client, full, files)
+            file_list = FileList(client, full, files)
             console.say_line(
                 files_line(
-                    left.names, left.size, hint=f". To download: grid result {short(full)} -o ."
+                    file_list.names,
+                    file_list.size,
+                    hint=f". To download: grid result {short(full)} -o .",
                 )
             )
     if output is not None:
@@ -277,15 +279,17 @@ def _download_if_running(client: Client, job: str, into: Path, folder: str | Uns
     """Download a job's files as they are now. Return False instead if the job has ended."""
     from cli.download_now import fetch_now
 
-    shown = client.ask(Description, "show", job=job)
-    if shown.state not in ("pending", "running"):
+    description = client.ask(Description, "show", job=job)
+    if description.state not in ("pending", "running"):
         return False
-    if shown.in_place:
-        text = f"job {short(job)} works in place, so its files are in {clean(shown.in_place)}"
+    if description.in_place:
+        text = f"job {short(job)} works in place, so its files are in {clean(description.in_place)}"
         raise UsageError(text, "open them there")
-    named = [NamedFile(file.name, file.size) for file in fetch_now(client, job, into)]
+    named_files = [NamedFile(file.name, file.size) for file in fetch_now(client, job, into)]
     if console.json:
-        console.record(OfJob(job), Ending(shown.state, None, None, None), Output(named, "", folder))
+        console.record(
+            OfJob(job), Ending(description.state, None, None, None), Output(named_files, "", folder)
+        )
     return True
 
 
@@ -303,9 +307,9 @@ def see_files(client: Client, job: str) -> None:
     """Let the user's next command see the files of an ended job that has worked in place on NFS."""
     with suppress(ControlError, OSError):
         if nfs.is_mounted_at(os.getcwd()):
-            shown = client.ask(Description, "show", job=job)
-            if shown.in_place:
-                nfs.refresh(shown.in_place, patterns.MARKER_PREFIX)
+            description = client.ask(Description, "show", job=job)
+            if description.in_place:
+                nfs.refresh(description.in_place, patterns.MARKER_PREFIX)
 
 
 def report_end(
@@ -316,11 +320,11 @@ def report_end(
     If `output` is true, also print the command that fetches the job's output and files. A `label`
     tells the job from others of its name.
     """
-    shown = Description()
+    description = Description()
     # The reply to "show" only adds details, so the outcome is reported even if this request fails.
     with suppress(ControlError):
-        shown = client.ask(Description, "show", job=job)
-    if shown.failed_alone:
+        description = client.ask(Description, "show", job=job)
+    if description.failed_alone:
         console.alert(
             "the job has failed here without most of the machines that keep it, and may still be "
             f"running on those. When they are back, type: grid wait {short(job)}"
@@ -330,11 +334,13 @@ def report_end(
             error.message = f"{label}: {error.message}"
         console.fail(error)
         return
-    console.say_line(end_line(label or shown.name or f"job {short(job)}", outcome, shown))
-    if advice := in_place_hint.hint(client, shown):
+    console.say_line(
+        end_line(label or description.name or f"job {short(job)}", outcome, description)
+    )
+    if advice := in_place_hint.hint(client, description):
         console.alert(advice)
     if output:
-        files = f" -o .  ({plural(shown.files, 'file')})" if shown.files else ""
+        files = f" -o .  ({plural(description.files, 'file')})" if description.files else ""
         console.say(
             f"  get its output{' and files' if files else ''}:  grid result {short(job)}{files}"
         )
@@ -342,26 +348,28 @@ def report_end(
 
 def end_line(name: str, outcome: Ending, shown: Description) -> Line:
     """Return the line that says how a job ended."""
-    took = time_taken(shown)
-    after = (f" after {took}" if took else "", "")
+    elapsed = time_taken(shown)
+    elapsed_span = (f" after {elapsed}" if elapsed else "", "")
     if outcome.state == "cancelled":
-        return [(f"{name} was cancelled", "yellow"), after]
+        return [(f"{name} was cancelled", "yellow"), elapsed_span]
     if outcome.signal:
-        by = {each.value: each.name for each in signal.Signals}.get(outcome.signal, outcome.signal)
-        return [(f"{name} was killed by {by}", "red"), after]
+        signal_name = {each.value: each.name for each in signal.Signals}.get(
+            outcome.signal, outcome.signal
+        )
+        return [(f"{name} was killed by {signal_name}", "red"), elapsed_span]
     if status := status_of_outcome(outcome):
-        return [(f"{name} failed with exit status {status}", "red"), after]
+        return [(f"{name} failed with exit status {status}", "red"), elapsed_span]
     tasks = sum(stage.done for stage in shown.stages)
     machines = sum(bool(tally.done) for tally in shown.peers.values())
-    did = (
+    work_summary = (
         f": {plural(tasks, 'task')} on {plural(machines, 'machine')}" if tasks and machines else ""
     )
     if failed := sum(stage.failed for stage in shown.stages):
-        did += f"{';' if did else ':'} {plural(failed, 'task')} failed"
+        work_summary += f"{';' if work_summary else ':'} {plural(failed, 'task')} failed"
     if shown.verify:
-        did += f"; {checks_of(shown)}"
-    duration = f" in {took}" if took else ""
-    return [(f"{name} finished", "green"), (duration + did, "")]
+        work_summary += f"; {checks_of(shown)}"
+    duration = f" in {elapsed}" if elapsed else ""
+    return [(f"{name} finished", "green"), (duration + work_summary, "")]
 
 
 def time_taken(job: Description) -> str:

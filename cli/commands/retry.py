@@ -56,7 +56,7 @@ def retry(
 
     The jobs run with the files that were sent with them.
     """
-    given = environment(env or []) or {}
+    env_values = environment(env or []) or {}
     retries: dict[str, list[str]] = defaultdict(list)
 
     def repair(job: str) -> int:
@@ -66,40 +66,40 @@ def retry(
         pipeline.due.remove(job)
         to_retry = pipeline.repairs(job)
         variables = {each.id: _check(home, client, each) for each in to_retry}
-        needed = {name for names in variables.values() for name in names}
-        if missing := sorted(needed - given.keys()):
+        needed_names = {name for names in variables.values() for name in names}
+        if missing := sorted(needed_names - env_values.keys()):
             options = " ".join(f"--env {clean(name)}=VALUE" for name in missing)
             raise UsageError(
                 "the values of the jobs' --env variables are not stored", f"add: {options}"
             )
-        variables[to_retry[0].id] += given.keys() - needed
+        variables[to_retry[0].id] += env_values.keys() - needed_names
         if to_retry[0].in_place and to_retry[0].stages and not keep_finished:
             console.note(
                 "a file that you edited while the job was still running counts as unchanged: "
                 "if there is one, submit the job again"
             )
         status = 0
-        for old in to_retry:
+        for old_job in to_retry:
             if selection.is_many:
-                console.say(f"{selection.label(old.id)}:", "bold")
+                console.say(f"{selection.label(old_job.id)}:", "bold")
             submission = {
-                "retry": old.id,
-                "env": {name: given[name] for name in variables[old.id]},
-                "after": plain(pipeline.dependencies_of(old)),
+                "retry": old_job.id,
+                "env": {name: env_values[name] for name in variables[old_job.id]},
+                "after": plain(pipeline.dependencies_of(old_job)),
                 "kept": ["*"] if keep_finished else [],
             }
-            new, submitted = _submit(home, client, old, submission)
-            retries[job].append(new)
-            status = status or submitted
-            pipeline.add(new)
-            pipeline.due.discard(old.id)
-            reruns.inherit(home, new, old.id)
+            new_id, submit_status = _submit(home, client, old_job, submission)
+            retries[job].append(new_id)
+            status = status or submit_status
+            pipeline.add(new_id)
+            pipeline.due.discard(old_job.id)
+            reruns.inherit(home, new_id, old_job.id)
         return status if detach else 0
 
     def follow(job: str) -> int:
-        for new in retries[job]:
-            logs(new, follow=True, task=None, json=False)
-            if status := status_of_outcome(client.ask(Ending, "wait", job=new)):
+        for new_id in retries[job]:
+            logs(new_id, follow=True, task=None, json=False)
+            if status := status_of_outcome(client.ask(Ending, "wait", job=new_id)):
                 return status
         return 0
 
@@ -133,11 +133,11 @@ class _Pipeline:
         owners, since_s = set(), float("inf")
         for job in jobs:
             with suppress(ControlError):
-                named = self._show(job)
-                owners.add(named.owner)
-                since_s = min(since_s, named.submitted_s)
+                selected_job = self._show(job)
+                owners.add(selected_job.owner)
+                since_s = min(since_s, selected_job.submitted_s)
                 # The job's own dependencies may have been retried before it was submitted.
-                for id_ in (job, *(dependency.id for dependency in named.after or ())):
+                for id_ in (job, *(dependency.id for dependency in selected_job.after or ())):
                     with suppress(ControlError):
                         since_s = min(since_s, self._show(self._origin(id_)).submitted_s)
         for row in reversed(job_rows(listed_jobs(client))):
@@ -148,19 +148,19 @@ class _Pipeline:
     def add(self, job: str) -> None:
         """Record a job that is newer than all that were added before."""
         origin = self._origin(job)
-        self._newest[origin] = shown = self._show(job)
+        self._newest[origin] = description = self._show(job)
         self._order.setdefault(origin, len(self._order))
-        for dependency in shown.after or ():
+        for dependency in description.after or ():
             self._dependents[self._origin(dependency.id)].add(origin)
 
     def _downstream(self, origin: str) -> set[str]:
         """Return this origin and those that depend on it, however indirectly."""
-        found, unvisited = {origin}, [origin]
+        reached, unvisited = {origin}, [origin]
         while unvisited:
-            new = self._dependents[unvisited.pop()] - found
-            found |= new
+            new = self._dependents[unvisited.pop()] - reached
+            reached |= new
             unvisited += new
-        return found
+        return reached
 
     def _origin(self, job: str) -> str:
         """Return the id of the first attempt, by following `reuses` while the name is the same."""
@@ -173,8 +173,12 @@ class _Pipeline:
 
     def _latest(self, job: str) -> Description:
         """Return a job, or the newest attempt in its place if it has not succeeded."""
-        shown = self._show(job)
-        return self._newest.get(self._origin(job), shown) if shown.state in UNSUCCESSFUL else shown
+        description = self._show(job)
+        return (
+            self._newest.get(self._origin(job), description)
+            if description.state in UNSUCCESSFUL
+            else description
+        )
 
     def _has_failed(self, job: str) -> bool:
         with suppress(ControlError):
@@ -217,39 +221,44 @@ class _Pipeline:
         downstream that needed an unsuccessful job to succeed. A dependent that was cancelled, or
         that also needs some other failed job, is left out.
         """
-        root, found = self._latest(named), dict[str, Description]()
+        root, to_retry = self._latest(named), dict[str, Description]()
         if root.state in UNSUCCESSFUL:
             if dependency := self._failed_dependency(root, ()):
                 text = f"{_label(root)} needs {_label(dependency)}, which has not succeeded"
                 raise UsageError(text, f"type: grid retry {short(dependency.id)}")
-            found[root.id] = root
+            to_retry[root.id] = root
         affected = self._downstream(self._origin(root.id))
         for origin in sorted(self._order.keys() & affected, key=self._order.__getitem__):
             job = self._newest[origin]
             dependencies = [each for each in job.after or () if self._origin(each.id) in affected]
-            broken = [each for each in dependencies if self._has_failed(each.id)]
-            needs_retry = any(each.must_succeed for each in broken)
-            if broken and not needs_retry and job.id != root.id and job.id not in self.due:
+            failed_dependencies = [each for each in dependencies if self._has_failed(each.id)]
+            needs_retry = any(each.must_succeed for each in failed_dependencies)
+            if (
+                failed_dependencies
+                and not needs_retry
+                and job.id != root.id
+                and job.id not in self.due
+            ):
                 console.warn(
                     f"{_label(job)} has only the files of the unsuccessful "
-                    f"{clean(broken[-1].name)}, and is not repeated: submit it again"
+                    f"{clean(failed_dependencies[-1].name)}, and is not repeated: submit it again"
                 )
             if not needs_retry:
                 continue
-            if obstacle := self._obstacle(job, found):
+            if obstacle := self._obstacle(job, to_retry):
                 # Don't warn if the job or another of its dependencies is still to be retried.
                 if self.due.isdisjoint([job.id, *(each.id for each in job.after or ())]):
                     console.warn(f"{_label(job)} is not repeated: {obstacle}")
             else:
                 # The job may not have noticed the failure yet, so wait for it to end.
                 job.state = self._client.ask(Ending, "wait", job=job.id).state
-                found[job.id] = job
-        if not found:
+                to_retry[job.id] = job
+        if not to_retry:
             raise UsageError(
                 f"{_label(root)} is {root.state}, and no job has failed because of it",
                 "there is nothing to retry. To find a job that has failed: grid jobs",
             )
-        return [*found.values()]
+        return [*to_retry.values()]
 
 
 def _label(job: Description) -> str:
@@ -262,21 +271,21 @@ def _check(home: Home, client: Client, job: Description) -> list[str]:
     For a job with `--in-place`, an edited file raises UsageError instead.
     """
     folder = os.fsencode(job.in_place or folders.of_job(home, job.id))
-    found = client.ask(Retryable, "retryable", job=job.id, folder=folder)
-    if found.edited and job.in_place:
+    retryable = client.ask(Retryable, "retryable", job=job.id, folder=folder)
+    if retryable.edited and job.in_place:
         raise UsageError(
-            f"{_label(job)} would run {found.edited[0]} as it was sent, but you have edited it",
+            f"{_label(job)} would run {retryable.edited[0]} as it was sent, but you have edited it",
             "submit it again with the items that are missing: repeat its grid submit line, and "
             "leave out the items that have succeeded",
         )
-    if found.edited:
+    if retryable.edited:
         line = reruns.line_of(home, job.id) or f"its grid submit line, with --reuse {short(job.id)}"
         console.warn(
             f"{_label(job)} runs with the files that were sent with it, and not with your newer "
-            f"{first_few(found.edited, 3)}. To send those, cancel the new job and type: {line}. "
+            f"{first_few(retryable.edited, 3)}. To send those, cancel the new job and type: {line}. "
             "Then grid retry repeats the later jobs"
         )
-    return found.variables
+    return retryable.variables
 
 
 def _submit(

@@ -50,13 +50,13 @@ def run(
     from grid.packing.own_code import runnable
 
     texts, files = requirement or [], requirements or []
-    named = runnable.find(str(script), has_packages=bool(texts or files)) if module else None
-    path = script if named is None else named.script
-    python, found = _prepare(path, texts, files, named)
+    found_module = runnable.find(str(script), has_packages=bool(texts or files)) if module else None
+    path = script if found_module is None else found_module.script
+    python, script_imports = _prepare(path, texts, files, found_module)
     # The interpreter may not be the one in which the user's project is installed.
-    if folders := [str(folder) for folder in found.path if str(folder) not in sys.path]:
-        given = filter(None, [os.environ.get("PYTHONPATH")])
-        os.environ["PYTHONPATH"] = os.pathsep.join([*given, *folders])
+    if folders := [str(folder) for folder in script_imports.path if str(folder) not in sys.path]:
+        user_paths = filter(None, [os.environ.get("PYTHONPATH")])
+        os.environ["PYTHONPATH"] = os.pathsep.join([*user_paths, *folders])
     sys.stdout.flush()
     target = ["-m", str(script)] if module else [str(script)]
     os.execv(python, [python, *target, *(arguments or [])])
@@ -93,19 +93,23 @@ def _prepare(
     header = script_header.read(script, text)
     collector = FileCollector(Path.cwd(), script.resolve(), module.name if module else "")
     try:
-        found = imports.walk(tree, collector, declared_by(header, options), module)
+        script_imports = imports.walk(tree, collector, declared_by(header, options), module)
     # Nothing is sent, so the limits of packing don't apply. Python reports the other errors itself.
     except PackError:
-        found = imports.Imports()
-    needed = implied.requirements([] if is_installed else [script, *found.files])
-    lacking = {
-        name: where for name, where in found.foreign.items() if not find_spec(name.split(".")[0])
+        script_imports = imports.Imports()
+    implied_packages = implied.requirements([] if is_installed else [script, *script_imports.files])
+    missing_modules = {
+        name: where
+        for name, where in script_imports.foreign.items()
+        if not find_spec(name.split(".")[0])
     }
-    unmet = replace(found, foreign=lacking, mentioned=set())
-    wanted = Wanted(script, header, options, unmet, needed, any_python=False, runs_script=True)
+    unmet_imports = replace(script_imports, foreign=missing_modules, mentioned=set())
+    wanted = Wanted(
+        script, header, options, unmet_imports, implied_packages, any_python=False, runs_script=True
+    )
     choice = choose(wanted)
     if not choice.packages and choice.conda is None:
-        return sys.executable, found
+        return sys.executable, script_imports
     import platformdirs
     import trio
 
@@ -124,12 +128,12 @@ def _prepare(
         # The post-link scripts of conda packages run only in a sandbox.
         installer = Installer(Sandbox(probe().bwrap) if choice.conda and probe().bwrap else None)
         try:
-            built = trio.run(partial(ensure, installer=installer, wheels=wheels))
+            package_env = trio.run(partial(ensure, installer=installer, wheels=wheels))
         except environment.EnvironmentFailed as error:
             raise Failure("environment", str(error), status=FAILED) from None
-    if built.conda is not None:
-        os.environ.update(built.conda.activated(os.environ) | dict(shipment.env))
-    return _interpreter(built, cache / "run"), found
+    if package_env.conda is not None:
+        os.environ.update(package_env.conda.activated(os.environ) | dict(shipment.env))
+    return _interpreter(package_env, cache / "run"), script_imports
 
 
 def _interpreter(built: Environment, folder: Path) -> str:
@@ -139,28 +143,30 @@ def _interpreter(built: Environment, folder: Path) -> str:
     The virtual environment is created below `folder` on first use.
     """
     built.keep()
-    own = sysconfig.get_path("purelib")
-    content = "\0".join((*built.sites, own, sys.executable))
-    place = folder / hashlib.blake2b(os.fsencode(content), digest_size=16).hexdigest()
-    python = str(place / "bin/python")
-    if place.exists():
+    peergrid_site = sysconfig.get_path("purelib")
+    cache_key = "\0".join((*built.sites, peergrid_site, sys.executable))
+    venv = folder / hashlib.blake2b(os.fsencode(cache_key), digest_size=16).hexdigest()
+    python = str(venv / "bin/python")
+    if venv.exists():
         return python
     folder.mkdir(parents=True, exist_ok=True)
-    work = Path(tempfile.mkdtemp(dir=folder))
-    site = work / os.path.relpath(built.sites[0], built.prefix)
+    temporary_venv = Path(tempfile.mkdtemp(dir=folder))
+    site = temporary_venv / os.path.relpath(built.sites[0], built.prefix)
     site.mkdir(parents=True)
-    (work / "bin").mkdir()
+    (temporary_venv / "bin").mkdir()
     base = os.path.realpath(built.python)
-    (work / "bin/python").symlink_to(base)
-    (work / "pyvenv.cfg").write_text(
+    (temporary_venv / "bin/python").symlink_to(base)
+    (temporary_venv / "pyvenv.cfg").write_text(
         f"home = {os.path.dirname(base)}\ninclude-system-site-packages = false\n"
     )
-    (work / OWN_PYTHON).write_text(sys.executable)
-    lines = [f"import site; site.addsitedir({entry!r})\n" for entry in (*built.sites, own)]
+    (temporary_venv / OWN_PYTHON).write_text(sys.executable)
+    lines = [
+        f"import site; site.addsitedir({entry!r})\n" for entry in (*built.sites, peergrid_site)
+    ]
     (site / "packages.pth").write_text("".join(lines))
     try:
-        os.rename(work, place)
+        os.rename(temporary_venv, venv)
     # Another process has created the same environment in the meantime.
     except OSError:
-        shutil.rmtree(work, ignore_errors=True)
+        shutil.rmtree(temporary_venv, ignore_errors=True)
     return python

@@ -36,16 +36,16 @@ def secret(
 
     For s3://, the password is KEY_ID:SECRET_KEY. For https://, it is the whole signed URL.
     """
-    known = secrets.names(Home.open().path)
+    stored_names = secrets.names(Home.open().path)
     if drop:
-        if name is None or name not in known:
+        if name is None or name not in stored_names:
             raise UsageError(
                 f"this machine has no secret {name}" if name else "--drop needs a secret's name",
                 "list them with: grid secret",
             )
         _change(name, None)
     elif name is None:
-        for each in known:
+        for each in stored_names:
             console.data(each)
     elif not secrets.NAME.fullmatch(name):
         raise UsageError(
@@ -77,9 +77,9 @@ def temporary_secret(value: str) -> Iterator[str]:
     import psutil
 
     for name in secrets.names(Home.open().path):
-        lender = re.match(r"_lent-(\d{1,9})-", name)
+        pid_match = re.match(r"_lent-(\d{1,9})-", name)
         # The command that stored this secret was killed before it could remove it.
-        if lender and not psutil.pid_exists(int(lender[1])):
+        if pid_match and not psutil.pid_exists(int(pid_match[1])):
             _change(name, None)
     name = f"_lent-{os.getpid()}-{os.urandom(4).hex()}"
     try:

@@ -92,10 +92,10 @@ def sql(
     """
     has_stdin = query != "-"
     query, output = query_text(query), None if output == "-" else output
-    chosen = "explain" if explain else _format(form, output)
+    result_format = "explain" if explain else _format(form, output)
     with termination_raises(), contextlib.ExitStack() as stack:
         tables = Tables(query, table or [], stack, has_stdin=has_stdin)
-        status = run(query, tables, chosen, output, memory, partitions)
+        status = run(query, tables, result_format, output, memory, partitions)
     raise Exit(status)
 
 
@@ -115,12 +115,12 @@ def run(
     # The script's file has the suffixes of `output`, since they select compression and warnings.
     suffix = f".{chosen}" if output and formats.of_path(output, "") == chosen else ""
     suffix += Path(output).suffix if output and formats.codec_of(output) else ""
-    result = f"result{suffix}"
+    result_name = f"result{suffix}"
     env = {PARTITIONS_VARIABLE: str(partitions)} if partitions else {}
     with TemporaryFolder() as folder:
         script = Path(folder, "query.py").resolve()
         limit = f"memory = {parse_size(memory)}" if memory else ""
-        arguments = query, tables.texts, chosen, result
+        arguments = query, tables.texts, chosen, result_name
         script.write_text(
             SCRIPT.format(
                 requirements=json.dumps(tables.requirements), memory=limit, arguments=arguments
@@ -132,7 +132,7 @@ def run(
         except NoPeer:
             if home.joined:
                 raise
-            status = _run_here(script, env, result, output)
+            status = _run_here(script, env, result_name, output)
         else:
             with client:
                 options = {
@@ -141,7 +141,7 @@ def run(
                     "name": " ".join(query.split())[:NAME_CHARS],
                 }
                 status = _run_on_grid(
-                    home, client, script, options | tables.options, result, output
+                    home, client, script, options | tables.options, result_name, output
                 )
     return status if status in (0, DETACHED) else FAILED
 
@@ -181,15 +181,15 @@ def _format(form: Format | None, output: str | None) -> str:
     if "://" in output and not fs.is_url(output):
         raise UsageError(f"can't write to {output}", "name a file on this machine or in grid://")
     try:
-        chosen = form.value if form else formats.of_output(output)
+        result_format = form.value if form else formats.of_output(output)
     except ValueError as error:
         raise UsageError(str(error)) from None
     if not fs.is_url(output):
         Path(output).parent.mkdir(parents=True, exist_ok=True)
-    return chosen
+    return result_format
 
 
-def _run_here(script: Path, env: dict[str, str], result: str, output: str | None) -> int:
+def _run_here(script: Path, env: dict[str, str], result_name: str, output: str | None) -> int:
     """Run the script on this machine. It reads the tables' files in place, without copying them."""
     from cli.commands.run import python_for
 
@@ -208,7 +208,7 @@ def _run_here(script: Path, env: dict[str, str], result: str, output: str | None
             status=FAILED,
         )
     if status == 0:
-        with (script.parent / result).open("rb") as file:
+        with (script.parent / result_name).open("rb") as file:
             _deliver(iter(lambda: file.read(COPY_BYTES), b""), output)
     return status
 
@@ -218,7 +218,7 @@ def _run_on_grid(
     client: Client,
     script: Path,
     options: OptionValues,
-    result: str,
+    result_name: str,
     output: str | None,
 ) -> int:
     from cli.commands.results import report_end
@@ -243,12 +243,12 @@ def _run_on_grid(
             )
         status = status_of_outcome(outcome)
         if status == 0:
-            left = output_stream.client.ask(
+            output_files = output_stream.client.ask(
                 Result, "result", job=output_stream.job, stdout=False
             ).files
             _deliver(
                 Packs(output_stream.client, output_stream.job).bodies(
-                    next(file for file in left if file.name == result)
+                    next(file for file in output_files if file.name == result_name)
                 ),
                 output,
             )

@@ -57,9 +57,9 @@ class Tables:
         lasting: bool = False,
         has_stdin: bool = True,
     ) -> None:
-        self._query, self._stack, self._lasting = query, stack, lasting
+        self._query, self._stack, self._is_view = query, stack, lasting
         self._has_stdin = has_stdin
-        self._piped: dict[str, str] = {}
+        self._pipe_copies: dict[str, str] = {}
         """The path of the copy of each pipe, which can be read only once."""
         self._lent: dict[str, str] = {}
         """The name of the temporary secret for each credential from the environment."""
@@ -69,19 +69,21 @@ class Tables:
             self.places = {
                 name: list(map(self._place, texts)) for name, texts in _used(query, given).items()
             }
-            used = [place for each in self.places.values() for place in each]
-            kinds = views.kinds(query, self.places).union(*(place.kinds for place in used))
+            all_places = [place for table_places in self.places.values() for place in table_places]
+            kinds = views.kinds(query, self.places).union(*(place.kinds for place in all_places))
         except errors.SqlError as error:
             raise UsageError(str(error)) from None
-        here = any(place.kind == "postgresql" for place in used)
-        self.options = {"network": bool(kinds & {"postgresql", "s3", "web"}), "here": here}
-        """The job's options. The option `here` makes the job's script run on this machine. It is
+        must_run_here = any(place.kind == "postgresql" for place in all_places)
+        self.options = {"network": bool(kinds & {"postgresql", "s3", "web"}), "here": must_run_here}
+        """The job's options. The option `must_run_here` makes the job's script run on this machine. It is
         set for a PostgreSQL table, because other machines may lack access to the database or its
         password.
         """
         self.requirements = [*REQUIREMENTS, *places.requirements(kinds)]
-        for name, each in self.places.items():
-            if len(each) > 1 and any(place.kind not in ("files", "s3", "web") for place in each):
+        for name, table_places in self.places.items():
+            if len(table_places) > 1 and any(
+                place.kind not in ("files", "s3", "web") for place in table_places
+            ):
                 raise UsageError(
                     f"--table {name} is given twice, but only files can be combined in one table",
                     "use two names and UNION ALL",
@@ -101,16 +103,16 @@ class Tables:
         if place.kind == "postgresql":
             return self._postgres(place)
         if place.is_remote:
-            here = {urls.MACHINE: secrets.machine()} if place.is_local else {}
+            machine_option = {urls.MACHINE: secrets.machine()} if place.is_local else {}
             is_signed = place.kind == "s3" and "anonymous" not in place.options
-            place = replace(place, options=here | place.options)
+            place = replace(place, options=machine_option | place.options)
             return self._with_secret(place, secrets.aws_keys() if is_signed else "")
         if fs.is_url(place.path):
             return place
         path = _absolute(place.path, self._query)
         # A view outlasts the working folder, whose name matters only if it looks like a partition.
-        if place.kind == "files" and (not self._lasting or "=" in os.getcwd()):
-            path = _marked(path, place.path)
+        if place.kind == "files" and (not self._is_view or "=" in os.getcwd()):
+            path = _mark_typed_part(path, place.path)
         if place.kind == "sqlite" and (home_folder() / "membership").exists():
             path = self._backup(path)
         self.files.append(path)
@@ -119,7 +121,7 @@ class Tables:
     def _copy_of_pipe(self, pipe: str) -> str:
         """Save all that comes through `pipe` in a temporary file, and return the file's path."""
         is_stdin = pipe in STDIN
-        if self._lasting:
+        if self._is_view:
             raise UsageError("a view can't read piped input", "save the input to a file first")
         if is_stdin and not self._has_stdin:
             raise UsageError(
@@ -131,35 +133,35 @@ class Tables:
                 "the query reads stdin, but nothing is piped into it",
                 "cat FILE | grid sql \"FROM '-'\"",
             )
-        if pipe not in self._piped:
+        if pipe not in self._pipe_copies:
             folder = self._stack.enter_context(TemporaryFolder())
             name = "stdin" if is_stdin else os.path.basename(pipe).lstrip(".")
-            path = self._piped[pipe] = f"{folder}{TYPED}{name}"
+            path = self._pipe_copies[pipe] = f"{folder}{TYPED}{name}"
             with (
                 contextlib.nullcontext(sys.stdin.buffer) if is_stdin else open(pipe, "rb") as data,
                 open(path, "wb") as copy,
             ):
                 shutil.copyfileobj(data, copy)
             self.files.append(path)
-        return self._piped[pipe]
+        return self._pipe_copies[pipe]
 
     def _postgres(self, place: Place) -> Place:
         options = {"machine": secrets.machine(), **libpq.completed(place).options}
         return self._with_secret(replace(place, options=options), libpq.password(place))
 
-    def _with_secret(self, place: Place, in_shell: str | None) -> Place:
+    def _with_secret(self, place: Place, env_credential: str | None) -> Place:
         """Return `place` with the name of the stored secret that holds its password, if it has one.
 
         If `place` names a secret that isn't stored, the environment variable of that name is used.
-        If it names none, `in_shell` is used, which is the credential from the user's environment.
+        If it names none, `env_credential` is used, which is the credential from the user's environment.
         Either value is stored as a temporary secret, except for a view. Raises UsageError if a
         named secret is not found.
         """
         options = dict(place.options)
         name = options.get("secret")
         if name not in secrets.names(home_folder()):
-            value = os.environ.get(name) if name else in_shell
-            if value and not self._lasting:
+            value = os.environ.get(name) if name else env_credential
+            if value and not self._is_view:
                 if value not in self._lent:
                     self._lent[value] = self._stack.enter_context(temporary_secret(value))
                 options["secret"] = self._lent[value]
@@ -215,15 +217,15 @@ def _is_piped(path: str) -> bool:
         return False
 
 
-def _marked(absolute: str, given: str) -> str:
+def _mark_typed_part(absolute: str, typed_path: str) -> str:
     """Return `absolute` with the marker `TYPED` before the relative path that the user typed.
 
     For example, `sales/a.csv` in the folder /home/ada becomes `/home/ada/./sales/a.csv`.
     """
-    if os.path.isabs(given):
+    if os.path.isabs(typed_path):
         return absolute
-    here = os.getcwd() if os.path.exists(absolute) else glob.escape(os.getcwd())
-    return here.rstrip("/") + TYPED + os.path.normpath(given)
+    cwd = os.getcwd() if os.path.exists(absolute) else glob.escape(os.getcwd())
+    return cwd.rstrip("/") + TYPED + os.path.normpath(typed_path)
 
 
 def table_files(pattern: str, notes: Notes) -> list[str]:

@@ -46,10 +46,10 @@ def view(
     # The peer's data folder is opened only as a check. The call raises an error if this release of
     # peergrid must not modify the folder.
     Home.open()
-    kept, key = Views(), (name or "").lower()
+    store, key = Views(), (name or "").lower()
     try:
         if name is None and not drop:
-            _list(kept)
+            _list(store)
         elif name is None or not views.NAME.fullmatch(name) or key in VERBS:
             raise UsageError(
                 "a view needs a name that consists of letters, digits and _, "
@@ -57,23 +57,23 @@ def view(
                 'grid view NAME "SELECT …"',
             )
         elif query is not None and not drop:
-            _define(kept, key, sql.query_text(query), table or [])
-        elif drop and key in kept.names():
-            _drop(kept, key)
-        elif (found := kept.get(key)) is None:
+            _define(store, key, sql.query_text(query), table or [])
+        elif drop and key in store.names():
+            _drop(store, key)
+        elif (definition := store.get(key)) is None:
             raise Failure(
                 "no-view", f"no view is named {name}", "list them with: grid view", status=FAILED
             )
         elif json:
-            console.record(_record(key, found))
+            console.record(_record(key, definition))
         else:
-            named = [
+            table_comments = [
                 f"-- --table {alias}={place}"
-                for alias, each in found.tables.items()
-                for place in each
+                for alias, locations in definition.tables.items()
+                for place in locations
                 if place != alias
             ]
-            console.data("\n".join([found.query, *named]))
+            console.data("\n".join([definition.query, *table_comments]))
     except SqlError as error:
         raise Failure("view", str(error), status=FAILED) from None
 
