@@ -157,6 +157,7 @@ def _update(home: Home, options: JoinOptions, release: str) -> str:
     )
     has_settings = json.dumps(new_settings) == json.dumps(old_settings)
     if not (is_current and has_settings):
+        # This blocks until `rollout.py` finds the restart safe.
         ask("restart")
     start_flag = "--service" if service.unit_path(home).exists() else "-d"
     try:
@@ -177,6 +178,7 @@ def _update(home: Home, options: JoinOptions, release: str) -> str:
 
 
 def _saved_settings(options: JoinOptions) -> dict[str, Any]:
+    """Return those options that a peer saves for its next start, by name."""
     return {name: getattr(options, name) for name in SAVED}
 
 
@@ -207,6 +209,7 @@ def _link(release: str) -> None:
                 old_release.rename(old_release.with_name(f".{os.getpid()}")), ignore_errors=True
             )
     is_ours = launcher.exists() and launcher.read_bytes() == LAUNCHER
+    # The user's own `grid` stays if it is this release. Any other is kept as `grid.before`.
     if not (is_ours or _is_release(release, float("inf"), launcher)):
         launcher.parent.mkdir(parents=True, exist_ok=True)
         with suppress(FileNotFoundError):
@@ -236,9 +239,11 @@ def _enrol() -> str:
     home = Home.open(home_path)
     if home_path:
         os.environ["GRID_HOME"] = str(home.path)
+    # Without a data folder of its own, this would be the peer that runs `grid add`.
     elif orders["account"] == account():
         return "skipped"
     options = SettingFlags(**orders["settings"]).checked(is_change=True)
+    # The pair (membership, known addresses), or None if the host needs an invite.
     stored_membership = (
         read(home, identity_of(home)) if home.joined and not home.out.exists() else None
     )

@@ -55,6 +55,7 @@ def _source() -> dict[str, Path]:
 @functools.cache
 def _distributions() -> dict[str, metadata.Distribution]:
     """Return peergrid and its installed dependencies, transitively, keyed by "name==version"."""
+    # A breadth-first search over pairs of (package, extra). The loop also visits what it appends.
     queue = [("peergrid", "")]
     for name, extra in queue:
         for requirement in map(Requirement, metadata.requires(name) or ()):

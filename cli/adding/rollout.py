@@ -104,6 +104,7 @@ class Rollout:
         result = Added(host, "failed", "", [], None)
         try:
             final_report = converse(host, self.python, partial(self._answer, result))
+            # `_wait` returns a reason only if the peer is still absent at the deadline.
             if final_report["outcome"] != "skipped" and _wait(
                 lambda: self._why_absent(result, _status()), time.monotonic() + BACK_S
             ):

@@ -65,6 +65,7 @@ def remote_command(python: str | None) -> str:
     The host's login shell parses the command first. It has no backslash, exclamation mark or
     newline, and so means the same to sh, tcsh, fish and zsh.
     """
+    # A cache tag such as "cpython-312" ends with the version.
     check = "import sys; sys.exit(sys.implementation.cache_tag[-3:] not in sys.argv[1:])"
     local_version = sysconfig.get_python_version().replace(".", "")
     supported = " ".join(VERSIONS).replace(".", "")
@@ -129,6 +130,7 @@ def _exchange(incoming: socket.socket, outgoing: socket.socket, answer: _Answer)
     """Answer messages until the last one. Raises ConnectionError if the session ends before."""
     with incoming.makefile("rb") as lines:
         while line := lines.readline(LINE_BYTES_MAX):
+            # A message is "MARK STEP JSON". Any other line gives an empty step, and is ignored.
             step, _, text = line.partition(f"{MARK} ".encode())[2].decode().strip().partition(" ")
             facts = json.loads(text or "{}")
             if step == "done":

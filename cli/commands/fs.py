@@ -56,6 +56,8 @@ def matches(url: str) -> Matches:
     """Return the files and folders that the path or pattern `url` matches.
 
     Raises FileNotFoundError if nothing matches.
+
+    For example, `grid://logs/202*` may give {"logs/2024": [all files below that folder]}.
     """
     pattern = remote(url)
     files, fits_pattern = _warn_if_stale(fs.glob(pattern)), matcher(pattern, whole=True)
@@ -65,6 +67,7 @@ def matches(url: str) -> Matches:
     for info in files:
         matched_path = pattern
         if pattern and not f"{info.path}/".startswith(f"{pattern}/"):
+            # A wildcard has matched. Take the outermost folder that fits, or else the file itself.
             parts = info.path.split("/")
             matched_path = next(
                 filter(fits_pattern, ("/".join(parts[:count]) for count in range(1, len(parts)))),

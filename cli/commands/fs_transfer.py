@@ -59,6 +59,8 @@ _Download = tuple[Path, fs.Info]
 
 
 class _Progress:
+    """Counts the files and bytes of a transfer, and draws its progress bar."""
+
     def __init__(self, files: int, size: int) -> None:
         self._all_files, self._all_bytes = files, size
         self.files = self.bytes = 0
@@ -169,6 +171,7 @@ def put(
 def _warn_of_absent(path: str) -> None:
     """Warn the user if too few machines answer to tell what the grid has at `path`."""
     with suppress(FileNotFoundError):
+        # The answer is (rows, cursor, whether the rows may be out of date).
         if fs_link.ask(file_requests.List(path, 1, ""), path)[2]:
             console.alert(
                 "Most machines don't answer, so grid:// may have files that can't be seen from "
@@ -239,6 +242,7 @@ def _stored_digest(info: fs.Info) -> str:
 
 
 def _name(source: str) -> str:
+    """Return the name that `source` gets in a folder. The content of ".." goes directly into it."""
     name = os.path.basename(source.rstrip("/"))
     return "." if name == ".." else name
 
@@ -262,6 +266,7 @@ def _walk(local: str, path: str, ancestors: tuple[str, ...]) -> Iterator[tuple[s
     elif os.path.isfile(local):
         yield local, fs.normal(path)
     else:
+        # A missing file or a dangling link raises its own, more exact error here.
         os.stat(local)
         raise OSError(
             errno.EINVAL,
@@ -298,6 +303,7 @@ def get(
                 or matched_path != remote(url)
             )
             for info in matched_files:
+                # In a folder, the match keeps its own name. Otherwise `dest` replaces that name.
                 local = Path(
                     dest,
                     fs.normal(
@@ -313,6 +319,7 @@ def get(
                         f"{files[local].url} and {info.url} would both be saved as {local}",
                         "download a folder that contains both files",
                     )
+    # `dest` is among the files if it is the new name of a single file.
     root = Path(dest).parent if Path(dest) in files else Path(dest)
     names = LocalNames(root)
     safe_names = names.choose([str(local.relative_to(root)) for local in files])
@@ -347,6 +354,7 @@ def _fetch(files: list[_Download], stopped: list[bool]) -> tuple[int, int]:
     The download is abandoned as soon as the list `stopped` is not empty.
     """
     first = files[0][1]
+    # Open the whole blob, which for a pack holds each file at its `offset`.
     with fs.Info(first.path, first.pack_size or first.size, first.blob).open() as source:
         for local, info in files:
             local.parent.mkdir(parents=True, exist_ok=True)

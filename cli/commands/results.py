@@ -121,6 +121,7 @@ def _watch(
 
 
 def _log(name: str, offset: int, body: bytes, text: bytearray | None) -> None:
+    """Print a piece of the stream `name` ("stdout" or "stderr"), or append it to `text`."""
     if text is not None:
         text += body
     elif console.json:
@@ -304,7 +305,11 @@ def _offer_rerun(home: Home, client: Client, job: str, outcome: Ending) -> None:
 
 
 def see_files(client: Client, job: str) -> None:
-    """Let the user's next command see the files of an ended job that has worked in place on NFS."""
+    """Let the user's next command see the files of an ended job that has worked in place on NFS.
+
+    Such a job (`--in-place`) writes directly into the user's folder from other machines, and this
+    machine's NFS client may still have the old listing in its cache.
+    """
     with suppress(ControlError, OSError):
         if nfs.is_mounted_at(os.getcwd()):
             description = client.ask(Description, "show", job=job)

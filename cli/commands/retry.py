@@ -72,6 +72,7 @@ def retry(
             raise UsageError(
                 "the values of the jobs' --env variables are not stored", f"add: {options}"
             )
+        # Variables that none of the old jobs had go to the first job only.
         variables[to_retry[0].id] += env_values.keys() - needed_names
         if to_retry[0].in_place and to_retry[0].stages and not keep_finished:
             console.note(
@@ -232,6 +233,8 @@ class _Pipeline:
             job = self._newest[origin]
             dependencies = [each for each in job.after or () if self._origin(each.id) in affected]
             failed_dependencies = [each for each in dependencies if self._has_failed(each.id)]
+            # A job that accepts a failed dependency was not stopped by it, so it is not repeated.
+            # The user is warned, unless the job is to be retried anyway.
             needs_retry = any(each.must_succeed for each in failed_dependencies)
             if (
                 failed_dependencies

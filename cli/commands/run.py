@@ -73,7 +73,7 @@ def _prepare(
     """Return the path of an interpreter that has the script's packages, and the script's imports.
 
     `texts` lists further requirements to install, and `files` lists requirements files. A script
-    without a header also gets its project's packages, if it imports one that this Python lacks.
+    without a PEP 723 header also gets its project's packages, if it imports one that is missing.
     conda packages are activated in this process's environment variables.
 
     Raises PackError if the script or its requirements are invalid, and Failure if the packages

@@ -221,6 +221,7 @@ def _run_on_grid(
     result_name: str,
     output: str | None,
 ) -> int:
+    """Run the script as a job, deliver its result file, and return the exit status."""
     from cli.commands.results import report_end
     from cli.commands.submit import Job, pack_job, staging_folder
     from cli.download import Packs

@@ -110,9 +110,11 @@ class Tables:
         if fs.is_url(place.path):
             return place
         path = _absolute(place.path, self._query)
-        # A view outlasts the working folder, whose name matters only if it looks like a partition.
+        # A view outlasts the working folder, whose name matters only if it looks like a Hive
+        # partition, such as `year=2024`.
         if place.kind == "files" and (not self._is_view or "=" in os.getcwd()):
             path = _mark_typed_part(path, place.path)
+        # On a grid, the database is sent with the job, so it must be one consistent file.
         if place.kind == "sqlite" and (home_folder() / "membership").exists():
             path = self._backup(path)
         self.files.append(path)

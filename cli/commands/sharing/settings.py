@@ -127,7 +127,9 @@ def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
     for field in reset & LIVE_DEFAULTS.keys():
         if getattr(requested, field) is None:
             requested = replace(requested, **{field: LIVE_DEFAULTS[field]})
+    # Turning work back on without a number of slots restores the saved number.
     slots = before.slots if requested.no_work is False and not requested.slots else requested.slots
+    # The part that a running peer can apply without a restart.
     change = Change(
         0 if requested.no_work else slots,
         requested.memory_bytes,
@@ -149,12 +151,14 @@ def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
             raise
         return _without_peer(home, requested)
     is_restarted = _restart_if_needed(home, flags, requested, before)
+    # A restarted peer has the change already, so an empty one only asks for its values.
     offer = typed(Offer, call_peer("set", change=plain(Change() if is_restarted else change)))
     offer.restarted = is_restarted
     return offer
 
 
 def _fields(names: list[str]) -> set[str]:
+    """Return the fields of `JoinOptions` for the values of `--reset`. Raises UsageError."""
     for name in names:
         if name not in FIELDS:
             raise UsageError(f"there is no setting {name!r}", f"choose from: {', '.join(FIELDS)}")
