@@ -172,8 +172,8 @@ class Destination:
         `base` defaults to the destination folder.
         """
         base = base or self._into
-        ways = {(path, base), (self.real_path(path), self._real(base))}
-        return any(self._is_startup(*way) for way in ways)
+        spellings = {(path, base), (self.real_path(path), self._real(base))}
+        return any(self._is_startup(*path_and_base) for path_and_base in spellings)
 
     def place(
         self, path: str, mode: int, time_ns: int, bodies: Iterable[bytes], staged: str | None = None
@@ -297,8 +297,8 @@ class Destination:
         if (new := self._replacing_mode(mode & 0o777, old)) != old & 0o777:
             os.chmod(path, new)
 
-    def _replacing_mode(self, mode: int, old: int) -> int:
-        return old & 0o777 if mode == 0o666 else mode & (~self._umask | old)
+    def _replacing_mode(self, mode: int, old_mode: int) -> int:
+        return old_mode & 0o777 if mode == 0o666 else mode & (~self._umask | old_mode)
 
 
 def _move(staged: str, path: str, model: str, time_ns: int) -> bool:

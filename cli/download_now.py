@@ -36,29 +36,29 @@ def fetch_now(client: Client, job: str, into: Path) -> list[File]:
         raise Failure(
             "usage", f"{clean(str(into))} is not a folder", "choose one", status=WRONG_USE
         )
-    early = EarlyFiles(job, os.path.abspath(into))
-    local = LocalNames(into)
-    files = _current_files(client, job, local)
-    changed, foreign = [], []
+    early_files = EarlyFiles(job, os.path.abspath(into))
+    local_names = LocalNames(into)
+    files = _current_files(client, job, local_names)
+    changed, user_files = [], []
     for file in files:
-        version = early.version(file.name)
+        version = early_files.version(file.name)
         if version is None and os.path.lexists(into / file.name):
-            foreign.append(clean(file.name))
+            user_files.append(clean(file.name))
         elif version != (file.size, file.time_ns):
             changed.append(file)
     if changed:
         try:
-            early.expect(changed)
+            early_files.expect(changed)
         except OSError as error:
             message = f"can't write to {clean(str(into))}: {error.strerror}"
             raise Failure("output", message, "choose another folder", status=GRID_FAILED) from None
         fetch(client, job, changed, into, is_early=True)
-        local.finish()
-    elif not foreign:
+        local_names.finish()
+    elif not user_files:
         console.note("No file has changed." if files else "The job has written no file yet.")
-    if foreign:
+    if user_files:
         console.warn(
-            f"not written: {listed(foreign)}, because your own files are replaced only once the "
+            f"not written: {listed(user_files)}, because your own files are replaced only once the "
             f"job has ended. To get the job's: grid result {short(job)} -o NEW_FOLDER --now"
         )
     console.say("The job is still running, so its files may be incomplete and may still change.")
@@ -67,7 +67,7 @@ def fetch_now(client: Client, job: str, into: Path) -> list[File]:
 
 def _current_files(client: Client, job: str, local: LocalNames) -> list[File]:
     """Return the job's files on all machines, under the names that they get in the folder."""
-    found: list[File] = []
+    all_versions: list[File] = []
     left_out, progress = 0, Progress(lasting=False)
     for event, data, page in client.stream("snapshots", job=job):
         if event != "snapshot":
@@ -75,7 +75,7 @@ def _current_files(client: Client, job: str, local: LocalNames) -> list[File]:
             continue
         left_out += typed(Snapshot, data).left_out
         try:
-            found += listing.unpack_page(page)
+            all_versions += listing.unpack_page(page)
         except ValueError as error:
             raise damaged(error) from None
     progress.close()
@@ -88,7 +88,7 @@ def _current_files(client: Client, job: str, local: LocalNames) -> list[File]:
     # Several processes may have a file of one name. The newest counts, unless it is shorter. A task
     # that appends to a common log has only its own lines.
     files: dict[str, File] = {}
-    for file in sorted(found, key=lambda file: file.time_ns or 0):
+    for file in sorted(all_versions, key=lambda file: file.time_ns or 0):
         if file.name not in files or file.size >= files[file.name].size:
             files[file.name] = file
     # Each pack is downloaded once, if its files follow each other.

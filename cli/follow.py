@@ -132,8 +132,8 @@ class OutputStream:
         self.client = Client.open(self._home)
         if self.staging:
             self.staging.begin(self.client)
-        offsets = {f"from_{name}": each.at for name, each in self._shown.items()}
-        shown = [span for each in self._shown.values() for span in each.spans()]
+        offsets = {f"from_{name}": transcript.at for name, transcript in self._shown.items()}
+        shown = [span for transcript in self._shown.values() for span in transcript.spans()]
         return self.client.stream(
             "follow", job=self.job, prints=True, shown=shown, **offsets, **self._print_at
         )

@@ -20,12 +20,12 @@ so that the user can still end a command whose cleanup hangs.
 @contextlib.contextmanager
 def handled(handler: Any, numbers: Sequence[signal.Signals] = INTERRUPTS) -> Iterator[None]:
     """Install `handler` for the given signals during the block, then restore the old handlers."""
-    old = {number: signal.signal(number, handler) for number in numbers}
+    old_handlers = {number: signal.signal(number, handler) for number in numbers}
     try:
         yield
     finally:
-        for number, before in old.items():
-            signal.signal(number, before)
+        for number, old_handler in old_handlers.items():
+            signal.signal(number, old_handler)
 
 
 @contextlib.contextmanager
@@ -52,10 +52,10 @@ def termination_raises() -> Iterator[None]:
 @contextlib.contextmanager
 def interrupted_later() -> Iterator[None]:
     """Delay SIGINT, SIGTERM and SIGHUP until the end of the block."""
-    came: list[int] = []
+    pending_signals: list[int] = []
     try:
-        with handled(lambda number, _frame: came.append(number)):
+        with handled(lambda number, _frame: pending_signals.append(number)):
             yield
     finally:
-        for number in came:
+        for number in pending_signals:
             signal.raise_signal(number)

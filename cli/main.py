@@ -116,8 +116,8 @@ def _dispatch(name: str, argv: list[str], *, owns_process: bool) -> int:
             return 0
     from cli import application
 
-    completed = " ".join(os.environ.get(variable, "") for variable in COMPLETED_LINE)
-    return application.run(name, argv, loaded=[name, *completed.split()])
+    line_to_complete = " ".join(os.environ.get(variable, "") for variable in COMPLETED_LINE)
+    return application.run(name, argv, loaded=[name, *line_to_complete.split()])
 
 
 def _fault(error: Exception) -> ControlError:
@@ -140,10 +140,10 @@ def _wants_json(name: str, argv: list[str]) -> bool:
     This is checked before parsing, so that parsing errors are printed as JSON too.
     """
     if name in ("submit", "run"):
-        ends = (
+        script_positions = (
             i
             for i, word in enumerate(argv)
             if word in ("--", "-m") or word.endswith((".py", ".sh"))
         )
-        argv = argv[: next(ends, len(argv))]
+        argv = argv[: next(script_positions, len(argv))]
     return "--json" in argv

@@ -126,10 +126,10 @@ def parameters_of(function: Function) -> list[Parameter]:
 def options_of(function: Function) -> dict[str, tuple[Parameter, bool]]:
     """Return a command's options by their spellings, each with False if that one negates a flag."""
     return {
-        spelling: (each, place == 0)
-        for each in parameters_of(function)
-        for name in each.names
-        for place, spelling in enumerate(name.split("/"))
+        spelling: (parameter, position == 0)
+        for parameter in parameters_of(function)
+        for name in parameter.names
+        for position, spelling in enumerate(name.split("/"))
     }
 
 
@@ -137,9 +137,9 @@ def call(function: Function, values: dict[str, Any], line: Sequence[str]) -> Non
     """Run a command. If it has a parameter called `line`, that gets the whole command line."""
     console.json = console.json or values.get("json", False)
     console.debug = values.pop("debug")
-    record = _hints(function).get("flags")
+    flags_class = _hints(function).get("flags")
     extra = {"line": line} if "line" in _hints(function) else {}
-    function(**({"flags": record(**values)} if record else values), **extra)
+    function(**({"flags": flags_class(**values)} if flags_class else values), **extra)
 
 
 def print_version() -> NoReturn:
@@ -154,23 +154,28 @@ def read(function: Function, words: Sequence[str], verbatim: bool) -> dict[str, 
     If `verbatim` is true, the options end at the first argument.
     """
     parameters, options = parameters_of(function), options_of(function)
-    given: dict[str, list[Any]] = {each.name: [] for each in parameters}
+    words_by_name: dict[str, list[Any]] = {parameter.name: [] for parameter in parameters}
     arguments: list[str] = []
-    left = iter(words)
+    unread = iter(words)
     try:
-        for word in left:
+        for word in unread:
             if word == "--":
-                arguments += left
+                arguments += unread
             elif word == "-" or not word.startswith("-"):
-                arguments += [word, *(left if verbatim else ())]
+                arguments += [word, *(unread if verbatim else ())]
             else:
-                each, is_positive = options[word]
-                given[each.name].append(is_positive if each.kind is bool else next(left))
-        for each in parameters:
-            if isinstance(each.declared, Argument):
-                count = len(arguments) if each.is_list else 1
-                given[each.name], arguments = arguments[:count], arguments[count:]
-        values = {each.name: _value(each, given[each.name]) for each in parameters}
+                parameter, is_positive = options[word]
+                words_by_name[parameter.name].append(
+                    is_positive if parameter.kind is bool else next(unread)
+                )
+        for parameter in parameters:
+            if isinstance(parameter.declared, Argument):
+                count = len(arguments) if parameter.is_list else 1
+                words_by_name[parameter.name], arguments = arguments[:count], arguments[count:]
+        values = {
+            parameter.name: _value(parameter, words_by_name[parameter.name])
+            for parameter in parameters
+        }
     except (KeyError, StopIteration, ValueError):
         return None
     return None if arguments or REQUIRED in values.values() else values

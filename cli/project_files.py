@@ -47,13 +47,13 @@ class ProjectFiles:
         """The verdict on each folder, by device and inode, since a folder can have many paths."""
         self._new: set[str] = set()
         """The real paths of the folders that the download creates for project files."""
-        self._linked: set[str] = set()
+        self._link_targets: set[str] = set()
         """The paths, in lower case, to which the user's project files are symbolic links."""
         for start in starts:
-            for folder in _and_above(start):
+            for folder in _folder_and_parents(start):
                 with suppress(OSError):
                     self._is_obeyed[_identity(folder)] = True
-                    self._linked.update(
+                    self._link_targets.update(
                         os.path.realpath(folder / name).lower()
                         for name in os.listdir(folder)
                         if NAMES.fullmatch(name) and os.path.islink(folder / name)
@@ -64,11 +64,11 @@ class ProjectFiles:
 
     def includes(self, path: str) -> bool:
         """Return whether a later submission would obey a file at this absolute path."""
-        return path.lower() in self._linked or any(
-            self._is_searched(os.path.realpath(path[: found.start()]))
-            for found in NAMES.finditer(path)
+        return path.lower() in self._link_targets or any(
+            self._is_searched(os.path.realpath(path[: name_match.start()]))
+            for name_match in NAMES.finditer(path)
             # The user may have chosen a destination within a folder such as `.venv`.
-            if not any(each.startswith(path[: found.end()] + "/") for each in self._chosen)
+            if not any(prefix.startswith(path[: name_match.end()] + "/") for prefix in self._chosen)
         )
 
     def _is_searched(self, folder: str) -> bool:
@@ -80,7 +80,7 @@ class ProjectFiles:
         return self._is_obeyed[key]
 
 
-def _and_above(folder: str) -> list[Path]:
+def _folder_and_parents(folder: str) -> list[Path]:
     try:
         path = Path(folder).absolute()
     # The working folder has been removed.

@@ -43,18 +43,18 @@ def select(command: str, words: Repeated, every: bool, states: Repeated) -> Iter
 
     Raises ControlError if a word stands for no job, so that a typing error changes nothing.
     """
-    wanted = [SYNONYMS.get(word, word) for text in states or () for word in text.split(",")]
-    for state in wanted:
+    wanted_states = [SYNONYMS.get(word, word) for text in states or () for word in text.split(",")]
+    for state in wanted_states:
         if state not in STATES:
             raise UsageError(f"{state!r} is not a job's state", f"use one of: {', '.join(STATES)}")
-    every = every or bool(wanted)
+    every = every or bool(wanted_states)
     if not (words or every):
         if command not in OUTCOME_COMMANDS:
             raise UsageError("missing argument 'JOB...'", f"see: grid {command} --help")
         words = ["last"]
     selection = Selection(command)
     with selection.client:
-        selection.find(words or [], every, wanted)
+        selection.find(words or [], every, wanted_states)
         yield selection
 
 
@@ -140,10 +140,10 @@ class Selection:
         if word in self._own and word != "last":
             self.names.add(word)
             return self._own[word][-1]
-        if len(known := self._by_short_id[word]) == 1:
-            return known[0]
-        own = self._command in ("cancel", "retry", "forget")
-        job = options.resolve_job(self.home, self.client, word, own=own)
+        if len(matching_ids := self._by_short_id[word]) == 1:
+            return matching_ids[0]
+        own_jobs_only = self._command in ("cancel", "retry", "forget")
+        job = options.resolve_job(self.home, self.client, word, own=own_jobs_only)
         if word != "last" and not job.startswith(word.lower()):
             if every:
                 hint = "name a colleague's job by its id"
@@ -153,15 +153,17 @@ class Selection:
 
     def _search(self, names: set[str], states: Collection[str]) -> None:
         """Add the user's jobs with these names and states, and print how many were left out."""
-        found = {job: self.rows[job].state for name in names for job in self._own[name]}
+        state_by_job = {job: self.rows[job].state for name in names for job in self._own[name]}
         if self._command in OUTCOME_COMMANDS:
-            found |= {job: "retried" for name in names for job in self._retried(name)}
-        wanted = states or USUAL_STATES.get(self._command, LIVE + ENDED)
-        self.jobs += [job for job in self.rows if found.get(job) in wanted]
+            state_by_job |= {job: "retried" for name in names for job in self._retried(name)}
+        wanted_states = states or USUAL_STATES.get(self._command, LIVE + ENDED)
+        self.jobs += [job for job in self.rows if state_by_job.get(job) in wanted_states]
         if not self.jobs:
             console.say("none of your jobs is selected. To list them: grid jobs")
-        if others := Counter(state for state in found.values() if state not in wanted):
-            counts = (f"{count} {state}" for state, count in sorted(others.items()))
+        if skipped_counts := Counter(
+            state for state in state_by_job.values() if state not in wanted_states
+        ):
+            counts = (f"{count} {state}" for state, count in sorted(skipped_counts.items()))
             console.note(f"left out: {', '.join(counts)}")
 
     def _retried(self, name: str) -> Iterator[str]:
@@ -202,8 +204,8 @@ class Selection:
     def label(self, job: str) -> str:
         """Return the words that tell a job from the others, such as `job 2fe0c454 (fit.py 0.1)`."""
         if row := self.rows.get(job):
-            called = one_line(f"{row.name} {row.arguments or ''}")
-            return f"job {short(job)} ({called})"
+            command_line = one_line(f"{row.name} {row.arguments or ''}")
+            return f"job {short(job)} ({command_line})"
         return f"job {short(job)}"
 
     def each(

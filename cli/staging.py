@@ -45,10 +45,10 @@ class Staging:
         # `into` is not created yet, because a new folder may receive files that an existing one may
         # not. The staging folder of an earlier attempt can therefore lie in any folder above it.
         into = Path(os.path.realpath(into))
-        above = [each for each in (into, *into.parents) if os.path.isdir(each)]
-        places = [each / f"{STAGING_PREFIX}{job[:16]}{suffix}" for each in above]
-        device = above[0].stat().st_dev
-        self.folder = next((each for each in places if is_ours(each, device)), places[0])
+        existing_folders = [each for each in (into, *into.parents) if os.path.isdir(each)]
+        candidates = [each / f"{STAGING_PREFIX}{job[:16]}{suffix}" for each in existing_folders]
+        device = existing_folders[0].stat().st_dev
+        self.folder = next((each for each in candidates if is_ours(each, device)), candidates[0])
 
     def begin(self, client: Client) -> None:
         """Have the peer download finished files for as long as `client` stays connected."""
@@ -80,18 +80,20 @@ class Staging:
                 f"the job's files need another {format_size(files_bytes)}, but the disk of "
                 f"{clean(str(self.folder.parent))} has only {format_size(disk.free)} free",
             )
-        missing = [each for each in blobs.items() if self.path(each[0]) is None]
-        later = sum(size for _, size in missing)
+        missing = [
+            hash_and_size for hash_and_size in blobs.items() if self.path(hash_and_size[0]) is None
+        ]
+        unrequested_bytes = sum(size for _, size in missing)
         progress = Transfer(sum(blobs.values()))
-        for at in range(0, len(missing), BLOBS_PER_REQUEST):
-            part = missing[at : at + BLOBS_PER_REQUEST]
-            later -= sum(size for _, size in part)
+        for start in range(0, len(missing), BLOBS_PER_REQUEST):
+            batch = missing[start : start + BLOBS_PER_REQUEST]
+            unrequested_bytes -= sum(size for _, size in batch)
             stream = client.stream(
-                "download", job=self._job, folder=os.fsencode(self.folder), blobs=part
+                "download", job=self._job, folder=os.fsencode(self.folder), blobs=batch
             )
             try:
                 for _, data, _ in stream:
-                    progress.show(later + typed(Copying, data).missing)
+                    progress.show(unrequested_bytes + typed(Copying, data).missing)
             except ControlError as error:
                 if error.code == "unknown-method":
                     break

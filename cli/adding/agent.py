@@ -94,13 +94,13 @@ def _is_release(release: str, since_s: float, *program: str | Path) -> bool:
 
 def _grid(python: str, env: Mapping[str, str], *words: str, stdin: str = "") -> None:
     """Run `grid WORDS` from the installation of the interpreter `python`. Raises ControlError."""
-    line = [python, "-P", "-m", "cli", words[0], "--json", *words[1:]]
+    argv = [python, "-P", "-m", "cli", words[0], "--json", *words[1:]]
     env = {name: value for name, value in env.items() if name != "PYTHONPATH"}
-    done = subprocess.run(line, input=stdin, env=env, capture_output=True, text=True)
-    if done.returncode:
-        last = done.stdout.strip().rpartition("\n")[2] or "{}"
-        crash = {"code": "peer-failed", "message": done.stderr.strip().rpartition("\n")[2]}
-        raise ControlError(**json.loads(last).get("error", crash))
+    process = subprocess.run(argv, input=stdin, env=env, capture_output=True, text=True)
+    if process.returncode:
+        last_line = process.stdout.strip().rpartition("\n")[2] or "{}"
+        crash = {"code": "peer-failed", "message": process.stderr.strip().rpartition("\n")[2]}
+        raise ControlError(**json.loads(last_line).get("error", crash))
 
 
 def _running_version(home: Home) -> str:

@@ -274,21 +274,21 @@ def _check(home: Home, client: Client, job: Description) -> list[str]:
     For a job with `--in-place`, an edited file raises UsageError instead.
     """
     folder = os.fsencode(job.in_place or folders.of_job(home, job.id))
-    retryable = client.ask(Retryable, "retryable", job=job.id, folder=folder)
-    if retryable.edited and job.in_place:
+    answer = client.ask(Retryable, "retryable", job=job.id, folder=folder)
+    if answer.edited and job.in_place:
         raise UsageError(
-            f"{_label(job)} would run {retryable.edited[0]} as it was sent, but you have edited it",
+            f"{_label(job)} would run {answer.edited[0]} as it was sent, but you have edited it",
             "submit it again with the items that are missing: repeat its grid submit line, and "
             "leave out the items that have succeeded",
         )
-    if retryable.edited:
+    if answer.edited:
         line = reruns.line_of(home, job.id) or f"its grid submit line, with --reuse {short(job.id)}"
         console.warn(
             f"{_label(job)} runs with the files that were sent with it, and not with your newer "
-            f"{first_few(retryable.edited, 3)}. To send those, cancel the new job and type: {line}. "
+            f"{first_few(answer.edited, 3)}. To send those, cancel the new job and type: {line}. "
             "Then grid retry repeats the later jobs"
         )
-    return retryable.variables
+    return answer.variables
 
 
 def _submit(

@@ -75,7 +75,7 @@ class Tables:
             raise UsageError(str(error)) from None
         must_run_here = any(place.kind == "postgresql" for place in all_places)
         self.options = {"network": bool(kinds & {"postgresql", "s3", "web"}), "here": must_run_here}
-        """The job's options. The option `must_run_here` makes the job's script run on this machine. It is
+        """The job's options. The option `here` makes the job's script run on this machine. It is
         set for a PostgreSQL table, because other machines may lack access to the database or its
         password.
         """

@@ -95,45 +95,47 @@ def _record(name: str, found: View) -> NamedView:
 
 
 def _list(kept: Views) -> None:
-    found = _all(kept)
+    definitions = _all(kept)
     if console.json:
-        console.record(ViewList([_record(*each) for each in found.items()]))
+        console.record(ViewList([_record(*definition) for definition in definitions.items()]))
         return
-    for name, each in found.items():
-        console.data(f"{name.ljust(max(map(len, found)))}  {' '.join(each.query.split())}")
-    if not found:
+    for name, definition in definitions.items():
+        console.data(
+            f"{name.ljust(max(map(len, definitions)))}  {' '.join(definition.query.split())}"
+        )
+    if not definitions:
         console.say('There are no views yet. Make one: grid view NAME "SELECT …"')
 
 
-def _define(kept: Views, name: str, query: str, given: list[str]) -> None:
+def _define(store: Views, name: str, query: str, table_options: list[str]) -> None:
     """Check the query and save it as the view `name`, replacing any earlier definition."""
     if text.first_word(query) in ("explain", "describe", "desc", "show"):
         raise UsageError("only a SELECT can be a view")
     home = Home.open(create=True)
     with termination_raises(), contextlib.ExitStack() as stack:
-        tables = Tables(query, given, stack, lasting=True)
-        kept.closure(views.named(query, tables.places), within=(name,))
+        tables = Tables(query, table_options, stack, lasting=True)
+        store.closure(views.named(query, tables.places), within=(name,))
         if status := sql.run(query, tables, "explain", os.devnull):
             raise Exit(status)
-        before = None
+        old_view = None
         with contextlib.suppress(SqlError):
-            before = kept.get(name)
-        copies = _copy(name, tables) if tables.files and kept.folder is None else ""
-        if before is None and kept.folder is not None and name in kept.names():
+            old_view = store.get(name)
+        copies_folder = _copy(name, tables) if tables.files and store.folder is None else ""
+        if old_view is None and store.folder is not None and name in store.names():
             aside.move(
                 home.path,
-                kept.folder / f"{name}.json",
+                store.folder / f"{name}.json",
                 "the view's file was damaged, and a new definition replaced it",
             )
-        kept.put(name, made := View(query.strip(), tables.texts, copies))
-    if before is not None and not any(
-        before.copies in place for each in made.tables.values() for place in each
+        store.put(name, new_view := View(query.strip(), tables.texts, copies_folder))
+    if old_view is not None and not any(
+        old_view.copies in place for locations in new_view.tables.values() for place in locations
     ):
-        _remove_copies(before)
-    where = "This machine is not on a grid, so only this machine" if kept.folder else "The grid"
-    what = "view" if before is None else "new view"
+        _remove_copies(old_view)
+    where = "This machine is not on a grid, so only this machine" if store.folder else "The grid"
+    what = "view" if old_view is None else "new view"
     console.report(
-        _record(name, made),
+        _record(name, new_view),
         f'{where} keeps the {what} {name}. Try: grid sql "SELECT * FROM {name}"',
     )
 
@@ -147,10 +149,10 @@ def _copy(name: str, tables: Tables) -> str:
     paths = dict.fromkeys(path for pattern in tables.files for path in table_files(pattern, []))
     console.busy("Copying the view's files to the grid")
     fs.put((path, folder + path) for path in paths)
-    for each in tables.places.values():
-        each[:] = [
+    for table_places in tables.places.values():
+        table_places[:] = [
             replace(place, path=folder + place.path) if place.path in tables.files else place
-            for place in each
+            for place in table_places
         ]
     console.say(
         "The view reads copies of this machine's files, so it won't see later changes. "
@@ -160,25 +162,25 @@ def _copy(name: str, tables: Tables) -> str:
 
 
 def _drop(kept: Views, name: str) -> None:
-    found = None
+    definition = None
     # Errors are ignored, so that even a view that can't be loaded can be dropped.
     with contextlib.suppress(SqlError):
-        found = kept.get(name)
-    if users := [other for other, each in _all(kept, but=name).items() if name in each.uses]:
+        definition = kept.get(name)
+    if dependents := [other for other, each in _all(kept, but=name).items() if name in each.uses]:
         raise Failure(
             "view-used",
-            f"{name} is used by {', '.join(users)}",
-            f"drop the views that use it first: grid view {users[0]} --drop",
+            f"{name} is used by {', '.join(dependents)}",
+            f"drop the views that use it first: grid view {dependents[0]} --drop",
             status=FAILED,
         )
     kept.drop(name)
-    if found is not None:
-        _remove_copies(found)
+    if definition is not None:
+        _remove_copies(definition)
     if console.json:
         console.record(DroppedView(name))
 
 
-def _remove_copies(found: View) -> None:
-    if found.copies:
+def _remove_copies(definition: View) -> None:
+    if definition.copies:
         with contextlib.suppress(FileNotFoundError):
-            fs.remove(found.copies, recursive=True)
+            fs.remove(definition.copies, recursive=True)

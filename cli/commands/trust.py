@@ -29,14 +29,16 @@ def trust(
     """
     if drop and not peers:
         raise UsageError("--drop needs a machine", "grid trust --drop PEER")
-    found = unless_json(Trust, call_peer("trust", peers=peers or [], drop=drop))
+    answer = unless_json(Trust, call_peer("trust", peers=peers or [], drop=drop))
     # For example: "This machine has no sandbox. It runs only its own jobs".
-    whose = "its own jobs and jobs from these machines:" if found.trusted else "its own jobs"
-    what = (
+    trusted_jobs = (
+        "its own jobs and jobs from these machines:" if answer.trusted else "its own jobs"
+    )
+    policy = (
         "runs all jobs in a sandbox. Its secrets can be read only by"
-        if found.sandbox
+        if answer.sandbox
         else "has no sandbox. It runs only"
     )
-    console.say(f"This machine {what} {whose}")
-    if found.trusted:
-        console.lines([[(f"{each.id}  {each.name}", "")] for each in found.trusted])
+    console.say(f"This machine {policy} {trusted_jobs}")
+    if answer.trusted:
+        console.lines([[(f"{each.id}  {each.name}", "")] for each in answer.trusted])

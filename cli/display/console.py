@@ -58,9 +58,9 @@ class Console:
         self.debug = False
         self._live: Lines = []
         self._is_drawn = False
-        self._busy_with = ""
-        self._busy_over = threading.Event()
-        self._busy: threading.Thread | None = None
+        self._busy_text = ""
+        self._stop_timer = threading.Event()
+        self._timer_thread: threading.Thread | None = None
         # These flags are true if the last write to stdout or stderr, respectively, ended a line.
         self._at_line_start = True
         self._at_error_line_start = True
@@ -152,7 +152,7 @@ class Console:
         if is_terminal(sys.stderr):
             width, _ = size()
             lines = tuple(part for line in lines for part in wrap_line(_cleaned(line), width))
-        self._error_text("".join(f"{render(line, sys.stderr)}\n" for line in lines))
+        self._write_stderr("".join(f"{render(line, sys.stderr)}\n" for line in lines))
         self._draw()
 
     def raw_stderr(self, data: bytes) -> None:
@@ -195,17 +195,17 @@ class Console:
 
         The next output removes the line.
         """
-        self._busy_with = text
-        if self._busy is None and is_terminal(sys.stderr):
-            self._busy_over.clear()
-            self._busy = threading.Thread(target=self._tick, daemon=True)
-            self._busy.start()
+        self._busy_text = text
+        if self._timer_thread is None and is_terminal(sys.stderr):
+            self._stop_timer.clear()
+            self._timer_thread = threading.Thread(target=self._tick, daemon=True)
+            self._timer_thread.start()
 
     def _tick(self) -> None:
         began_s = time.monotonic()
-        while not self._busy_over.wait(1.0):
+        while not self._stop_timer.wait(1.0):
             elapsed = format_duration(round(time.monotonic() - began_s))
-            self.live([[(f"{self._busy_with} … {elapsed}", "dim")]])
+            self.live([[(f"{self._busy_text} … {elapsed}", "dim")]])
 
     @contextlib.contextmanager
     def whole_screen(self) -> Iterator[None]:
@@ -223,12 +223,12 @@ class Console:
         self._write(("\x1b[H" + "\x1b[K\n".join(shown) + "\x1b[J").encode("utf-8", "replace"))
 
     def _erase(self) -> None:
-        if self._busy is not None and self._busy is not threading.current_thread():
-            self._busy_over.set()
-            self._busy.join()
-            self._busy, self._live = None, []
+        if self._timer_thread is not None and self._timer_thread is not threading.current_thread():
+            self._stop_timer.set()
+            self._timer_thread.join()
+            self._timer_thread, self._live = None, []
         if self._is_drawn:
-            self._error_text(_ERASE_DOWN)
+            self._write_stderr(_ERASE_DOWN)
             self._is_drawn = False
 
     def _mid_line(self) -> bool:
@@ -239,7 +239,7 @@ class Console:
 
     def _fresh_line(self) -> None:
         if not self._at_error_line_start or (is_terminal(sys.stderr) and self._mid_line()):
-            self._error_text("\n")
+            self._write_stderr("\n")
             self._at_line_start = self._at_error_line_start = True
 
     def _draw(self) -> None:
@@ -249,10 +249,10 @@ class Console:
             text = "".join(f"{render(fit_line(line, width - 1), sys.stderr)}\n" for line in lines)
             # Some terminals rewrap their lines when they are narrowed and others cut them, so the
             # way back up is known only now. The cursor therefore waits on the first live line.
-            self._error_text(f"{_WRAP_OFF}{text}\x1b[{len(lines)}A{_WRAP_ON}")
+            self._write_stderr(f"{_WRAP_OFF}{text}\x1b[{len(lines)}A{_WRAP_ON}")
             self._is_drawn = True
 
-    def _error_text(self, text: str) -> None:
+    def _write_stderr(self, text: str) -> None:
         with contextlib.suppress(OSError, ValueError):
             # If stderr can't encode a character, it escapes the character, so this write raises no
             # encoding error.
@@ -309,6 +309,9 @@ def _cleaned(line: Line) -> Line:
 
 
 def _painted(text: str, code: str) -> str:
-    if (at := text.find(EMPTY)) >= 0:
-        return _painted(text[:at], code) + f"\x1b[{_EMPTY_STYLE}m{text[at:]}\x1b[0m"
+    if (unfilled_start := text.find(EMPTY)) >= 0:
+        return (
+            _painted(text[:unfilled_start], code)
+            + f"\x1b[{_EMPTY_STYLE}m{text[unfilled_start:]}\x1b[0m"
+        )
     return f"\x1b[{code}m{text}\x1b[0m" if code and text else text

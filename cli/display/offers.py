@@ -23,19 +23,19 @@ def columns(peers: Sequence[Machine], *, models: bool, chars_max: int) -> dict[s
 
     With `models`, the GPUs are named as well as counted. No cell is wider than `chars_max`.
     """
-    found = {
+    all_columns = {
         "memory": [_size(peer.memory_bytes or 0) for peer in peers],
         "gpus": [_gpus(peer, models) for peer in peers],
         "tags": [",".join(map(quoted_tag, peer.tags or ())) for peer in peers],
     }
-    shown = {}
-    for title, cells in found.items():
+    filled_columns = {}
+    for title, cells in all_columns.items():
         if any(cells):
-            shown[title] = [
+            filled_columns[title] = [
                 UNKNOWN if _is_unknown(peer) else fit(clean(cell), chars_max)
                 for peer, cell in zip(peers, cells, strict=True)
             ]
-    return shown
+    return filled_columns
 
 
 def quoted_tag(tag: str) -> str:
@@ -54,8 +54,8 @@ def _gpus(peer: Machine, models: bool) -> str:
     kinds = Counter(
         f"{_model(each.name)} {_size(each.memory_bytes)}".strip() for each in devices if models
     )
-    named = " + ".join(filter(None, kinds))
-    return f"{round(peer.gpus_busy or 0, 2):g}/{len(devices)} {named}".strip()
+    model_names = " + ".join(filter(None, kinds))
+    return f"{round(peer.gpus_busy or 0, 2):g}/{len(devices)} {model_names}".strip()
 
 
 def _model(name: str) -> str:

@@ -53,20 +53,20 @@ class LogHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Report the record with its traceback, or only count it if the rate limit is exceeded."""
-        level = "" if record.levelno <= logging.INFO else f"{record.levelname.lower()}: "
-        place = record.pathname, record.lineno
-        if not console.debug and not (self._warnings if level else self._notes).allows(
-            place, self._now()
+        level_prefix = "" if record.levelno <= logging.INFO else f"{record.levelname.lower()}: "
+        call_site = record.pathname, record.lineno
+        if not console.debug and not (self._warnings if level_prefix else self._notes).allows(
+            call_site, self._now()
         ):
-            self._left_out[place] += 1
+            self._left_out[call_site] += 1
             return
         try:
             text = self.format(record)
             if len(text) > ENTRY_CHARS_MAX and not console.debug:
                 text = f"{text[: ENTRY_CHARS_MAX // 2]} … {text[-ENTRY_CHARS_MAX // 2 :]}"
-            if left_out := self._left_out.pop(place, 0):
+            if left_out := self._left_out.pop(call_site, 0):
                 text = f"(after {left_out:,} more like it) {text}"
-            self._report({"event": "log", "text": level + text})
+            self._report({"event": "log", "text": level_prefix + text})
         # A failure to log must not crash the code that logs.
         except Exception:
             self.handleError(record)

@@ -57,12 +57,12 @@ class Progress:
         """
         self._now = now
         self._lasting = lasting
-        self._began: dict[int, tuple[float, int]] = {}
+        self._first_seen: dict[int, tuple[float, int]] = {}
         """Maps each stage's index to a pair. The first value is the time when the stage was first
         seen. The second is the number of tasks that had finished by that time.
         """
         self._ended: set[int] = set()
-        self._next_s = 0.0
+        self._next_redraw_s = 0.0
         self._next_line_s = now() + LINE_INTERVAL_S
         self._stages: list[Stage] = []
         self._machines = 0
@@ -89,21 +89,23 @@ class Progress:
         self._stages, self._machines = stages, event.peers
         # A long-running job can create stages indefinitely, so forget the stages that the latest
         # progress event does not list.
-        if len(self._began) > 2 * len(stages) + STAGES_SHOWN:
+        if len(self._first_seen) > 2 * len(stages) + STAGES_SHOWN:
             listed = {stage.index for stage in stages}
-            self._began = {index: began for index, began in self._began.items() if index in listed}
+            self._first_seen = {
+                index: began for index, began in self._first_seen.items() if index in listed
+            }
             self._ended &= listed
         for stage in stages:
             index = stage.index
-            started_s, _ = self._began.setdefault(index, (now_s, stage.done))
-            if _complete(stage) and index not in self._ended:
+            started_s, _ = self._first_seen.setdefault(index, (now_s, stage.done))
+            if _is_complete(stage) and index not in self._ended:
                 self._ended.add(index)
                 if self._lasting and now_s - started_s >= LONG_S:
                     console.say_line(self._line(stage, now_s))
         counts = [(stage.done, stage.failed, stage.total, bool(stage.left_s)) for stage in stages]
         if is_terminal(sys.stderr):
-            if now_s >= self._next_s:
-                self._next_s = now_s + REDRAW_INTERVAL_S
+            if now_s >= self._next_redraw_s:
+                self._next_redraw_s = now_s + REDRAW_INTERVAL_S
                 console.live([self._line(stage, now_s) for stage in self._running()])
         elif counts != self._printed and self._time_for_a_line(now_s):
             self._printed = counts
@@ -132,17 +134,17 @@ class Progress:
 
     def _line(self, stage: Stage, now_s: float) -> Line:
         done, total, failed = stage.done, stage.total, stage.failed
-        started_s, before = self._began[stage.index]
+        started_s, done_at_start = self._first_seen[stage.index]
         elapsed_s = now_s - started_s
         where = [f"on {plural(self._machines, 'machine')}"] if self._machines else []
         name = stage.name or "tasks"
         if sum(each.name == stage.name for each in self._stages) > 1:
             name += f" (stage {stage.index})"
         failures = [(f"  {failed:,} failed", "red")] if failed else []
-        if _complete(stage):
+        if _is_complete(stage):
             words = [name, plural(done, "task"), f"in {format_duration(elapsed_s)}", *where]
             return [("  ".join(words), "dim"), *failures]
-        rate = (done - before) / elapsed_s if elapsed_s > 0.2 else 0.0
+        rate = (done - done_at_start) / elapsed_s if elapsed_s > 0.2 else 0.0
         words = progress_words(done, total, rate, stage.left_s or 0)
         return [
             (f"{name}  ", ""),
@@ -159,16 +161,16 @@ class Prints:
         self._job = job
         self._now = now
         self._tokens = float(PRINT_LINES_BURST)
-        self._at_s = now()
+        self._refilled_s = now()
         self._left_out = 0
 
     def show(self, stage: int, index: int, body: bytes) -> None:
         """Show the lines in `body`. Lines over the rate limit are only counted."""
         now_s = self._now()
         self._tokens = min(
-            PRINT_LINES_BURST, self._tokens + (now_s - self._at_s) * PRINT_LINES_PER_S
+            PRINT_LINES_BURST, self._tokens + (now_s - self._refilled_s) * PRINT_LINES_PER_S
         )
-        self._at_s = now_s
+        self._refilled_s = now_s
         for line in body.decode("utf-8", "backslashreplace").splitlines():
             if self._tokens < 1:
                 self._left_out += 1
@@ -200,13 +202,13 @@ class Transfer:
     def remaining(self, missing: int) -> str:
         """Record a report, and return a phrase such as "3.0 GiB to go at 1.0 GiB/s, about 3s"."""
         self._samples.append((now_s := self._now(), missing))
-        began_s, before = self._samples[0]
+        began_s, missing_at_start = self._samples[0]
         size = f"{format_size(missing)} to go"
-        if missing >= before:
+        if missing >= missing_at_start:
             return size
-        rate = (before - missing) / max(now_s - began_s, 1e-3)
-        left = format_duration(max(1, round(missing / rate)))
-        return f"{size} at {format_size(round(rate))}/s, about {left}"
+        rate = (missing_at_start - missing) / max(now_s - began_s, 1e-3)
+        time_left = format_duration(max(1, round(missing / rate)))
+        return f"{size} at {format_size(round(rate))}/s, about {time_left}"
 
     def text(self, missing: int) -> str:
         """Record a report, and return a bar and what remains. The total is the largest report."""
@@ -226,5 +228,5 @@ class Transfer:
             console.say_line(line)
 
 
-def _complete(stage: Stage) -> bool:
+def _is_complete(stage: Stage) -> bool:
     return not stage.open and stage.done + stage.failed >= stage.total

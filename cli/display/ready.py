@@ -21,9 +21,11 @@ def announce(ready: Ready, how: str = "") -> None:
     if ready.name:
         grid = f"grid {short(ready.grid or '')}"
         others = listed(ready.members, MEMBERS_NAMED_MAX)
-        did = f"Joined {grid}, with {others}." if others else f"Started {grid}."
-        who = f"This machine is {ready.name} (owner: {ready.owner_label}, role: {ready.role})."
-        console.say(clean(f"{did} {who}"))
+        grid_sentence = f"Joined {grid}, with {others}." if others else f"Started {grid}."
+        machine_sentence = (
+            f"This machine is {ready.name} (owner: {ready.owner_label}, role: {ready.role})."
+        )
+        console.say(clean(f"{grid_sentence} {machine_sentence}"))
     console.say(f"Serving at {ready.address}{how}")
     remark(ready)
     if ready.invite:

@@ -102,13 +102,13 @@ class Filter:
         return (visible(text) if plain else self._filtered(text)).encode("utf-8", "surrogateescape")
 
     def _filtered(self, text: str) -> str:
-        parts, at = [], 0
+        parts, position = [], 0
         for token in re.finditer(_TOKEN, text):
-            parts.append(self._text(text[at : token.start()]))
+            parts.append(self._text(text[position : token.start()]))
             if token["command"]:
                 parts.append(self._screen.control(token["numbers"], token["command"]))
-            self._unfinished, at = token["unfinished"] or "", token.end()
-        return "".join([*parts, self._text(text[at:])])
+            self._unfinished, position = token["unfinished"] or "", token.end()
+        return "".join([*parts, self._text(text[position:])])
 
     def _text(self, text: str) -> str:
         self._screen.rows += text.count("\n")

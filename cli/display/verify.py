@@ -20,21 +20,21 @@ def name_in(job: Description, peer: str) -> str:
 
 def checks_of(job: Description) -> str:
     """Return a one-line summary of the verification, or "" if the job has none."""
-    found = job.verify or Verification()
-    if found.checked is UNSET:
-        return found.mode
+    tally = job.verify or Verification()
+    if tally.checked is UNSET:
+        return tally.mode
     counts = {
-        "taken on trust": found.trusted,
-        "not checked because they ran on your machines or the one that ran the script": found.own,
-        "not verified because their results vary": found.varying,
-        "disputed": found.outvoted,
+        "taken on trust": tally.trusted,
+        "not checked because they ran on your machines or the one that ran the script": tally.own,
+        "not verified because their results vary": tally.varying,
+        "disputed": tally.outvoted,
     }
-    parts = [f"{found.checked:,} checked ({found.mode})"]
+    parts = [f"{tally.checked:,} checked ({tally.mode})"]
     parts += [f"{count:,} {words}" for words, count in counts.items() if count]
-    parts += [f"{name_in(job, peer)} quarantined" for peer in found.quarantined or ()]
+    parts += [f"{name_in(job, peer)} quarantined" for peer in tally.quarantined or ()]
     parts += [
-        f"{name_in(job, each.peer)} failed {plural(each.tasks, 'task')} "
-        f"that succeeded elsewhere ({each.error})"
-        for each in found.failing or ()
+        f"{name_in(job, machine.peer)} failed {plural(machine.tasks, 'task')} "
+        f"that succeeded elsewhere ({machine.error})"
+        for machine in tally.failing or ()
     ]
     return ", ".join(parts)

@@ -72,15 +72,17 @@ def unit_path(home: Home) -> Path:
     import platformdirs
 
     folder = platformdirs.user_config_path() / "systemd" / "user"
-    other = "" if home.path.name == machine_id() else f"-{_digest(bytes(home.path))}"
-    usual = folder / f"peergrid{other}.service"
-    own = folder / f"peergrid-{_digest(bytes(home.path) + machine_id().encode())}.service"
+    home_suffix = "" if home.path.name == machine_id() else f"-{_digest(bytes(home.path))}"
+    usual_unit = folder / f"peergrid{home_suffix}.service"
+    per_machine_unit = (
+        folder / f"peergrid-{_digest(bytes(home.path) + machine_id().encode())}.service"
+    )
     # Machines that share a home directory over NFS also share this folder, so the usual name may
     # belong to another machine. The units of earlier releases name only their data folder.
-    text = usual.read_text("utf-8", "replace") if usual.exists() else ""
+    text = usual_unit.read_text("utf-8", "replace") if usual_unit.exists() else ""
     hosts = re.findall(r"(?m)^ConditionHost=(.*)", text)
     is_taken = text and (_quoted(str(home.path)) not in text or hosts not in ([], [machine_id()]))
-    return own if is_taken or own.exists() else usual
+    return per_machine_unit if is_taken or per_machine_unit.exists() else usual_unit
 
 
 def _digest(data: bytes) -> str:
@@ -133,10 +135,12 @@ def start_again(home: Home) -> Ready:
 
 def save_settings(home: Home) -> None:
     """Save this shell's proxy, certificate and index settings for the service, and name them."""
-    found = {name: value for name, value in os.environ.items() if INDEX_VARIABLES.fullmatch(name)}
-    found |= proxies.proxies(os.environ) | proxies.certificates(os.environ)
+    variables = {
+        name: value for name, value in os.environ.items() if INDEX_VARIABLES.fullmatch(name)
+    }
+    variables |= proxies.proxies(os.environ) | proxies.certificates(os.environ)
     lines: dict[str, bytes] = {}
-    for name, value in sorted(found.items()):
+    for name, value in sorted(variables.items()):
         # Double quotes work here as in a shell, and may span lines.
         escaped = re.sub(r'["\\`$]', r"\\\g<0>", value)
         try:
@@ -205,7 +209,7 @@ def install(home: Home, options: JoinOptions) -> Ready:
     ready = started(home, options.invites)
     with Client.open(home.path) as client:
         ready.warning = client.ask(Trust, "trust", peers=options.trust).warning
-    if options.wait and not _has_company(home, COMPANY_S):
+    if options.wait and not _sees_other_member(home, COMPANY_S):
         ready.note = f"{ready.note}\n{ALONE_NOTE}".strip()
     return ready
 
@@ -251,7 +255,7 @@ def _process_of(home: Home) -> int:
     return 0
 
 
-def _has_company(home: Home, within_s: float) -> bool:
+def _sees_other_member(home: Home, within_s: float) -> bool:
     """Wait until the running peer sees another member. Return False if it doesn't in time."""
     deadline = time.monotonic() + within_s
     with Client.open(home.path) as client:

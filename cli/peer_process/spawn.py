@@ -95,14 +95,16 @@ def wait_ready(process: PeerProcess, log: Path) -> Ready:
     line = _read_line(process)
     # Unlike msgspec, `json` accepts the lone surrogates that a path in a message may contain.
     with suppress(ValueError, msgspec.ValidationError):
-        found = json.loads(line)
-        if error := msgspec.convert(found, Failed).error:
+        event = json.loads(line)
+        if error := msgspec.convert(event, Failed).error:
             raise ControlError(error.code, error.message, error.hint)
-        return msgspec.convert(found, Ready)
+        return msgspec.convert(event, Ready)
     status = process.poll()
-    what = progress.STUCK if status is None else f"exited during startup (status {status})"
+    symptom = progress.STUCK if status is None else f"exited during startup (status {status})"
     raise ControlError(
-        "peer-failed", f"the peer {what}: {_last_line(log)}", "try it in the foreground: grid join"
+        "peer-failed",
+        f"the peer {symptom}: {_last_line(log)}",
+        "try it in the foreground: grid join",
     )
 
 

@@ -85,17 +85,17 @@ def _announce(reason: str, addresses: list[Address], until_expiry: bool) -> None
         offered = [format_address(address) for address in addresses]
         console.record(WaitingToJoin("waiting", reason, offered))
         return
-    typed = [
+    admit_arguments = [
         host if port == DEFAULT_PORT else format_address((host, port)) for host, port in addresses
     ]
-    first, *others = typed
+    first, *others = admit_arguments
     how_long = "until the invite expires" if until_expiry else "for ten minutes"
     console.say(f"{reason[0].upper()}{clean(reason[1:])}.")
     console.say(f"Waiting {how_long} (Ctrl-C stops). On the machine that made the invite, type:")
     console.say(f"  grid admit {first}", "bold")
-    also = f" This one also has {', '.join(others)}." if others else ""
+    others_note = f" This one also has {', '.join(others)}." if others else ""
     console.note(
         "Give any address at which that machine reaches this one, such as a cloud VM's public "
-        f"address.{also} If you know another address of a member, start again with: "
+        f"address.{others_note} If you know another address of a member, start again with: "
         "grid join -d --via HOST[:PORT] - <<<INVITE"
     )

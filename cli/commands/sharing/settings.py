@@ -122,25 +122,23 @@ def set_(flags: SetFlags) -> None:
 
 def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
     """Make the changes in `flags`, and return what the machine then offers. Raises ControlError."""
-    requested = flags.checked(is_service=service.unit_path(home).exists(), is_change=True)
+    given = flags.checked(is_service=service.unit_path(home).exists(), is_change=True)
     reset = _fields(flags.reset or [])
     for field in reset & LIVE_DEFAULTS.keys():
-        if getattr(requested, field) is None:
-            requested = replace(requested, **{field: LIVE_DEFAULTS[field]})
+        if getattr(given, field) is None:
+            given = replace(given, **{field: LIVE_DEFAULTS[field]})
     # Turning work back on without a number of slots restores the saved number.
-    slots = before.slots if requested.no_work is False and not requested.slots else requested.slots
+    slots = before.slots if given.no_work is False and not given.slots else given.slots
     # The part that a running peer can apply without a restart.
     change = Change(
-        0 if requested.no_work else slots,
-        requested.memory_bytes,
-        requested.gpus,
-        requested.tags,
+        0 if given.no_work else slots,
+        given.memory_bytes,
+        given.gpus,
+        given.tags,
         tuple(flags.add_tag or ()),
         tuple(flags.drop_tag or ()),
     )
-    requested = replace(
-        requested, reset=tuple(reset - LIVE_DEFAULTS.keys()), **change.applied_to(before)
-    )
+    given = replace(given, reset=tuple(reset - LIVE_DEFAULTS.keys()), **change.applied_to(before))
     if flags.restart:
         # The warning about a peer of another release advises this very command.
         NOTICE.show = lambda text: None
@@ -149,8 +147,8 @@ def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
     except NoPeer:
         if flags.restart or flags.until or flags.trust or flags.via:
             raise
-        return _without_peer(home, requested)
-    is_restarted = _restart_if_needed(home, flags, requested, before)
+        return _without_peer(home, given)
+    is_restarted = _restart_if_needed(home, flags, given, before)
     # A restarted peer has the change already, so an empty one only asks for its values.
     offer = typed(Offer, call_peer("set", change=plain(Change() if is_restarted else change)))
     offer.restarted = is_restarted
@@ -167,45 +165,45 @@ def _fields(names: list[str]) -> set[str]:
 
 
 def _restart_if_needed(
-    home: Home, flags: SetFlags, requested: JoinOptions, old_options: JoinOptions
+    home: Home, flags: SetFlags, given: JoinOptions, before: JoinOptions
 ) -> bool:
-    """Restart the peer if `requested` changes one of `SETTINGS`, and return whether it has.
+    """Restart the peer if `given` changes one of `SETTINGS`, and return whether it has.
 
-    `requested` holds the options of this command, and `old_options` the saved ones. `--restart`, `--via` and
+    `given` holds the options of this command, and `before` the saved ones. `--restart`, `--via` and
     a new `--until` also cause a restart. Raises ControlError if the peer doesn't come back with the
     new settings.
     """
-    new_options = home.settle(requested, save=False)
+    after = home.settle(given, save=False)
     # A default that is typed out, such as `--hours off`, differs from no saved value, but is not
     # worth a restart.
     fields = [
         setting.field
         for setting in SETTINGS.values()
-        if {setting.show(getattr(options, setting.field)) for options in (old_options, new_options)}
+        if {setting.show(getattr(options, setting.field)) for options in (before, after)}
         != {setting.default}
-    ] + list(requested.reset)
-    is_changed = any(getattr(new_options, name) != getattr(old_options, name) for name in fields)
-    is_changed |= bool(flags.via or (flags.until and requested.until_s != until_of(home)))
+    ] + list(given.reset)
+    is_changed = any(getattr(after, name) != getattr(before, name) for name in fields)
+    is_changed |= bool(flags.via or (flags.until and given.until_s != until_of(home)))
     if not (is_changed or flags.restart):
         if flags.trust:
             call_peer("trust", peers=flags.trust)
         return False
-    checked_gpus(requested.gpus)
+    checked_gpus(given.gpus)
     # The peer's own ports can't be tried beforehand. If one of them fails, the peer falls back.
-    peer_ports = {home.last_port, _port(old_options.listen), _port(old_options.metrics)}
+    peer_ports = {home.last_port, _port(before.listen), _port(before.metrics)}
     listen, metrics = (
         None if _port(address) in peer_ports else address
-        for address in (requested.listen, requested.metrics)
+        for address in (given.listen, given.metrics)
     )
     check_ports(home, JoinOptions(listen=listen, metrics=metrics))
     if flags.restart:
         ready = relaunch(home, force=flags.force)
-    if is_changed or requested != JoinOptions():
-        until_s = requested.until_s if flags.until else until_of(home)
-        ready = restart(home, replace(requested, until_s=until_s), force=flags.force)
+    if is_changed or given != JoinOptions():
+        until_s = given.until_s if flags.until else until_of(home)
+        ready = restart(home, replace(given, until_s=until_s), force=flags.force)
     # If the peer is killed before it has saved the change, systemd starts it with the old settings.
     saved = saved_options(home)
-    if any(getattr(new_options, name) != getattr(saved, name) for name in fields):
+    if any(getattr(after, name) != getattr(saved, name) for name in fields):
         message = "the peer died while it was restarting, and runs with its earlier settings"
         raise ControlError("peer-failed", message, "run this again")
     remark(ready)

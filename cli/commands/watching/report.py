@@ -35,8 +35,8 @@ def report(
 
     if json and output == "-":
         raise UsageError("--json and -o - can't be used together, since both write to stdout")
-    with open_job(job) as (_, client, full):
-        reader = JobReader(full)
+    with open_job(job) as (_, client, job_id):
+        reader = JobReader(job_id)
         trace = reader.trace(client)
         page = report_html(job_view(trace), reader.output(client), reader.files(client)).encode()
     if output == "-":
@@ -44,12 +44,12 @@ def report(
         return
     path = output or ""
     if not os.path.basename(path) or os.path.isdir(path):
-        path = os.path.join(path, f"report-{short(full)}.html")
+        path = os.path.join(path, f"report-{short(job_id)}.html")
     _write(path, page)
-    so_far = "" if trace.job.state in FINAL else ". The job has not ended yet"
+    unfinished_note = "" if trace.job.state in FINAL else ". The job has not ended yet"
     console.report(
-        Written(full, os.path.abspath(path), len(page)),
-        f"wrote {clean(path)} ({format_size(len(page))}){so_far}",
+        Written(job_id, os.path.abspath(path), len(page)),
+        f"wrote {clean(path)} ({format_size(len(page))}){unfinished_note}",
     )
 
 

@@ -28,28 +28,32 @@ def stack(job: str = LAST_JOB, json: bool = JSON) -> None:
 
     Tasks that are at the same place are shown together. The job goes on undisturbed.
     """
-    with open_job(job) as (_, client, full):
-        stream = client.stream("stack", job=full)
-        answers = [(typed(Place, at), codec.decode(body, MachineStacks)) for _, at, body in stream]
-    found = Stacks(None, [], sum(answer.omitted for _, answer in answers), [])
+    with open_job(job) as (_, client, job_id):
+        stream = client.stream("stack", job=job_id)
+        answers = [
+            (typed(Place, header), codec.decode(body, MachineStacks)) for _, header, body in stream
+        ]
+    job_stacks = Stacks(None, [], sum(answer.omitted for _, answer in answers), [])
     for place, answer in answers:
-        for each in answer.stacks:
-            threads = msgspec.convert(each.threads, list[Thread], from_attributes=True)
-            if (task := each.task) is None:
-                found.script = ScriptStack(place.peer, place.machine, threads)
+        for process in answer.stacks:
+            threads = msgspec.convert(process.threads, list[Thread], from_attributes=True)
+            if (task := process.task) is None:
+                job_stacks.script = ScriptStack(place.peer, place.machine, threads)
                 continue
             call = task.stage, task.index, task.function, task.arguments
             seconds = task.elapsed_us / 1e6
-            found.tasks.append(TaskStack(*call, place.peer, place.machine, seconds, threads))
-    found.tasks.sort(key=lambda task: -task.seconds)
-    attached = [place.machine for place, answer in answers if answer.is_attached]
-    found.notes += _notes(short(full), typed(Stacked, stream.result), found, attached)
+            job_stacks.tasks.append(TaskStack(*call, place.peer, place.machine, seconds, threads))
+    job_stacks.tasks.sort(key=lambda task: -task.seconds)
+    attached_machines = [place.machine for place, answer in answers if answer.is_attached]
+    job_stacks.notes += _notes(
+        short(job_id), typed(Stacked, stream.result), job_stacks, attached_machines
+    )
     if json:
-        console.record(OfJob(full), stream.result, found)
+        console.record(OfJob(job_id), stream.result, job_stacks)
         return
-    if lines := [line for entry in _entries(found) for line in ([], *entry)][1:]:
+    if lines := [line for entry in _entries(job_stacks) for line in ([], *entry)][1:]:
         console.lines(lines)
-    for note in found.notes:
+    for note in job_stacks.notes:
         console.say_line([(note, "yellow" if lines else "")])
 
 
@@ -92,10 +96,10 @@ def _entries(found: Stacks) -> Iterator[Lines]:
         groups.setdefault((row.function, places), []).append(row)
     for rows in groups.values():
         lines: Lines = [_heading(row) for row in rows[:TASKS_NAMED_MAX]]
-        if rest := rows[TASKS_NAMED_MAX:]:
-            machines = listed(list(dict.fromkeys(row.machine for row in rest)))
+        if unnamed_rows := rows[TASKS_NAMED_MAX:]:
+            machines = listed(list(dict.fromkeys(row.machine for row in unnamed_rows)))
             lines.append(
-                [(f"and {plural(len(rest), 'more task')}", "bold"), (f" on {machines}", "")]
+                [(f"and {plural(len(unnamed_rows), 'more task')}", "bold"), (f" on {machines}", "")]
             )
         yield [*lines, *_threads(rows[0].threads)]
 

@@ -49,9 +49,11 @@ def ui(
 
     # Hypercorn can't cancel a write to a browser that has stopped reading. The server has nothing
     # to save, so it runs in a thread that simply ends with the process.
-    serving = threading.Thread(target=trio.run, args=(server.serve, api.app, listener), daemon=True)
+    server_thread = threading.Thread(
+        target=trio.run, args=(server.serve, api.app, listener), daemon=True
+    )
     with suppress(KeyboardInterrupt), termination_raises():
-        serving.start()
+        server_thread.start()
         _print_link(new_link())
         if _is_remote() or not _has_browser():
             console.say(f"To open it on another machine, first type there:\n  {_forwarding(port)}")
@@ -67,8 +69,8 @@ def ui(
             for _ in sys.stdin.buffer if sys.stdin else ():
                 _print_link(new_link())
         # Python would never handle a signal that arrives just before an endless wait begins.
-        while serving.is_alive():
-            serving.join(SIGNAL_CHECK_S)
+        while server_thread.is_alive():
+            server_thread.join(SIGNAL_CHECK_S)
 
 
 def _print_link(link: str) -> None:
