@@ -82,8 +82,8 @@ def _all(kept: Views, but: str = "") -> dict[str, View]:
     views = {}
     for name in kept.names():
         try:
-            if name != but and (found := kept.get(name)) is not None:
-                views[name] = found
+            if name != but and (definition := kept.get(name)) is not None:
+                views[name] = definition
         # Any member of the grid can store a broken view, and that must not hide the other views.
         except SqlError as error:
             console.alert(str(error))
