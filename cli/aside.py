@@ -147,9 +147,11 @@ class Aside:
         return folder, refused
 
     def _shown(self, paths: Iterable[str]) -> list[str]:
+        """Return the paths as messages show them, relative to the destination."""
         return [clean(os.path.relpath(path, self._into)) for path in paths]
 
     def _names(self, paths: Iterable[str], subfolder: str = "") -> list[str]:
+        """Return the names that the paths get within the folder `grid-JOBID`."""
         names = names_inside([os.path.relpath(path, self._into) for path in paths])
         return [os.path.join(subfolder, name) for name in names]
 

@@ -86,6 +86,7 @@ def has_content(path: str, bodies: Iterable[bytes]) -> bool:
 
 def is_as_old(status: os.stat_result, time_ns: int) -> bool:
     """Return whether a file has this time, apart from rounding. A `time_ns` of 0 is unknown."""
+    # The file system's resolution is unknown, so infer it from how round the stored time is.
     step_ns = math.gcd(status.st_mtime_ns, TIME_STEP_NS_MAX)
     return not time_ns or abs(status.st_mtime_ns - time_ns) < step_ns
 
@@ -172,6 +173,7 @@ class Destination:
         `base` defaults to the destination folder.
         """
         base = base or self._into
+        # A link may hide a startup folder, so check the path both as written and as resolved.
         spellings = {(path, base), (self.real_path(path), self._real(base))}
         return any(self._is_startup(*path_and_base) for path_and_base in spellings)
 
@@ -216,6 +218,7 @@ class Destination:
         return os.path.realpath(path) if os.path.islink(path) else path
 
     def _is_startup(self, path: str, base: str) -> bool:
+        """Return whether `path`, or a folder of it that does not contain `base`, is for startup."""
         if lies_within(base, path):
             return False
         folder, name = os.path.split(path)
@@ -230,6 +233,7 @@ class Destination:
         return self._is_startup_folder(folder, base)
 
     def _link(self, path: str, bodies: Iterable[bytes]) -> bool:
+        """Create a symbolic link, or return False if its target is not allowed."""
         # The target is normalized to remove any ".." in its middle. Otherwise a target such as
         # "a/../b" could pass the check, and lead somewhere else once "a" becomes a link.
         link_text = os.path.normpath(

@@ -60,7 +60,9 @@ class OutputStream:
         self._is_local_grid = is_local_grid
         self.client = client
         self.job = ""
+        # The length and a hash of the output that was shown, by stream.
         self._shown = {"stdout": Transcript(1), "stderr": Transcript(2)}
+        # Where to resume the tasks' prints: a position, and the leader for which it is valid.
         self._print_at = {"from_print": 0, "by": ""}
         self._outcome: Ending | None = None
         self._progress = Progress()

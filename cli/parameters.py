@@ -176,6 +176,7 @@ def read(function: Function, words: Sequence[str], verbatim: bool) -> dict[str, 
             parameter.name: _value(parameter, words_by_name[parameter.name])
             for parameter in parameters
         }
+    # These mean an unknown option, a missing value and an invalid value, respectively.
     except (KeyError, StopIteration, ValueError):
         return None
     return None if arguments or REQUIRED in values.values() else values

@@ -42,6 +42,7 @@ class ProjectFiles:
     """
 
     def __init__(self, into: str, names: Iterable[str], starts: Iterable[str]) -> None:
+        # The destination as a prefix of paths, both as given and with its links resolved.
         self._chosen = into + "/", os.path.realpath(into) + "/"
         self._is_obeyed: dict[tuple[int, int], bool] = {}
         """The verdict on each folder, by device and inode, since a folder can have many paths."""
@@ -72,6 +73,7 @@ class ProjectFiles:
         )
 
     def _is_searched(self, folder: str) -> bool:
+        """Return whether a later submission may look for project files in `folder`."""
         if folder in self._new or not os.path.isdir(folder):
             self._new.add(folder)
             return False

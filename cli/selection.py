@@ -113,6 +113,7 @@ class Selection:
         self.jobs = list(dict.fromkeys(self.jobs))
 
     def _list(self) -> None:
+        """Fetch all of the grid's jobs, and index them by id, short id and name."""
         stream, rows = self.client.stream("all_jobs"), []
         for event, data, _ in stream:
             if event == "note":
@@ -122,6 +123,7 @@ class Selection:
         for row in sorted(rows, key=lambda row: row.submitted_s):
             self.rows[row.id] = row
             self._by_short_id[short(row.id)].append(row.id)
+            # The stream's result identifies this machine's owner.
             if row.owner == stream.result:
                 self._own[row.name].append(row.id)
 
@@ -136,6 +138,7 @@ class Selection:
         return fnmatch.filter(self._own, word)
 
     def _resolve(self, word: str, every: bool) -> str:
+        """Return the id of the one job that an id, a name or "last" means. Raises ControlError."""
         # The peer would go through all jobs again for each of thousands of words.
         if word in self._own and word != "last":
             self.names.add(word)
@@ -144,6 +147,7 @@ class Selection:
             return matching_ids[0]
         own_jobs_only = self._command in ("cancel", "retry", "forget")
         job = options.resolve_job(self.home, self.client, word, own=own_jobs_only)
+        # The word is no prefix of the id, so the peer has taken it as a name.
         if word != "last" and not job.startswith(word.lower()):
             if every:
                 hint = "name a colleague's job by its id"

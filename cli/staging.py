@@ -66,6 +66,7 @@ class Staging:
         lost: set[str] = set()
         if not self._is_usable():
             return lost
+        # What has arrived needs no further space, and blobs that are not wanted are deleted.
         for path in self.folder.glob("*"):
             with suppress(FileNotFoundError):
                 if path.stem in blobs:

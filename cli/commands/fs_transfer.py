@@ -250,8 +250,8 @@ def _name(source: str) -> str:
 def _walk(local: str, path: str, ancestors: tuple[str, ...]) -> Iterator[tuple[str, str]]:
     """Yield the local path and the grid path of each file at or below `local`.
 
-    `path` is the grid path of `local`. Symbolic links are followed, and `ancestors` holds the enclosing
-    folders so that loops are detected. Raises OSError for a loop or a special file.
+    `path` is the grid path of `local`. Symbolic links are followed, and `ancestors` holds the
+    enclosing folders so that loops are detected. Raises OSError for a loop or a special file.
     """
     if os.path.isdir(local):
         if (real := os.path.realpath(local)) in ancestors:

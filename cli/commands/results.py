@@ -149,6 +149,7 @@ def wait(
         return {row["id"]: row["state"] for row in listed_jobs(selection.client)}
 
     def wait_for(full: str) -> int:
+        """Wait for the job whose full id is `full`, report its end, and return its status."""
         client = selection.client
 
         def ask() -> Stream:
@@ -352,7 +353,7 @@ def report_end(
 
 
 def end_line(name: str, outcome: Ending, shown: Description) -> Line:
-    """Return the line that says how a job ended."""
+    """Return the line that says how a job ended. `shown` is the peer's answer to "show"."""
     elapsed = time_taken(shown)
     elapsed_span = (f" after {elapsed}" if elapsed else "", "")
     if outcome.state == "cancelled":

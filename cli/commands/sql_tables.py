@@ -155,7 +155,7 @@ class Tables:
         """Return `place` with the name of the stored secret that holds its password, if it has one.
 
         If `place` names a secret that isn't stored, the environment variable of that name is used.
-        If it names none, `env_credential` is used, which is the credential from the user's environment.
+        If it names none, `env_credential` is used, which comes from the user's environment.
         Either value is stored as a temporary secret, except for a view. Raises UsageError if a
         named secret is not found.
         """
@@ -198,7 +198,10 @@ class Tables:
 
 
 def _used(query: str, given: list[str]) -> Locations:
-    """Return the locations of each table that the query uses, by the table's name."""
+    """Return the locations of each table that the query uses, by the table's name.
+
+    `given` holds the values of `--table`. A table that none of them names is its own path.
+    """
     tables: Locations = {}
     for word in given:
         places.refuse_password(word)

@@ -79,6 +79,7 @@ def view(
 
 
 def _all(kept: Views, but: str = "") -> dict[str, View]:
+    """Return the readable views in the store `kept` by name, except the one named `but`."""
     views = {}
     for name in kept.names():
         try:
@@ -95,6 +96,7 @@ def _record(name: str, found: View) -> NamedView:
 
 
 def _list(kept: Views) -> None:
+    """Print the name and the query of each view in the store `kept`."""
     definitions = _all(kept)
     if console.json:
         console.record(ViewList([_record(*definition) for definition in definitions.items()]))
@@ -114,13 +116,16 @@ def _define(store: Views, name: str, query: str, table_options: list[str]) -> No
     home = Home.open(create=True)
     with termination_raises(), contextlib.ExitStack() as stack:
         tables = Tables(query, table_options, stack, lasting=True)
+        # This raises SqlError if the new view would use itself, however indirectly.
         store.closure(views.named(query, tables.places), within=(name,))
         if status := sql.run(query, tables, "explain", os.devnull):
             raise Exit(status)
         old_view = None
         with contextlib.suppress(SqlError):
             old_view = store.get(name)
+        # `folder` is None on a grid, where other machines need copies of the local files.
         copies_folder = _copy(name, tables) if tables.files and store.folder is None else ""
+        # A local definition that exists but can't be read is kept under another name.
         if old_view is None and store.folder is not None and name in store.names():
             aside.move(
                 home.path,
@@ -128,6 +133,7 @@ def _define(store: Views, name: str, query: str, table_options: list[str]) -> No
                 "the view's file was damaged, and a new definition replaced it",
             )
         store.put(name, new_view := View(query.strip(), tables.texts, copies_folder))
+    # The old definition's copies are removed, unless the new one still reads them.
     if old_view is not None and not any(
         old_view.copies in place for locations in new_view.tables.values() for place in locations
     ):
@@ -162,6 +168,7 @@ def _copy(name: str, tables: Tables) -> str:
 
 
 def _drop(kept: Views, name: str) -> None:
+    """Remove a view from the store `kept`. Raises Failure if another view uses it."""
     definition = None
     # Errors are ignored, so that even a view that can't be loaded can be dropped.
     with contextlib.suppress(SqlError):
@@ -181,6 +188,7 @@ def _drop(kept: Views, name: str) -> None:
 
 
 def _remove_copies(definition: View) -> None:
+    """Remove the folder of grid:// into which `_copy` has put the files of this view."""
     if definition.copies:
         with contextlib.suppress(FileNotFoundError):
             fs.remove(definition.copies, recursive=True)

@@ -43,6 +43,7 @@ _STYLES = {
 _EMPTY_STYLE = "90"
 _WRAP_OFF, _WRAP_ON = "\x1b[?7l", "\x1b[?7h"
 _ERASE_DOWN = "\r\x1b[J"
+# A hint that begins with one of these is a command, and is printed after "Try:".
 _PROGRAMS = ("grid ", "pip ", "uv ")
 
 
@@ -223,6 +224,7 @@ class Console:
         self._write(("\x1b[H" + "\x1b[K\n".join(shown) + "\x1b[J").encode("utf-8", "replace"))
 
     def _erase(self) -> None:
+        """Take the live lines off the screen. Any caller but the timer of `busy` also ends it."""
         if self._timer_thread is not None and self._timer_thread is not threading.current_thread():
             self._stop_timer.set()
             self._timer_thread.join()
@@ -309,6 +311,7 @@ def _cleaned(line: Line) -> Line:
 
 
 def _painted(text: str, code: str) -> str:
+    """Colour `text` with an ANSI code, except for a progress bar's unfilled part, which is grey."""
     if (unfilled_start := text.find(EMPTY)) >= 0:
         return (
             _painted(text[:unfilled_start], code)

@@ -51,6 +51,7 @@ class _Keyboard:
             return False
         modes = termios.tcgetattr(_STDIN)
         self._usual_modes = self._usual_modes or termios.tcgetattr(_STDIN)
+        # Item 3 holds the local flags, and item 6 the control characters.
         modes[3] &= ~(termios.ICANON | termios.ECHO)
         # A read must not block, because another process may have taken the key.
         modes[6][termios.VMIN] = modes[6][termios.VTIME] = 0

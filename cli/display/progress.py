@@ -229,4 +229,5 @@ class Transfer:
 
 
 def _is_complete(stage: Stage) -> bool:
+    # An open stage may still get more tasks.
     return not stage.open and stage.done + stage.failed >= stage.total

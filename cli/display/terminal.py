@@ -19,6 +19,7 @@ _TOKEN = (
     r"\x1b\[(?P<numbers>[0-?]{0,128})(?P<command>[ -/]{0,4}[@-~])"
     # Control strings, which set titles and hyperlinks, for example.
     r"|\x1b[\]PX^_][^\x07\x1b\n]{0,4096}(?:\x07|\x1b\\)"
+    # A sequence that the end of the chunk cuts off. It is kept for the next chunk.
     r"|(?P<unfinished>\x1b(?:\[[0-?]{0,128}[ -/]{0,4}"
     r"|[\]PX^_][^\x07\x1b\n]{0,4096}\x1b?|[ -/]{0,4})\Z)"
     r"|\x1b[ -/]{0,4}[0-~]"
@@ -50,7 +51,12 @@ class Screen:
         self._cursor_hidden = False
 
     def control(self, numbers: str, command: str) -> str:
-        """Return the safe form of the sequence `ESC [ numbers command`, or "" to drop it."""
+        """Return the safe form of the sequence `ESC [ numbers command`, or "" to drop it.
+
+        The allowed commands are m (colours), ?25h and ?25l (show and hide the cursor), A and F
+        (up), B and E (down), C, D and G (within the line), K (erase in the line) and J (only to
+        erase below the cursor).
+        """
         count = int(numbers or 1) if numbers.isdigit() or not numbers else None
         if command == "m" and re.fullmatch(_COLOUR, numbers):
             self._coloured = bool(numbers.strip("0"))

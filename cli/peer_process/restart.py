@@ -41,6 +41,7 @@ def restart(home: Home, change: JoinOptions, *, force: bool) -> Ready:
     not saved, so `change` must repeat it.
     """
     options = msgspec.to_builtins(msgspec.structs.replace(change, invites=NEVER))
+    # A peer that is too old for this request is first replaced by one of this release.
     if not _stop(home, "restart", options=options, force=force):
         relaunch(home, force=force)
         _stop(home, "restart", options=options)

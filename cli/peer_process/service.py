@@ -239,6 +239,7 @@ def started(home: Home, invites: str = NEVER) -> Ready:
             with suppress(NoPeer, ConnectionLost), Client.open(home.path) as client:
                 return client.ask(Ready, "started", invites=invites)
             time.sleep(POLL_S)
+        # This file marks a machine that is no longer a member, so its peer won't start.
         if home.out.exists():
             break
     log = f"journalctl --user -u {unit.name}" if unit.exists() else f"its terminal, or {home.log}"

@@ -115,6 +115,7 @@ def _read_line(process: PeerProcess) -> bytes:
     with selectors.DefaultSelector() as selector:
         selector.register(process.stdout, selectors.EVENT_READ)
         while b"\n" not in line and len(line) < LINE_BYTES_MAX:
+            # `waits` yields timeouts, and ends when the process counts as stuck.
             if not any(map(selector.select, waits)):
                 return b""
             data = os.read(process.stdout.fileno(), LINE_BYTES_MAX)

@@ -1,5 +1,7 @@
 """Joins a grid while waiting for `grid admit`, and tells the user the line to type.
 
+A machine that can't dial any member listens instead, until a member dials it with that command.
+
 This happens in the command's own process, before the peer starts in whichever way the user chose.
 Ending the command therefore ends the wait, and leaves no process behind.
 """
@@ -32,7 +34,7 @@ TERMINAL_WAIT_S: Final = 600.0
 
 
 def join_or_wait(home: Home, options: JoinOptions) -> JoinOptions:
-    """Make the home a member, unless it is one. Return the options for starting its peer.
+    """Make this machine a member, unless it is one. Return the options for starting its peer.
 
     Raises ControlError.
     """
@@ -48,7 +50,10 @@ def join_or_wait(home: Home, options: JoinOptions) -> JoinOptions:
 
 
 async def enrol_waiting(home: Home, options: JoinOptions, network: Network) -> None:
-    """Join with the invite in the settled `options`, while listening on the peer's future port."""
+    """Join with the invite in `options`, while listening on the peer's future port.
+
+    `options` must already include the saved settings (see `Home.settle`).
+    """
     listener: Listener
 
     async def bind(address: Address) -> Address:

@@ -1,4 +1,7 @@
-"""Implements `grid stack`, which prints where a job's script and its running tasks are now."""
+"""Implements `grid stack`, which prints where a job's script and its running tasks are now.
+
+The peer sends one answer for each machine that responded, and then names the others.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +54,7 @@ def stack(job: str = LAST_JOB, json: bool = JSON) -> None:
     if json:
         console.record(OfJob(job_id), stream.result, job_stacks)
         return
+    # A blank line separates the entries.
     if lines := [line for entry in _entries(job_stacks) for line in ([], *entry)][1:]:
         console.lines(lines)
     for note in job_stacks.notes:
@@ -58,7 +62,11 @@ def stack(job: str = LAST_JOB, json: bool = JSON) -> None:
 
 
 def _notes(job: str, answer: Stacked, found: Stacks, attached: list[str]) -> Iterator[str]:
-    """Yield a sentence about each thing that can't be shown. `job` is the job's short id."""
+    """Yield a sentence about each thing that can't be shown. `job` is the job's short id.
+
+    `found` has the stacks that arrived. `attached` names the machine, if any, on which the script
+    is the user's own process (`grid.connect()`).
+    """
     state, missing = answer.state, answer.missing
     if state in FINAL:
         yield f"job {job} has ended ({state}), so nothing of it runs. See: grid show {job}"
