@@ -85,7 +85,8 @@ class Aside:
         if written := [name for name in self._shown(files) if name not in refused]:
             console.alert(
                 f"{listed(written)} went into the new folder {clean(folder)}, "
-                "because a job must not choose the packages of your next submission"
+                "because a job must not choose the packages of your next submission. "
+                "Copy from there only what you have checked"
             )
         return refused
 

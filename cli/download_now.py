@@ -34,7 +34,10 @@ def fetch_now(client: Client, job: str, into: Path) -> list[File]:
     """
     if into.exists() and not into.is_dir():
         raise Failure(
-            "usage", f"{clean(str(into))} is not a folder", "choose one", status=WRONG_USE
+            "usage",
+            f"{clean(str(into))} is not a folder",
+            "choose one with -o DIR",
+            status=WRONG_USE,
         )
     early_files = EarlyFiles(job, os.path.abspath(into))
     local_names = LocalNames(into)

@@ -72,7 +72,10 @@ def add(flags: AddFlags) -> None:
         raise Exit
     hosts = _checked_hosts(flags)
     if flags.until:
-        raise UsageError("--until can't be used with grid add, whose peers stay as services")
+        raise UsageError(
+            "--until can't be used with grid add, whose peers stay as services",
+            "leave it out, or use grid join --until on that machine",
+        )
     # Each host checks `--share` and `--memory` against its own folders and its own memory.
     replace(flags, share=None, memory=None).checked(is_change=True)
     if flags.memory not in (None, "all"):

@@ -52,7 +52,8 @@ def _report(result: Forgotten, label: str) -> None:
         console.say(f"{label} has already been removed")
     for dependent in result.waiting:
         console.warn(
-            f"{clean(dependent.name)} ({short(dependent.id)}) needed job {job}, and now fails"
+            f"{clean(dependent.name)} ({short(dependent.id)}) needed job {job}, and now fails. "
+            "If you still need it, submit both jobs again"
         )
     for machine in result.kept_on:
         console.alert(f"{clean(machine.name)} still keeps job {job}: {clean(machine.reason)}")

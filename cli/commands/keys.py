@@ -56,7 +56,11 @@ def keys(
         (_export if action is Action.export else _import)(file)
     except OSError as error:
         raise ControlError(
-            "file", f"can't {action} the key: {error.filename or file}: {error.strerror}"
+            "file",
+            f"can't {action} the key: {error.filename or file}: {error.strerror}",
+            "name a new file in a folder that you can write to"
+            if action is Action.export
+            else "check that path and its permissions",
         ) from None
 
 

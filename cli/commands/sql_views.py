@@ -112,7 +112,7 @@ def _list(kept: Views) -> None:
 def _define(store: Views, name: str, query: str, table_options: list[str]) -> None:
     """Check the query and save it as the view `name`, replacing any earlier definition."""
     if text.first_word(query) in ("explain", "describe", "desc", "show"):
-        raise UsageError("only a SELECT can be a view")
+        raise UsageError("only a SELECT can be a view", "run this statement with grid sql instead")
     home = Home.open(create=True)
     with termination_raises(), contextlib.ExitStack() as stack:
         tables = Tables(query, table_options, stack, lasting=True)

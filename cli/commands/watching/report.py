@@ -34,7 +34,10 @@ def report(
     from cli.ui.report import report_html
 
     if json and output == "-":
-        raise UsageError("--json and -o - can't be used together, since both write to stdout")
+        raise UsageError(
+            "--json and -o - can't be used together, since both write to stdout",
+            "name a file with -o, or leave out --json",
+        )
     with open_job(job) as (_, client, job_id):
         reader = JobReader(job_id)
         trace = reader.trace(client)
