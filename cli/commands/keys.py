@@ -68,7 +68,7 @@ def _export(file: str) -> None:
     to_stdout = file == "-"
     with connect() as client:
         if to_stdout:
-            recovery_key = typed(RecoveryKey, answer := client.call("export_key"))
+            new_key = typed(RecoveryKey, answer := client.call("export_key"))
             # If stdout is redirected to a file, the shell may have made that file readable by other
             # users. The key is a secret, so restrict the file to its owner.
             if stat.S_ISREG(os.fstat(1).st_mode):
@@ -76,8 +76,8 @@ def _export(file: str) -> None:
         else:
             with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as out:
                 try:
-                    recovery_key = typed(RecoveryKey, answer := client.call("export_key"))
-                    out.write(recovery_key.key)
+                    new_key = typed(RecoveryKey, answer := client.call("export_key"))
+                    out.write(new_key.key)
                     out.flush()
                     os.fsync(out.fileno())
                 except BaseException:
@@ -89,13 +89,13 @@ def _export(file: str) -> None:
         console.record(answer, KeyFile(UNSET if to_stdout else file))
         return
     if to_stdout:
-        console.raw(recovery_key.key.encode())
+        console.raw(new_key.key.encode())
     console.say(
         "Store this recovery key somewhere safe, not on this machine. "
         "Anyone who has the key is an admin of the grid."
     )
     console.note(
-        f"To use the key: grid keys import FILE. If it is lost: grid revoke {short(recovery_key.id)}"
+        f"To use the key: grid keys import FILE. If it is lost: grid revoke {short(new_key.id)}"
     )
 
 
