@@ -40,10 +40,10 @@ class Encoder:
             return self._encoder.encode(value)
         except UnicodeEncodeError:
             return self._encoder.encode(
-                self._extended(msgspec.to_builtins(value, builtin_types=_BINARY))
+                self._with_extensions(msgspec.to_builtins(value, builtin_types=_BINARY))
             )
 
-    def _extended(self, value: Any) -> Any:
+    def _with_extensions(self, value: Any) -> Any:
         """Return a copy of `value` with a msgpack extension in place of any text that UTF-8 cannot
         encode.
         """
@@ -51,11 +51,11 @@ class Encoder:
             case str() if not _is_utf8(value):
                 return Ext(TEXT, value.encode("utf-8", "surrogatepass"))
             case list() | tuple():
-                return [self._extended(each) for each in value]
+                return [self._with_extensions(each) for each in value]
             case dict() if all(_is_utf8(key) for key in value):
-                return {key: self._extended(each) for key, each in value.items()}
+                return {key: self._with_extensions(each) for key, each in value.items()}
             case dict():
-                return Ext(MAP, self._encoder.encode(self._extended(sorted(value.items()))))
+                return Ext(MAP, self._encoder.encode(self._with_extensions(sorted(value.items()))))
         return value
 
 
@@ -66,7 +66,7 @@ class Decoder(Generic[T]):
         self._type = type_
         # msgspec publishes a struct's description before it is complete. A thread that used it
         # meanwhile, for the same type or for one that contains it, would crash the process.
-        with _building:
+        with _construction_lock:
             self._decoder: msgspec.msgpack.Decoder[T] = msgspec.msgpack.Decoder(
                 type_, ext_hook=_from_extension
             )
@@ -79,7 +79,9 @@ class Decoder(Generic[T]):
             # msgspec rejects an extension where the type expects a string or a map. So decode
             # without a type, which resolves the extensions, and then convert the result.
             except msgspec.ValidationError:
-                value: T = msgspec.convert(_any.decode(data), self._type, builtin_types=_BINARY)
+                value: T = msgspec.convert(
+                    _untyped_decoder.decode(data), self._type, builtin_types=_BINARY
+                )
                 return value
         except (
             msgspec.MsgspecError,
@@ -103,9 +105,11 @@ def _from_extension(code: int, data: memoryview) -> Any:
     if code == TEXT:
         return str(data, "utf-8", "surrogatepass")
     if code == MAP:
-        return dict(_any.decode(data))
+        return dict(_untyped_decoder.decode(data))
     raise ValueError(f"the msgpack extension code {code} is unknown")
 
 
-_any: Final[msgspec.msgpack.Decoder[Any]] = msgspec.msgpack.Decoder(ext_hook=_from_extension)
-_building: Final = allocate_lock()
+_untyped_decoder: Final[msgspec.msgpack.Decoder[Any]] = msgspec.msgpack.Decoder(
+    ext_hook=_from_extension
+)
+_construction_lock: Final = allocate_lock()

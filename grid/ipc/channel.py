@@ -85,17 +85,20 @@ class Channel:
         Raises ChannelClosed at the end of the stream, and FrameError for a malformed frame.
         """
         with self._receive_lock:
-            buffer, start = self._buffer, frames.PREFIX.size
+            buffer, header_start = self._buffer, frames.PREFIX.size
             try:
-                while len(buffer) < start:
+                while len(buffer) < header_start:
                     self._read()
                 header_length, body_length = frames.PREFIX.unpack_from(buffer)
                 frames.check(header_length, body_length)
-                middle = start + header_length
-                while len(buffer) < middle:
+                header_end = header_start + header_length
+                while len(buffer) < header_end:
                     self._read()
-                header, body = buffer[start:middle], buffer[middle : middle + body_length]
-                del buffer[: middle + body_length]
+                header, body = (
+                    buffer[header_start:header_end],
+                    buffer[header_end : header_end + body_length],
+                )
+                del buffer[: header_end + body_length]
                 if len(body) < body_length:
                     body = self._complete(body, body_length)
             except (OSError, EOFError) as error:
@@ -110,14 +113,14 @@ class Channel:
             raise EOFError
         self._buffer += data
 
-    def _complete(self, begun: bytearray, size: int) -> bytearray:
-        """Return a body of `size` bytes that starts with `begun`. The rest is read into it."""
-        body, at = bytearray(size), len(begun)
-        body[:at] = begun
-        while at < size:
-            if not (count := self._socket.recv_into(memoryview(body)[at:])):
+    def _complete(self, first_bytes: bytearray, size: int) -> bytearray:
+        """Return a body of `size` bytes that starts with `first_bytes`. The rest is read into it."""
+        body, offset = bytearray(size), len(first_bytes)
+        body[:offset] = first_bytes
+        while offset < size:
+            if not (count := self._socket.recv_into(memoryview(body)[offset:])):
                 raise EOFError
-            at += count
+            offset += count
         return body
 
     def close(self) -> None:

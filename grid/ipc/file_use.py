@@ -110,7 +110,9 @@ def is_marked(name: str, marks: Marks) -> bool:
 
 def named_in(files: Iterable[OwnFile], text: bytes) -> list[str]:
     """Return the names of those files whose last part occurs in `text`."""
-    return [name for name, _, is_named in files if not is_named and _last_part(name) in text]
+    return [
+        name for name, _, is_always_used in files if not is_always_used and _last_part(name) in text
+    ]
 
 
 def _last_part(name: str) -> bytes:
@@ -122,12 +124,12 @@ def _last_part(name: str) -> bytes:
 def pickles_of(segment: Buffer) -> bytes | None:
     """Return the pickles at the start of a segment, or None if they are too large to search."""
     try:
-        _, _, _, chunks, buffers, size = HEAD.unpack_from(segment)
-        start = HEAD.size + CHUNK.size * chunks
+        _, _, _, chunk_count, buffer_count, size = HEAD.unpack_from(segment)
+        start = HEAD.size + CHUNK.size * chunk_count
         size += sum(row[0] for row in CHUNK.iter_unpack(segment[HEAD.size : start]))
     except struct.error:
         return None
-    start += BUFFER.size * buffers
+    start += BUFFER.size * buffer_count
     return bytes(segment[start : start + size]) if start + size <= SEARCHED_BYTES_MAX else None
 
 
@@ -164,14 +166,18 @@ class FileFingerprint(NamedTuple):
             if not end.endswith(_MAGIC):
                 is_untouched = HEAD.unpack_from(head)[2] & UNTOUCHED_MASK == UNTOUCHED
                 return cls(b"", frozenset(), 0, ()) if is_untouched else None
-            loose, digest, marks, samples, _ = _TAIL.unpack(end[-_TAIL.size :])
-            start = -_TAIL.size - 4 * (marks + samples)
-            numbers = struct.unpack(f"<{marks + samples}I", end[start : -_TAIL.size])
+            loose, digest, mark_count, sample_count, _ = _TAIL.unpack(end[-_TAIL.size :])
+            start = -_TAIL.size - 4 * (mark_count + sample_count)
+            numbers = struct.unpack(f"<{mark_count + sample_count}I", end[start : -_TAIL.size])
         except struct.error:
             return None
-        return cls(loose, frozenset(numbers[:marks]), digest, numbers[marks:])
+        return cls(loose, frozenset(numbers[:mark_count]), digest, numbers[mark_count:])
 
 
 def used(files: Iterable[OwnFile], marks: Marks) -> list[tuple[str, int]]:
     """Return the name and version of each file that tasks with these marks may have seen."""
-    return [(name, version) for name, version, named in files if named or is_marked(name, marks)]
+    return [
+        (name, version)
+        for name, version, is_always_used in files
+        if is_always_used or is_marked(name, marks)
+    ]

@@ -96,7 +96,7 @@ def _fits(names: Sequence[str], parts: Sequence[str], whole: bool) -> bool:
         return not (whole and names)
     if parts[0] == "**":
         return "" not in names and any(
-            _fits(names[at:], parts[1:], whole) for at in range(len(names))
+            _fits(names[start:], parts[1:], whole) for start in range(len(names))
         )
     return bool(names) and fnmatchcase(names[0], parts[0]) and _fits(names[1:], parts[1:], whole)
 
@@ -148,7 +148,7 @@ def walk(
     skip = skipped or (lambda path, reason: None)
     stack: list[tuple[str, str, frozenset[tuple[int, int]]]] = [(folder, "", _key(folder))]
     while stack:
-        path, prefix, above = stack.pop()
+        path, prefix, ancestor_inodes = stack.pop()
         try:
             with os.scandir(path) as scan:
                 entries = sorted(scan, key=lambda entry: entry.name)
@@ -166,10 +166,10 @@ def walk(
             try:
                 if entry.is_dir():
                     key = _key(entry.path)
-                    if key and key <= above:
+                    if key and key <= ancestor_inodes:
                         skip(prefix + entry.name, "the link leads back to a parent folder")
                     else:
-                        stack.append((entry.path, f"{prefix}{entry.name}/", above | key))
+                        stack.append((entry.path, f"{prefix}{entry.name}/", ancestor_inodes | key))
                 elif entry.is_file():
                     yield prefix + entry.name, entry
                 else:

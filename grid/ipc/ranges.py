@@ -47,13 +47,17 @@ class TaskRange(NamedTuple):
 
 def joined(works: list[TaskRange]) -> list[TaskRange]:
     """Return the ranges in their given order, with consecutive ranges merged where they touch."""
-    out: list[TaskRange] = []
+    merged_ranges: list[TaskRange] = []
     for work in works:
-        if out and out[-1].stage == work.stage and out[-1].hi == work.lo:
-            out[-1] = TaskRange(work.stage, out[-1].lo, work.hi)
+        if (
+            merged_ranges
+            and merged_ranges[-1].stage == work.stage
+            and merged_ranges[-1].hi == work.lo
+        ):
+            merged_ranges[-1] = TaskRange(work.stage, merged_ranges[-1].lo, work.hi)
         else:
-            out.append(work)
-    return out
+            merged_ranges.append(work)
+    return merged_ranges
 
 
 def size_of(ranges: Iterable[Range]) -> int:
@@ -227,12 +231,12 @@ class RangeSet:
         Lengths and gaps are smaller numbers than the ranges' bounds, so msgpack stores them in
         fewer bytes.
         """
-        out: list[int] = []
+        deltas: list[int] = []
         end = 0
         for lo, hi in self:
-            out += (lo - end, hi - lo)
+            deltas += (lo - end, hi - lo)
             end = hi
-        return tuple(out)
+        return tuple(deltas)
 
     @classmethod
     def from_compact(cls, deltas: Sequence[int]) -> RangeSet:
@@ -246,20 +250,22 @@ class RangeSet:
                 f"a compact range set needs an even count of at most {2 * COMPACT_RANGES_MAX} "
                 f"numbers, but this one has {len(deltas)}"
             )
-        found = cls()
+        range_set = cls()
         end = 0
-        for at in range(0, len(deltas), 2):
-            gap, length = deltas[at], deltas[at + 1]
-            if gap < (1 if at else 0) or length < 1 or gap > INDEX_MAX or length > INDEX_MAX:
-                raise ValueError(f"ranges are not in order: gap {gap} and length {length} at {at}")
+        for position in range(0, len(deltas), 2):
+            gap, length = deltas[position], deltas[position + 1]
+            if gap < (1 if position else 0) or length < 1 or gap > INDEX_MAX or length > INDEX_MAX:
+                raise ValueError(
+                    f"ranges are not in order: gap {gap} and length {length} at {position}"
+                )
             lo = end + gap
             end = lo + length
             if end > INDEX_MAX:
                 raise ValueError(f"index out of bounds: {end} is above {INDEX_MAX}")
-            found._lows.append(lo)
-            found._highs.append(end)
-            found.count += length
-        return found
+            range_set._lows.append(lo)
+            range_set._highs.append(end)
+            range_set.count += length
+        return range_set
 
     def _overlapping(self, lo: int, hi: int) -> Range:
         """Return the list positions [first, last) of the stored ranges that overlap [lo, hi)."""

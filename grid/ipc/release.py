@@ -51,8 +51,8 @@ identifies machines differently than later releases do.
 
 def order(version: str) -> tuple[int, ...]:
     """Return a key that sorts versions from old to new. An invalid version sorts first."""
-    found = re.match(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})", version)
-    return tuple(map(int, found.groups())) if found and version != FIRST else ()
+    match = re.match(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})", version)
+    return tuple(map(int, match.groups())) if match and version != FIRST else ()
 
 
 def is_older(version: str) -> bool:

@@ -156,10 +156,10 @@ def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
     key = name.replace("_", "-")
     key = ALIASES.get(key, key)
     if key not in OPTIONS:
-        known = ", ".join(sorted(OPTIONS))
+        valid_names = ", ".join(sorted(OPTIONS))
         raise PackError(
             f"in the header of {path}, [tool.grid] has no option {name!r}",
-            f"the valid options are {known}",
+            f"the valid options are {valid_names}",
         )
     try:
         value = msgspec.convert(value, OPTIONS[key])

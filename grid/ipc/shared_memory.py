@@ -120,8 +120,8 @@ class SharedMemory:
         while True:
             closed = self.closed.wait(SPARE_S / 2)
             with self._lock:
-                before_s = time.monotonic() - SPARE_S
-                while self._spares and (closed or self._spares[0].since_s < before_s):
+                cutoff_s = time.monotonic() - SPARE_S
+                while self._spares and (closed or self._spares[0].since_s < cutoff_s):
                     self._spares.pop(0).close()
                 if not self._spares:
                     self._sweeping = False

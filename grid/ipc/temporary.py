@@ -50,13 +50,13 @@ class TemporaryFolder:
         self.path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=place))
         # The lock file is created under a random name, and renamed to `_lock_name()` only after it
         # is locked. Otherwise another process could see it unlocked and remove the folder.
-        fd, unnamed = tempfile.mkstemp(dir=self.path)
+        fd, random_path = tempfile.mkstemp(dir=self.path)
         self._lock = open(fd, "rb")  # noqa: SIM115 - it is held until `remove`
         # If the file system has no locks, the file keeps its random name, and other processes leave
         # the folder alone.
         with contextlib.suppress(OSError):
             fcntl.flock(fd, fcntl.LOCK_EX)
-            os.rename(unnamed, self.path / _lock_name())
+            os.rename(random_path, self.path / _lock_name())
 
     def remove(self) -> None:
         """Remove the folder and its contents. A second call does nothing."""
@@ -75,16 +75,16 @@ def local_disk(size: int) -> str:
 
     The location has no space in its path.
     """
-    mounts, unfit = mount_table.read(), (*mount_table.REMOTE, "tmpfs")
+    mounts, excluded_kinds = mount_table.read(), (*mount_table.REMOTE, "tmpfs")
     # In its other temporary folders, macOS deletes files that have been unused for three days.
     places = ["/var/tmp"] if host.is_macos() else _places()
-    rooms = {
+    free_bytes = {
         place: _free_bytes(place)
         for place in map(os.path.realpath, places)
-        if " " not in place and mount_table.holding(place, mounts).kind not in unfit
+        if " " not in place and mount_table.holding(place, mounts).kind not in excluded_kinds
     }
-    best = max(rooms, key=rooms.__getitem__, default="")
-    return best if rooms.get(best, 0) >= size else ""
+    best = max(free_bytes, key=free_bytes.__getitem__, default="")
+    return best if free_bytes.get(best, 0) >= size else ""
 
 
 def remove_abandoned() -> None:

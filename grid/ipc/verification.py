@@ -86,11 +86,11 @@ def parse_mode(text: str) -> Mode | None:
     """Parse the value of `--verify`. Return None for "none" or "". Raises ValueError."""
     if text in ("", "none"):
         return None
-    found = re.fullmatch(r"spot:([0-9]{1,3}(?:\.[0-9]{1,6})?)%", text)
-    if found and 0 < float(found[1]) <= 100:
-        return Mode(2, float(found[1]) / 100, SPOT_TRUST_RESULTS)
-    if (found := re.fullmatch(r"quorum:([0-9])", text)) and 2 <= int(found[1]) <= QUORUM_MAX:
-        return Mode(int(found[1]), TRUSTED_SHARE, TRUST_RESULTS)
+    match = re.fullmatch(r"spot:([0-9]{1,3}(?:\.[0-9]{1,6})?)%", text)
+    if match and 0 < float(match[1]) <= 100:
+        return Mode(2, float(match[1]) / 100, SPOT_TRUST_RESULTS)
+    if (match := re.fullmatch(r"quorum:([0-9])", text)) and 2 <= int(match[1]) <= QUORUM_MAX:
+        return Mode(int(match[1]), TRUSTED_SHARE, TRUST_RESULTS)
     raise ValueError(
         f"{text[:40]!r} is not a verification mode: write none, spot:P% (P above 0, up to 100) "
         f"or quorum:N (N from 2 to {QUORUM_MAX})"

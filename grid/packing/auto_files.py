@@ -155,17 +155,17 @@ class FileCollector:
         If there are none, record the reason, so that the user can be warned.
         """
         self._note_words(text)
-        found = self._search(text, near)
-        for path in found:
+        paths = self._search(text, near)
+        for path in paths:
             group = self._add(path, is_input)
             group.is_input &= is_input
             group.is_listed |= text.startswith(ROOTED) and patterns.has_magic(text)
-        if not found:
+        if not paths:
             for path in self._places(text, near):
-                head = fixed_prefix(path)
-                self._note_link(head)
-                if self._is_outside(head):
-                    self.outside[head] = None
+                prefix = fixed_prefix(path)
+                self._note_link(prefix)
+                if self._is_outside(prefix):
+                    self.outside[prefix] = None
                 elif self._matches_above(path):
                     self.outside[path] = None
             self._take_folder(os.path.dirname(text), near)
@@ -173,7 +173,7 @@ class FileCollector:
                 self.hidden.update(
                     dict.fromkeys(path for path in self._places(text, near) if os.path.isfile(path))
                 )
-        return bool(found)
+        return bool(paths)
 
     def _note_words(self, text: str) -> None:
         self.words.update(NAME.findall(text))
@@ -181,7 +181,7 @@ class FileCollector:
     def _add(self, path: str, is_input: bool = False) -> Group:
         group = self.groups.get(path)
         if group is None:
-            group = self.groups[path] = self._group(path, is_input)
+            group = self.groups[path] = self._build_group(path, is_input)
             self._read(path)
         return group
 
@@ -223,7 +223,7 @@ class FileCollector:
 
     def _take_folder(self, text: str, near: Path) -> bool:
         for path in self._places(fixed_prefix(text), near):
-            if os.path.isdir(path) and self._allowed(path):
+            if os.path.isdir(path) and self._may_send(path):
                 self.folders[Path(path)] = None
                 return True
         return False
@@ -242,7 +242,7 @@ class FileCollector:
                 continue
             self.argument_paths.append(Path(path))
             if os.path.isdir(path):
-                self._add(f"{path}/**").is_listed |= self._is_above(path)
+                self._add(f"{path}/**").is_listed |= self._contains_base(path)
             else:
                 self._add(path)
 
@@ -273,11 +273,11 @@ class FileCollector:
             # bullet in printed text than a glob pattern.
             return []
         for path in self._places(text, near):
-            if self._is_there(path, text.startswith(ROOTED)):
+            if self._has_sendable_match(path, text.startswith(ROOTED)):
                 return [path]
         # Code that loads a shared library often leaves the suffix to the loading function.
         for path in self._places(text + LIBRARY_SUFFIX, near):
-            if os.path.isfile(path) and self._allowed(path):
+            if os.path.isfile(path) and self._may_send(path):
                 return [path]
         words = WORDS.split(text) if not text.startswith(ROOTED) else []
         if not 1 < len(words) <= WORDS_MAX:
@@ -289,39 +289,39 @@ class FileCollector:
             for path in self._search(word, near)[:1]
         ]
 
-    def _is_there(self, path: str, is_path: bool) -> bool:
+    def _has_sendable_match(self, path: str, is_path: bool) -> bool:
         """Return whether the absolute path or pattern refers to something that may be sent.
 
         `is_path` is true if the string is known to be a path, and is not just any text.
         """
-        head = fixed_prefix(path)
-        if not os.path.exists(head) or not self._allowed(head):
+        prefix = fixed_prefix(path)
+        if not os.path.exists(prefix) or not self._may_send(prefix):
             return False
-        if head == path:
-            return not self._is_above(path)
-        if not os.path.isdir(head):
+        if prefix == path:
+            return not self._contains_base(path)
+        if not os.path.isdir(prefix):
             return False
-        rest = os.path.relpath(path, head)
-        if not self._is_above(head):
+        pattern = os.path.relpath(path, prefix)
+        if not self._contains_base(prefix):
             return True
         # The unknown parts of an f-string act as wildcards, so almost any f-string would match some
         # file in a base folder. A string with unknown parts therefore counts only if it has some
         # literal text and looks like a file name.
-        if UNKNOWN in rest:
-            known = rest if rest.startswith(ANYWHERE) else rest.split("/")[0]
+        if UNKNOWN in pattern:
+            deciding_part = pattern if pattern.startswith(ANYWHERE) else pattern.split("/")[0]
             if (
-                not known.strip(UNKNOWN + "*./")
-                or not (is_path or SUFFIXED.search(rest))
-                or rest.endswith(".py")
+                not deciding_part.strip(UNKNOWN + "*./")
+                or not (is_path or SUFFIXED.search(pattern))
+                or pattern.endswith(".py")
             ):
                 return False
-        return self._matching(head, rest) != {}
+        return self._matching(prefix, pattern) != {}
 
     def _is_outside(self, path: str) -> bool:
         within = any(
             Path(path).is_relative_to(folder) for folder in (*self.bases, *self.argument_paths)
         )
-        return not within and not self._is_above(path) and os.path.exists(path)
+        return not within and not self._contains_base(path) and os.path.exists(path)
 
     def _note_link(self, path: str) -> None:
         """Record the symbolic link in `path`, if any, that prevents the path from being sent."""
@@ -332,25 +332,29 @@ class FileCollector:
                     and step.is_symlink()
                     and not step.resolve().is_relative_to(folder.resolve())
                 ):
-                    if not _is_hidden_below(folder, path) and not self._allowed(path):
+                    if not _is_hidden_below(folder, path) and not self._may_send(path):
                         self.links[str(step)] = None
                     return
 
     def _matches_above(self, path: str) -> bool:
         """Return whether a pattern such as `../*.csv` matches files above the base folders."""
         folder, pattern = os.path.split(path)
-        if not patterns.has_magic(pattern) or not self._is_above(folder) or self._allowed(folder):
+        if (
+            not patterns.has_magic(pattern)
+            or not self._contains_base(folder)
+            or self._may_send(folder)
+        ):
             return False
         return any(
             self._is_outside(os.path.join(folder, name))
             for name in glob.iglob(pattern, root_dir=folder)
         )
 
-    def _is_above(self, path: str) -> bool:
+    def _contains_base(self, path: str) -> bool:
         """Return whether `path` is a base folder or an ancestor of one."""
         return any(folder.is_relative_to(path) for folder in self.bases)
 
-    def _allowed(self, path: str) -> bool:
+    def _may_send(self, path: str) -> bool:
         """Return whether `path` is readable and may be sent.
 
         It must lie below a base folder or a path in the script's arguments, and must be neither
@@ -364,12 +368,12 @@ class FileCollector:
                     return False
                 if not os.access(path, os.R_OK):
                     return False
-                return not _is_hidden_below(base, target) and not _is_secret(target, base)
+                return not _is_hidden_below(base, target) and not _is_in_peer_home(target, base)
         return False
 
     # ---- measuring ----
 
-    def _group(self, path: str, is_input: bool) -> Group:
+    def _build_group(self, path: str, is_input: bool) -> Group:
         """Return the group for a path or pattern.
 
         For a pattern in a subfolder, the group is the whole subfolder, and its fallback holds only
@@ -378,18 +382,18 @@ class FileCollector:
         label = self.shown(path.removesuffix("**")).replace(UNKNOWN, "*")
         if path.endswith("/**"):
             label += "/"
-        head = fixed_prefix(path)
-        if head != path:
-            exact = Group(
-                path, label, self._matching(head, os.path.relpath(path, head)), None, is_input
+        prefix = fixed_prefix(path)
+        if prefix != path:
+            matches_only = Group(
+                path, label, self._matching(prefix, os.path.relpath(path, prefix)), None, is_input
             )
-            if self._is_above(head):
-                return exact
+            if self._contains_base(prefix):
+                return matches_only
             return Group(
-                head,
-                self.shown(head) + "/",
-                self._matching(head, "**"),
-                exact,
+                prefix,
+                self.shown(prefix) + "/",
+                self._matching(prefix, "**"),
+                matches_only,
                 is_input,
             )
         if os.path.isdir(path):
@@ -408,28 +412,28 @@ class FileCollector:
         return self._known[key]
 
     def _measure(self, folder: str, pattern: str) -> Sizes | None:
-        found: Sizes = {}
+        sizes: Sizes = {}
         if "**" in pattern:
-            listed = self._listed(folder)
-            if listed is None:
+            listing = self._listed(folder)
+            if listing is None:
                 return None
             matches = patterns.matcher(pattern)
-            matching: Iterable[tuple[str, int]] = (
-                (path, size) for relative, path, size in listed if matches(relative)
+            candidates: Iterable[tuple[str, int]] = (
+                (path, size) for relative, path, size in listing if matches(relative)
             )
         else:
-            matching = _matching(folder, pattern)
-        # `_allowed` is slow, so a plain file takes the verdict on its folder.
-        is_open = functools.cache(self._allowed)
-        for looked_at, (path, size) in enumerate(matching):
+            candidates = _matching(folder, pattern)
+        # `_may_send` is slow, so a plain file takes the verdict on its folder.
+        is_folder_allowed = functools.cache(self._may_send)
+        for examined_count, (path, size) in enumerate(candidates):
             is_plain = not os.path.islink(path) and os.access(path, os.R_OK)
-            if (is_plain and is_open(os.path.dirname(path))) or self._allowed(path):
-                found[path] = size
+            if (is_plain and is_folder_allowed(os.path.dirname(path))) or self._may_send(path):
+                sizes[path] = size
             else:
                 self._note_link(path)
-            if len(found) > FILES_MAX or looked_at > LOOKED_AT_MAX:
+            if len(sizes) > FILES_MAX or examined_count > LOOKED_AT_MAX:
                 return None
-        return {path: size for path, size in found.items() if not self.is_withheld(path)}
+        return {path: size for path, size in sizes.items() if not self.is_withheld(path)}
 
     def _listed(self, folder: str) -> list[tuple[str, str, int]] | None:
         """Return the relative path, absolute path and size of every file below `folder`.
@@ -439,14 +443,14 @@ class FileCollector:
         """
         if folder not in self._listings:
             entries = itertools.islice(patterns.walk(folder), LOOKED_AT_MAX + 1)
-            listed = [(relative, entry.path, entry.stat().st_size) for relative, entry in entries]
-            environments = tuple(
+            listing = [(relative, entry.path, entry.stat().st_size) for relative, entry in entries]
+            venv_folders = tuple(
                 path.removesuffix("pyvenv.cfg")
-                for _, path, _ in listed
+                for _, path, _ in listing
                 if path.endswith("/pyvenv.cfg")
             )
-            kept = [row for row in listed if not row[1].startswith(environments)]
-            self._listings[folder] = kept if len(listed) <= LOOKED_AT_MAX else None
+            without_venvs = [row for row in listing if not row[1].startswith(venv_folders)]
+            self._listings[folder] = without_venvs if len(listing) <= LOOKED_AT_MAX else None
         return self._listings[folder]
 
     # ---- choosing ----
@@ -458,29 +462,35 @@ class FileCollector:
         Return the chosen files, the included groups and the omitted groups. The files in `known`
         are packed anyway, so they don't count against `room`.
         """
-        taken: OrderedSet = dict.fromkeys(known)
+        packed_paths: OrderedSet = dict.fromkeys(known)
         chosen: list[str] = []
         included: list[Group] = []
         omitted: list[Group] = []
-        waiting = sorted(
+        sorted_groups = sorted(
             self.groups.values(),
             key=lambda group: (len(group.files or ()) != 1, group.size, group.label),
         )
-        for group in waiting:
-            pick: Group | None = group
-            while pick is not None:
-                if pick.files is None and _is_covered(pick.path.replace(UNKNOWN, "*"), taken):
+        for group in sorted_groups:
+            candidate: Group | None = group
+            while candidate is not None:
+                if candidate.files is None and _is_covered(
+                    candidate.path.replace(UNKNOWN, "*"), packed_paths
+                ):
                     break
-                new = [path for path in pick.files or () if path not in taken]
-                size = sum(map(os.path.getsize, new))
-                if pick.files is not None and size <= room and len(chosen) + len(new) <= FILES_MAX:
-                    if new:
-                        included.append(pick)
+                new_paths = [path for path in candidate.files or () if path not in packed_paths]
+                size = sum(map(os.path.getsize, new_paths))
+                if (
+                    candidate.files is not None
+                    and size <= room
+                    and len(chosen) + len(new_paths) <= FILES_MAX
+                ):
+                    if new_paths:
+                        included.append(candidate)
                     room -= size
-                    taken.update(dict.fromkeys(new))
-                    chosen += new
+                    packed_paths.update(dict.fromkeys(new_paths))
+                    chosen += new_paths
                     break
-                pick = pick.fallback
+                candidate = candidate.fallback
             else:
                 omitted.append(group)
         return chosen, included, omitted
@@ -515,18 +525,18 @@ def _matching(folder: str, pattern: str) -> Iterator[tuple[str, int]]:
 
 def listed(groups: Sequence[Group]) -> str:
     """Describe the groups for the user, as in "a.csv, data/ (3 files, 1.2 MiB)"."""
-    shown = []
+    descriptions = []
     for group in groups:
         if group.files is None:
-            shown.append(f"{group.label} (more than {FILES_MAX} files)")
+            descriptions.append(f"{group.label} (more than {FILES_MAX} files)")
         elif len(group.files) != 1 or group.label.endswith("/"):
             count = plural(len(group.files), "file")
-            shown.append(f"{group.label} ({count}, {format_size(group.size)})")
+            descriptions.append(f"{group.label} ({count}, {format_size(group.size)})")
         elif group.size < SMALL_BYTES:
-            shown.append(group.label)
+            descriptions.append(group.label)
         else:
-            shown.append(f"{group.label} ({format_size(group.size)})")
-    return first_few(shown, SHOWN_MAX)
+            descriptions.append(f"{group.label} ({format_size(group.size)})")
+    return first_few(descriptions, SHOWN_MAX)
 
 
 def fixed_prefix(path: str) -> str:
@@ -551,7 +561,7 @@ def _is_hidden_below(folder: str | Path, path: str) -> bool:
     return is_hidden(os.path.relpath(path, folder), os.path.isfile(path))
 
 
-def _is_secret(path: str, base: str) -> bool:
+def _is_in_peer_home(path: str, base: str) -> bool:
     """Return whether the path lies in a peer's home, which holds its secret key."""
     folders = Path(path), *Path(path).parents
     return any(patterns.is_peer_home(each) for each in folders if each.is_relative_to(base))

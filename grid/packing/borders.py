@@ -25,18 +25,18 @@ from grid.storage.blobs.manifest import MANIFEST_BYTES_MAX
 
 def split(names: Iterable[str], weights: Iterable[int], limit: int) -> Iterator[slice]:
     """Yield the runs in order. Each weighs at most `limit`, unless it has only one item."""
-    ranks = [blake3(os.fsencode(name)).digest(8) for name in names]
-    before = [0, *accumulate(weights)]
-    waiting = [(0, len(ranks))] if ranks else []
-    while waiting:
-        lo, hi = waiting.pop()
-        if hi - lo == 1 or before[hi] - before[lo] <= limit:
+    hashes = [blake3(os.fsencode(name)).digest(8) for name in names]
+    prefix_sums = [0, *accumulate(weights)]
+    pending_runs = [(0, len(hashes))] if hashes else []
+    while pending_runs:
+        lo, hi = pending_runs.pop()
+        if hi - lo == 1 or prefix_sums[hi] - prefix_sums[lo] <= limit:
             yield slice(lo, hi)
         else:
             # Equal names are cut in the middle, or else each would become a run of its own.
-            lowest, middle = min(ranks[lo + 1 : hi]), (lo + hi) // 2
-            cut = middle if ranks[middle] == lowest else ranks.index(lowest, lo + 1)
-            waiting += [(cut, hi), (lo, cut)]
+            lowest, middle = min(hashes[lo + 1 : hi]), (lo + hi) // 2
+            cut = middle if hashes[middle] == lowest else hashes.index(lowest, lo + 1)
+            pending_runs += [(cut, hi), (lo, cut)]
 
 
 def write_aligned(path: Path, names: Iterable[str], rows: Sequence[str]) -> None:

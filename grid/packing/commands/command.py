@@ -72,10 +72,10 @@ class Command(NamedTuple):
         values = [value for row in self.items or () for value in row if "../" in value]
         if self.lines_file:
             return values
-        above = (value for value in values if value.startswith("../"))
+        outside_paths = (value for value in values if value.startswith("../"))
         folders = (
             item if item.rpartition("/")[0].endswith("..") else os.path.dirname(item)
-            for item in above
+            for item in outside_paths
         )
         return [*self.program.words, *dict.fromkeys(folders)]
 

@@ -36,8 +36,8 @@ def product(lists: list[Items]) -> Items:
     """Return every combination of one row from each list. The last list varies fastest."""
     check_count(math.prod(len(each.rows) for each in lists))
     headings = tuple(heading for each in lists for heading in each.headings)
-    if twice := [heading for heading in headings if heading and headings.count(heading) > 1]:
-        raise PackError(f"two lists have a column named {twice[0]!r}", "rename one of them")
+    if duplicates := [heading for heading in headings if heading and headings.count(heading) > 1]:
+        raise PackError(f"two lists have a column named {duplicates[0]!r}", "rename one of them")
     combinations = itertools.product(*(each.rows for each in lists))
     return Items([sum(rows, ()) for rows in combinations], headings)
 
@@ -49,12 +49,12 @@ def matching(pattern: str) -> list[str]:
     files, so that no file is an item both by itself and as part of its folder.
     """
     text = os.path.expanduser(pattern).removeprefix(os.path.join(os.getcwd(), "")) or "."
-    found = [text] if pattern and os.path.exists(text) else glob.glob(text, recursive=True)
+    matches = [text] if pattern and os.path.exists(text) else glob.glob(text, recursive=True)
     exists = os.path.isfile if text.endswith("**") else os.path.exists
     is_home = functools.cache(_is_peers_home)
     paths = [
         as_path(path.rstrip("/") or "/")
-        for path in sorted(set(found))
+        for path in sorted(set(matches))
         if pattern and exists(path) and not is_home(os.path.dirname(path))
     ]
     if not paths:
@@ -76,15 +76,15 @@ def lines(data: bytes, source: str, *, null: bool = False) -> list[str]:
             f"{source} is not a list of lines: it contains NUL bytes",
             "save it as UTF-8, or add -0 if it comes from find -print0",
         )
-    found = data.split(b"\0")
+    raw_lines = data.split(b"\0")
     if not null:
         text = data.removeprefix(b"\xef\xbb\xbf")
         # Among lines that end in LF, a CR may be part of a name or a command.
         ending = b"\r?\n|\r\\Z" if b"\n" in text.strip() else b"[\r\n]"
-        found = [line for line in re.split(ending, text) if line.strip()]
-    if not any(found):
+        raw_lines = [line for line in re.split(ending, text) if line.strip()]
+    if not any(raw_lines):
         raise PackError(f"{source} has no lines", "write one item on each line")
-    return [as_argument(os.fsdecode(line)) for line in found if line]
+    return [as_argument(os.fsdecode(line)) for line in raw_lines if line]
 
 
 def numbers(text: str) -> list[str]:
@@ -92,7 +92,7 @@ def numbers(text: str) -> list[str]:
 
     A range that begins with a leading zero, such as "001-200", pads all of its numbers.
     """
-    found: list[str] = []
+    indexes: list[str] = []
     for part in text.split(","):
         match = RANGE.fullmatch(part)
         span = match and range(int(match[1]), int(match[2] or match[1]) + 1)
@@ -102,10 +102,10 @@ def numbers(text: str) -> list[str]:
                 "write it as in 1-200, 1,3,7-9 or 0-90:10",
             )
         span = span[:: int(match[3] or 1)]
-        check_count(len(found) + len(span))
+        check_count(len(indexes) + len(span))
         width = len(match[1]) if match[1].startswith("0") else 0
-        found += [str(number).zfill(width) for number in span]
-    return found
+        indexes += [str(number).zfill(width) for number in span]
+    return indexes
 
 
 def split_limit(text: str) -> tuple[str, int]:

@@ -62,12 +62,17 @@ class Recipe(NamedTuple):
     @property
     def is_needed(self) -> bool:
         """True if the commands may differ from those of the plan that was submitted."""
-        return self.program.is_unbuilt or any(found is None for _, found in self.sources)
+        return self.program.is_unbuilt or any(
+            submitted_items is None for _, submitted_items in self.sources
+        )
 
 
 def recipe_of(command: Command) -> Recipe | None:
     """Return the recipe of a job with dependencies, or None if they can't affect its plan."""
-    sources = [(source, None if source.file else found) for source, found in command.sources]
+    sources = [
+        (source, None if source.file else submitted_items)
+        for source, submitted_items in command.sources
+    ]
     has_tables = any(each.option in ("--each-row", "--each-value") for each, _ in sources)
     recipe = Recipe(command.program, sources, has_tables or len(sources) > 1)
     has_pattern = any(each.option == "--each" for each, _ in sources)
@@ -86,23 +91,23 @@ def main() -> int:
 def _plan(lines: list[str]) -> list[str]:
     """Return the lines of the plan that take the place of the submitted `lines`."""
     recipe = msgspec.convert(json.loads(Path(task.fetch(plan.RECIPE)).read_bytes()), Recipe)
-    for source, found in recipe.sources:
-        if source.option == "--each" and found is not None:
-            _compare_matches(source, found)
+    for source, submitted_items in recipe.sources:
+        if source.option == "--each" and submitted_items is not None:
+            _compare_matches(source, submitted_items)
     if not recipe.is_needed:
         return lines
     setup = current().setup
-    saved = Path(patterns.marker_name(setup.job), patterns.RECORDS, "plan")
-    if setup.in_place and saved.exists():
-        return saved.read_text().splitlines(keepends=True)
+    plan_path = Path(patterns.marker_name(setup.job), patterns.RECORDS, "plan")
+    if setup.in_place and plan_path.exists():
+        return plan_path.read_text().splitlines(keepends=True)
     lines = [*map(plan.line_of, _calls(recipe, plan.read_call(lines[0])))]
     if setup.in_place:
-        with (new := saved.with_suffix(".new")).open("w") as file:
+        with (temporary_path := plan_path.with_suffix(".new")).open("w") as file:
             file.writelines(lines)
             file.flush()
             os.fchmod(file.fileno(), 0o644)
             os.fsync(file.fileno())
-        new.replace(saved)
+        temporary_path.replace(plan_path)
     return lines
 
 
@@ -129,19 +134,23 @@ def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
     if not recipe.sources:
         yield sample._replace(argv=[*program.interpreter, *program.words])
         return
-    found = items.product([known or source.read() for source, known in recipe.sources])
-    command = Command(program, found.rows, headings=found.headings if recipe.has_columns else None)
+    all_items = items.product(
+        [submitted_items or source.read() for source, submitted_items in recipe.sources]
+    )
+    command = Command(
+        program, all_items.rows, headings=all_items.headings if recipe.has_columns else None
+    )
     template = Template(program.words, command.headings)
-    is_script = recipe.sources[0][0].option == "--commands"
-    start = os.path.relpath(os.getcwd(), current().setup.code)
+    has_shell_lines = recipe.sources[0][0].option == "--commands"
+    working_folder = os.path.relpath(os.getcwd(), current().setup.code)
     unsent = set(unsent_hooks.names())
-    for number, row in enumerate(found.rows, 1):
-        words = [*program.words, row[0]] if is_script else template.command(row, number)
+    for number, row in enumerate(all_items.rows, 1):
+        words = [*program.words, row[0]] if has_shell_lines else template.command(row, number)
         argv = [*program.interpreter, *words]
         if sample.slurm:
             argv[len(program.interpreter)] = sample.argv[len(program.interpreter)]
         for value in row:
-            if os.path.normpath(os.path.join(start, value)) in unsent:
+            if os.path.normpath(os.path.join(working_folder, value)) in unsent:
                 error = f"grid: {value} was not sent with the job: add --file {shlex.quote(value)}"
                 argv = [plan.JOB_PYTHON, "-c", f"raise SystemExit({error!r})"]
         yield plan.Call(command.label(row), argv, {}, [], sample.slurm)

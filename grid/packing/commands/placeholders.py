@@ -63,12 +63,12 @@ class Template:
         for modifier in reversed(MODIFIERS):
             for column, name in names:
                 self._meanings[name + modifier] = column, modifier
-        words = [BRACES.sub(self._numbered, word) for word in words]
+        words = [BRACES.sub(self._name_to_number, word) for word in words]
         # Each whole name has become a number, so a name that remains is split over several words.
-        if split := [text for text in self._placeholders(" ".join(words)) if " " in text]:
+        if split_names := [text for text in self._placeholders(" ".join(words)) if " " in text]:
             raise PackError(
-                f"the shell has split {{{split[0]}}} at its space",
-                f"put it in quotes, as in '{{{split[0]}}}'",
+                f"the shell has split {{{split_names[0]}}} at its space",
+                f"put it in quotes, as in '{{{split_names[0]}}}'",
             )
         self.words = words if any(map(self.varies, words)) else [*words, "{}"]
         self._scripts = shells.scripts(self.words)
@@ -77,20 +77,30 @@ class Template:
         """The scripts for an item that begins with a dash. In `fish -c SCRIPT {}`, such an item is
         an option, and may bring a script of its own.
         """
-        varying = [word for word in self.words if self.varies(word)]
-        parts = [part for word in varying for part in (word, *paths_in(word))]
-        used = {self._meanings[text][0] for word in varying for text in self._placeholders(word)}
-        whole = [f"{{{n}}}" for n, _ in columns if n in used or 0 in used] if columns else ["{}"]
-        self.own_paths = [*dict.fromkeys([*whole, *filter(self.varies, [*parts, *named])])]
+        varying_words = [word for word in self.words if self.varies(word)]
+        parts = [part for word in varying_words for part in (word, *paths_in(word))]
+        used_columns = {
+            self._meanings[text][0] for word in varying_words for text in self._placeholders(word)
+        }
+        unmodified_placeholders = (
+            [f"{{{n}}}" for n, _ in columns if n in used_columns or 0 in used_columns]
+            if columns
+            else ["{}"]
+        )
+        self.own_paths = [
+            *dict.fromkeys([*unmodified_placeholders, *filter(self.varies, [*parts, *named])])
+        ]
         """The words, and parts of words, that may name a different file for each item."""
 
-    def _numbered(self, match: re.Match[str]) -> str:
+    def _name_to_number(self, match: re.Match[str]) -> str:
         """Replace a column's name by its number, which has no spaces that could split a path."""
         column, modifier = self._meanings.get(match[1], (0, None))
         if self._headings and modifier is None and NAME.fullmatch(match[1]):
-            known = ", ".join(f"{{{name or n}}}" for n, name in enumerate(self._headings, 1))
+            valid_columns = ", ".join(
+                f"{{{name or n}}}" for n, name in enumerate(self._headings, 1)
+            )
             raise PackError(
-                f"there is no column {match[0]}, only {known}",
+                f"there is no column {match[0]}, only {valid_columns}",
                 f"to pass this text to the command, write: {{{match[0]}}}",
             )
         return f"{{{column}{modifier}}}" if column else match[0]
@@ -115,7 +125,7 @@ class Template:
                         f"the shell would interpret {value!r} in place of {{{text}}} in its script",
                         f"pass it as an argument: {example} {{{text}}}",
                     )
-        return [filled for word in self.words for filled in self._filled(word, row, number)]
+        return [filled for word in self.words for filled in self._fill_word(word, row, number)]
 
     def paths(self, row: Row, number: int) -> list[str]:
         """Return `own_paths`, with their placeholders filled in for one item."""
@@ -123,10 +133,10 @@ class Template:
         for path in self.own_paths:
             # The folder of an item holds the other items, which this command should not get.
             suffix = "/." if path.rstrip("/").endswith("//}") else ""
-            paths += [filled + suffix for filled in self._filled(path, row, number)]
+            paths += [filled + suffix for filled in self._fill_word(path, row, number)]
         return paths
 
-    def _filled(self, word: str, row: Row, number: int) -> Words:
+    def _fill_word(self, word: str, row: Row, number: int) -> Words:
         """Replace a word's placeholders. A word such as `{}` becomes one word for each column."""
 
         def replaced(match: re.Match[str]) -> str:
@@ -134,10 +144,15 @@ class Template:
                 return " ".join(self._values(match[1], row, number))
             return match[1] if self._headings and match[1].startswith("{") else match[0]
 
-        first = BRACES.match(word)
-        column, modifier = self._meanings.get(first[1] if first else "#", (0, "#"))
-        if first and first[0] == word and first[1] in MODIFIERS and len(row) > 1:
-            return [each for value in row for each in self._filled(word, (value,), number)]
+        leading_match = BRACES.match(word)
+        column, modifier = self._meanings.get(leading_match[1] if leading_match else "#", (0, "#"))
+        if (
+            leading_match
+            and leading_match[0] == word
+            and leading_match[1] in MODIFIERS
+            and len(row) > 1
+        ):
+            return [each for value in row for each in self._fill_word(word, (value,), number)]
         filled = BRACES.sub(replaced, word)
         # The last part of a path may begin with a dash, although the whole path does not.
         return [as_path(filled) if "/" in modifier and "/" in row[max(0, column - 1)] else filled]
@@ -146,7 +161,10 @@ class Template:
         column, modifier = self._meanings[text]
         if modifier == "#":
             return [str(number)]
-        return [_modified(each, modifier) for each in (row[column - 1 : column] if column else row)]
+        return [
+            _apply_modifier(each, modifier)
+            for each in (row[column - 1 : column] if column else row)
+        ]
 
 
 def paths_in(text: str) -> list[str]:
@@ -162,7 +180,7 @@ def without_outputs(script: str) -> str:
     return OVERWRITTEN.sub(r"\1new-output", script)
 
 
-def _modified(value: str, modifier: str) -> str:
+def _apply_modifier(value: str, modifier: str) -> str:
     if modifier == "//":
         return os.path.dirname(value) or "."
     text = os.path.basename(value) if "/" in modifier else value

@@ -76,23 +76,26 @@ def is_marked(path: str) -> bool:
 
 def program_of(words: Words) -> Program:
     """Return the way to start the command that consists of `words`."""
-    first, *rest = words
-    if first in ("python", "python3"):
-        flags = [word for word in rest[:1] if word in ("-u", "-O", "-OO", "-B")]
-        if os.path.isfile(script := "".join(rest[len(flags) :][:1])):
-            return _sent(script, rest[len(flags) + 1 :], [JOB_PYTHON, *flags])
-    line = first_line(first)
-    if not os.path.isfile(first) or _is_installed(first, line):
-        return Program(words, required=[first])
-    if is_python_script(first):
-        return _sent(first, rest, [JOB_PYTHON])
+    executable, *arguments = words
+    if executable in ("python", "python3"):
+        flags = [word for word in arguments[:1] if word in ("-u", "-O", "-OO", "-B")]
+        if os.path.isfile(script := "".join(arguments[len(flags) :][:1])):
+            return _sent(script, arguments[len(flags) + 1 :], [JOB_PYTHON, *flags])
+    line = first_line(executable)
+    if not os.path.isfile(executable) or _is_installed(executable, line):
+        return Program(words, required=[executable])
+    if is_python_script(executable):
+        return _sent(executable, arguments, [JOB_PYTHON])
     if line.startswith(COMPILED):
-        return _sent(first, rest, [])._replace(required=[platform_of(line)])
+        return _sent(executable, arguments, [])._replace(required=[platform_of(line)])
     interpreter = _shebang(line) or [DEFAULT_SHELL]
     # `env` finds the real interpreter, which follows its options and variables.
-    found = [word for word in interpreter[1:] if not word.startswith("-") and "=" not in word]
-    required = [interpreter[0], *(found[:1] if os.path.basename(interpreter[0]) == "env" else ())]
-    return _sent(first, rest, interpreter)._replace(required=required)
+    operands = [word for word in interpreter[1:] if not word.startswith("-") and "=" not in word]
+    required = [
+        interpreter[0],
+        *(operands[:1] if os.path.basename(interpreter[0]) == "env" else ()),
+    ]
+    return _sent(executable, arguments, interpreter)._replace(required=required)
 
 
 def first_line(path: str) -> bytes:

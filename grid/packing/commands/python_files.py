@@ -35,17 +35,17 @@ def used_by_shell(paths: Iterable[str], text: str, directory: str = ".") -> list
         for path in dict.fromkeys(paths)
         if path.endswith(".py") and not os.path.isabs(path) and os.path.isfile(path)
     ]
-    found = [path for script in scripts[:SCRIPTS_MAX] for path in used_by(script, directory)]
-    for name, top in dict.fromkeys(MODULE.findall(text)):
+    used_paths = [path for script in scripts[:SCRIPTS_MAX] for path in used_by(script, directory)]
+    for name, top_level_name in dict.fromkeys(MODULE.findall(text)):
         # Other programs have an option -m too, so the name may not be a module's.
         with contextlib.suppress(PackError):
-            if os.path.isdir(top) or os.path.isfile(f"{top}.py"):
+            if os.path.isdir(top_level_name) or os.path.isfile(f"{top_level_name}.py"):
                 module = runnable.find(name)
-                found += [
+                used_paths += [
                     os.path.relpath(module.script),
                     *used_by(module.script, directory, module),
                 ]
-    return found
+    return used_paths
 
 
 def foreign_imports(paths: Iterable[str]) -> ForeignImports:

@@ -31,8 +31,10 @@ def command(source: Source, found: items.Items) -> Command:
     items.check_count(len(lines))
     program = Program([DEFAULT_SHELL, "-c"], required=[DEFAULT_SHELL])
     text, name = "\n".join(lines), "commands" if path == "-" else path
-    named = python_files.used_by_shell(paths_in(text), text)
-    return Command(program, found.rows, named=named, lines_file=name, sources=[(source, found)])
+    python_paths = python_files.used_by_shell(paths_in(text), text)
+    return Command(
+        program, found.rows, named=python_paths, lines_file=name, sources=[(source, found)]
+    )
 
 
 def words_of(line: str) -> list[str]:

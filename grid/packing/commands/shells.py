@@ -44,38 +44,38 @@ WRAPPER_OPTION: Final = re.compile(r"(?:-[a-zA-Z]*?c|--(?:c|se)[a-z-]*)(.*)", re
 
 def scripts(words: Words) -> dict[str, str]:
     """Map each word that a shell may run as code to an example of safe use for that shell."""
-    found: dict[str, str] = {}
-    for at, word in enumerate(words, 1):
-        name, rest = os.path.basename(word), words[at:]
+    example_by_script: dict[str, str] = {}
+    for next_index, word in enumerate(words, 1):
+        name, arguments = os.path.basename(word), words[next_index:]
         if name in WRAPPERS:
-            found |= dict.fromkeys(_handed_on(rest), EXAMPLE)
+            example_by_script |= dict.fromkeys(_wrapper_scripts(arguments), EXAMPLE)
         elif name == "flock":
             # Its `-c` follows the lock file. A later one belongs to the program that it starts.
-            end = len(_options(rest, FLOCK_VALUES)) + 3
-            found |= dict.fromkeys(_handed_on(rest[:end]), EXAMPLE)
+            end = len(_options(arguments, FLOCK_VALUES)) + 3
+            example_by_script |= dict.fromkeys(_wrapper_scripts(arguments[:end]), EXAMPLE)
         elif not SHELL.fullmatch(name):
             continue
         elif "csh" in name:
-            found |= dict.fromkeys(_options(rest, CSH_VALUES), CSH_EXAMPLE)
+            example_by_script |= dict.fromkeys(_options(arguments, CSH_VALUES), CSH_EXAMPLE)
         elif "fish" in name:
-            found |= dict.fromkeys(_options(rest, FISH_VALUES), FISH_EXAMPLE)
+            example_by_script |= dict.fromkeys(_options(arguments, FISH_VALUES), FISH_EXAMPLE)
         else:
-            found |= dict.fromkeys(_posix_script(name, rest), EXAMPLE)
-    return found
+            example_by_script |= dict.fromkeys(_posix_script(name, arguments), EXAMPLE)
+    return example_by_script
 
 
 def _options(words: Words, values: re.Pattern[str]) -> Words:
     """Return the options at the start of `words`, with their values."""
-    expected = 0
-    for at, word in enumerate(words):
+    pending_values = 0
+    for index, word in enumerate(words):
         is_option = word.startswith(("-", "+"))
-        if not expected and (word == "--" or not is_option):
-            return words[: at + is_option]
-        expected = max(0, expected - 1)
+        if not pending_values and (word == "--" or not is_option):
+            return words[: index + is_option]
+        pending_values = max(0, pending_values - 1)
         # Short options can be combined, as in `-eo`, so each letter may take a value. A long option
         # takes one only if its whole name matches.
         if is_option and (values.fullmatch(word) or not word.startswith("--")):
-            expected += len(values.findall(word))
+            pending_values += len(values.findall(word))
     return words
 
 
@@ -89,7 +89,7 @@ def _posix_script(name: str, words: Words) -> Words:
     return []
 
 
-def _handed_on(words: Words) -> Words:
+def _wrapper_scripts(words: Words) -> Words:
     """Return the values of `-c` among the arguments of a program such as `su`."""
     return [
         option[1] or following

@@ -41,16 +41,18 @@ class Source(NamedTuple):
         if option == "--each-value":
             return tables.values(text)
         if option == "--array":
-            found = items.numbers(items.split_limit(text)[0])
+            values = items.numbers(items.split_limit(text)[0])
         elif option == "--each":
-            found = [*dict.fromkeys(path for each in self.texts for path in items.matching(each))]
+            values = [
+                *dict.fromkeys(path for pattern in self.texts for path in items.matching(pattern))
+            ]
         else:
-            found = items.lines(self._bytes(), label, null=self.null)
+            values = items.lines(self._bytes(), label, null=self.null)
         if option == "--commands":
-            found = [line for line in found if not line.lstrip().startswith("#") or "\n" in line]
-            if not found:
+            values = [line for line in values if not line.lstrip().startswith("#") or "\n" in line]
+            if not values:
                 raise PackError(f"{label} has only comments", "write one command on each line")
-        return Items([(item,) for item in found], ("",))
+        return Items([(item,) for item in values], ("",))
 
     def _bytes(self) -> bytes:
         path = self.texts[0]

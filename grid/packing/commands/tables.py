@@ -37,9 +37,9 @@ def table(data: bytes, source: str, *, has_headings: bool) -> Items:
             )
         if has_headings and not rows:
             row = tuple(heading.strip() for heading in row)
-            if twice := [heading for heading in row if heading and row.count(heading) > 1]:
+            if duplicates := [heading for heading in row if heading and row.count(heading) > 1]:
                 raise PackError(
-                    f"{source}, line {line}: two columns have the heading {twice[0]!r}",
+                    f"{source}, line {line}: two columns have the heading {duplicates[0]!r}",
                     "rename one of them, or add --no-header if this line is data",
                 )
         rows.append(row)
@@ -63,11 +63,11 @@ def _rows(data: bytes, source: str) -> Iterator[tuple[int, Row]]:
         text = data.decode("utf-16", "replace")
     else:
         text = data.decode("utf-8-sig", "surrogateescape")
-    first = FIRST_ROW.match(text)
-    assert first is not None, "the pattern matches any text"
-    unquoted = re.sub('"[^"]*"', "", first[2])
+    first_row = FIRST_ROW.match(text)
+    assert first_row is not None, "the pattern matches any text"
+    unquoted = re.sub('"[^"]*"', "", first_row[2])
     default = "\t" if source.lower().endswith(".tsv") else ","
-    separator = first[1] or next((each for each in SEPARATORS if each in unquoted), default)
+    separator = first_row[1] or next((each for each in SEPARATORS if each in unquoted), default)
     file = io.StringIO(text, newline="")
     reader = csv.reader(file, delimiter=separator, skipinitialspace=separator != " ", strict=True)
     line = 1
@@ -77,7 +77,7 @@ def _rows(data: bytes, source: str) -> Iterator[tuple[int, Row]]:
                 raise PackError(
                     f"{source}, line {line}: this is not UTF-8 text", "save the table as CSV UTF-8"
                 )
-            if joined.strip() and not (first[1] and line == 1):
+            if joined.strip() and not (first_row[1] and line == 1):
                 yield line, tuple(row)
             line = reader.line_num + 1
     except csv.Error as error:
@@ -91,11 +91,11 @@ def values(text: str) -> Items:
     match = NAMED.fullmatch(text)
     assert match is not None, "the pattern matches any text"
     try:
-        found = next(csv.reader([match[2]], skipinitialspace=True, strict=True))
+        cells = next(csv.reader([match[2]], skipinitialspace=True, strict=True))
     except csv.Error:
-        found = []
-    if not any(found):
+        cells = []
+    if not any(cells):
         raise PackError(
             f"--each-value {text!r} is not a list of values", "write it as in rate=0.1,0.5 or a,b,c"
         )
-    return Items([(as_argument(value),) for value in found], (match[1] or "",))
+    return Items([(as_argument(value),) for value in cells], (match[1] or "",))

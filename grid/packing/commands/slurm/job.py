@@ -59,47 +59,57 @@ def as_batch(
     `array` is the value of `--array` on the command line, and `machines` are those that may run the
     job. The output is also written to files if `has_files`. Notes go to `lines.notes`.
     """
-    program, asked = command.program, lines.values
+    program, sbatch_values = command.program, lines.values
     text = inputs.text_of(program.file)
     header = script_header.read(Path(program.file), text).options if program.is_python else {}
-    if has_own_array := command.items is None and "array" in asked:
-        array, limit = items.split_limit(asked["array"])
+    if has_own_array := command.items is None and "array" in sbatch_values:
+        array, limit = items.split_limit(sbatch_values["array"])
         indexes = sorted({*map(int, items.numbers(array))})
         command = command._replace(items=[(str(index),) for index in indexes], limit=limit)
-    elif "array" in asked and array is None:
-        lines.ignored.append(f"--array={asked['array']}")
-    if "job-name" in asked and "name" not in header:
-        options.setdefault("name", asked["job-name"])
-    needs, found = resources.request(lines, header | options, machines)
-    options |= {key: value for key, value in needs.items() if key not in header | options}
-    found |= FIXED | _array_variables(array)
-    found |= {"JOB_NAME": options.get("name") or command.name, "SUBMIT_HOST": os.uname().nodename}
-    found["JOB_USER"] = str(os.getuid())
+    elif "array" in sbatch_values and array is None:
+        lines.ignored.append(f"--array={sbatch_values['array']}")
+    if "job-name" in sbatch_values and "name" not in header:
+        options.setdefault("name", sbatch_values["job-name"])
+    resource_options, slurm_values = resources.request(lines, header | options, machines)
+    options |= {
+        key: value for key, value in resource_options.items() if key not in header | options
+    }
+    slurm_values |= FIXED | _array_variables(array)
+    slurm_values |= {
+        "JOB_NAME": options.get("name") or command.name,
+        "SUBMIT_HOST": os.uname().nodename,
+    }
+    slurm_values["JOB_USER"] = str(os.getuid())
     # In a container, the user may have no name.
     with contextlib.suppress(KeyError, OSError):
-        found["JOB_USER"] = getpass.getuser()
-    variables = {f"SLURM_{key}": str(value) for key, value in found.items() if value is not None}
-    if exported := formats.exported(asked.get("export", "")):
+        slurm_values["JOB_USER"] = getpass.getuser()
+    variables = {
+        f"SLURM_{key}": str(value) for key, value in slurm_values.items() if value is not None
+    }
+    if exported := formats.exported(sbatch_values.get("export", "")):
         options["env"] = exported | options.get("env", {})
 
     batch, in_place = Batch(variables), "in-place" in options
     if has_files:
         batch = _with_files(batch, lines, bool(array), in_place)
-    if "signal" in asked:
+    if "signal" in sbatch_values:
         if not (header | options).get("task-timeout"):
             lines.warn("signal", "is ignored, because the script has no time limit: add --time")
         else:
-            batch = batch._replace(notice=asked["signal"])
+            batch = batch._replace(notice=sbatch_values["signal"])
     # The run reads its stdin and the files that it appends to, so these are inputs too.
-    read = [batch.input]
+    input_patterns = [batch.input]
     if batch.appends:
-        read += [batch.output, batch.error]
+        input_patterns += [batch.output, batch.error]
     symbols = {"%a": INDEX, "%x": variables["SLURM_JOB_NAME"]}
-    words = [
-        formats.SYMBOL.sub(lambda match: symbols.get(match[0], UNKNOWN), each) for each in read
+    input_paths = [
+        formats.SYMBOL.sub(lambda match: symbols.get(match[0], UNKNOWN), path)
+        for path in input_patterns
     ]
-    named, sent = (
-        ([], []) if in_place else inputs.find(program, words, batch.directory, options, lines.notes)
+    named_paths, sent_descriptions = (
+        ([], [])
+        if in_place
+        else inputs.find(program, input_paths, batch.directory, options, lines.notes)
     )
     if not program.is_python and "requirements" not in options and LOADS_MODULE.search(text):
         lines.notes.append(
@@ -115,8 +125,10 @@ def as_batch(
             argv[len(program.interpreter)] = f"./{os.path.relpath(program.file, batch.directory)}"
         return call._replace(argv=argv, slurm=batch)
 
-    named = [_as_input(each, array) for each in named]
-    return command._replace(adjust=adjust, named=named, sent=sent, logs=_logs(batch))
+    named_paths = [_as_input(path, array) for path in named_paths]
+    return command._replace(
+        adjust=adjust, named=named_paths, sent=sent_descriptions, logs=_logs(batch)
+    )
 
 
 def _logs(batch: Batch) -> str:

@@ -35,74 +35,83 @@ def request(
     is known, no request is dropped. The variables lack the prefix "SLURM_", and those that are None
     are not to be set.
     """
-    asked = lines.values
-    ntasks = asked.get("ntasks") or asked.get("ntasks-per-node")
+    sbatch_values = lines.values
+    ntasks = sbatch_values.get("ntasks") or sbatch_values.get("ntasks-per-node")
     tasks = ntasks or 1
-    if asked.get("nodes", 1) > 1 or tasks > asked.get("ntasks-per-node", tasks):
+    if sbatch_values.get("nodes", 1) > 1 or tasks > sbatch_values.get("ntasks-per-node", tasks):
         lines.warn(
-            "nodes" if asked.get("nodes", 1) > 1 else "ntasks",
+            "nodes" if sbatch_values.get("nodes", 1) > 1 else "ntasks",
             "asks for several nodes, but each run gets one machine: "
             "to use more machines, divide the work with --array",
         )
 
     # Add up the GPUs, cores and memory of one run.
-    name = _last(asked, "gres", "gpus", "gpus-per-node", "gpus-per-socket", "gpus-per-task")
-    gpus = given.get("gpus", asked.get(name, 0) * (tasks if name == "gpus-per-task" else 1))
-    per_task = asked.get("cpus-per-task")
-    cpus = max(tasks * (per_task or 1), int(gpus * asked.get("cpus-per-gpu", 0)))
+    gpu_option = _last(
+        sbatch_values, "gres", "gpus", "gpus-per-node", "gpus-per-socket", "gpus-per-task"
+    )
+    gpus = given.get(
+        "gpus", sbatch_values.get(gpu_option, 0) * (tasks if gpu_option == "gpus-per-task" else 1)
+    )
+    cpus_per_task = sbatch_values.get("cpus-per-task")
+    cpus = max(tasks * (cpus_per_task or 1), int(gpus * sbatch_values.get("cpus-per-gpu", 0)))
     if "cpus" in given:
-        cpus, per_task = given["cpus"], max(1, given["cpus"] // tasks)
-    size = _last(asked, "mem", "mem-per-cpu", "mem-per-gpu")
-    mebibytes = int(asked.get(size, 0) * {"mem-per-cpu": cpus, "mem-per-gpu": gpus}.get(size, 1))
+        cpus, cpus_per_task = given["cpus"], max(1, given["cpus"] // tasks)
+    memory_option = _last(sbatch_values, "mem", "mem-per-cpu", "mem-per-gpu")
+    mebibytes = int(
+        sbatch_values.get(memory_option, 0)
+        * {"mem-per-cpu": cpus, "mem-per-gpu": gpus}.get(memory_option, 1)
+    )
 
     # Drop a request for GPUs or memory that no machine can meet. Too many cores only get a warning.
-    if able := [each for each in machines if len(each.gpus or ()) >= gpus]:
-        machines = able
+    if gpu_machines := [machine for machine in machines if len(machine.gpus or ()) >= gpus]:
+        machines = gpu_machines
     elif machines and "gpus" not in given:
         lines.warn(
-            name,
+            gpu_option,
             f"is ignored, because no machine offers {plural(gpus, 'GPU')}: the script gets none. "
             f"To wait for such a machine, add --gpus {gpus}",
         )
         gpus = 0
-    sizes = [each.memory_bytes for each in machines if each.memory_bytes] or [0]
+    memory_sizes = [machine.memory_bytes for machine in machines if machine.memory_bytes] or [0]
     memory = mebibytes and max(mebibytes * MIB, MEMORY_BYTES_MIN)
-    if asked.get(size) == 0:
+    if sbatch_values.get(memory_option) == 0:
         # This asks for all of a node's memory. The smallest machine's lets every machine take part.
-        memory = min(sizes)
-    elif memory > max(sizes) > 0 and "memory" not in given:
+        memory = min(memory_sizes)
+    elif memory > max(memory_sizes) > 0 and "memory" not in given:
         lines.warn(
-            size,
+            memory_option,
             f"is ignored, because no machine for this job offers more than "
-            f"{format_size(max(sizes))}: add --memory with the size that the script needs",
+            f"{format_size(max(memory_sizes))}: add --memory with the size that the script needs",
         )
         memory = 0
-    if cpus > (most := max((each.slots.total for each in machines), default=cpus)):
+    if cpus > (most_slots := max((machine.slots.total for machine in machines), default=cpus)):
         lines.warn(
             "",
-            f"asks for {cpus} cores, but no machine has more than {plural(most, 'slot')}: each run "
-            f"takes a whole machine. To tell the script so, add --cpus {most}",
+            f"asks for {cpus} cores, but no machine has more than {plural(most_slots, 'slot')}: each run "
+            f"takes a whole machine. To tell the script so, add --cpus {most_slots}",
         )
 
     # Express the result as the grid's options, and as the variables that Slurm would set.
     options = {"cpus": min(cpus, CPUS_MAX) if cpus > 1 else 0, "memory": memory, "gpus": gpus}
-    options["task-timeout"] = float(asked.get("time", 0))
+    options["task-timeout"] = float(sbatch_values.get("time", 0))
     variables = {
         **dict.fromkeys(("CPUS_ON_NODE", "JOB_CPUS_PER_NODE"), cpus),
         **dict.fromkeys(("NTASKS", "NPROCS"), ntasks),
         "TASKS_PER_NODE": tasks,
-        "CPUS_PER_TASK": per_task,
+        "CPUS_PER_TASK": cpus_per_task,
         "GPUS_ON_NODE": math.ceil(gpus) or None,
     }
-    echoed = ["ntasks-per-node", "cpus-per-gpu"]
-    if gpus > 0 and name != "gres":
-        echoed.append(name)
-    for key in echoed:
-        variables[key.upper().replace("-", "_")] = asked.get(key)
+    exported_options = ["ntasks-per-node", "cpus-per-gpu"]
+    if gpus > 0 and gpu_option != "gres":
+        exported_options.append(gpu_option)
+    for key in exported_options:
+        variables[key.upper().replace("-", "_")] = sbatch_values.get(key)
     if "memory" in given:
         variables["MEM_PER_NODE"] = given["memory"] // MIB
-    elif asked.get(size):
-        variables["MEM_PER_NODE" if size == "mem" else size.upper().replace("-", "_")] = asked[size]
+    elif sbatch_values.get(memory_option):
+        variables[
+            "MEM_PER_NODE" if memory_option == "mem" else memory_option.upper().replace("-", "_")
+        ] = sbatch_values[memory_option]
     return {key: value for key, value in options.items() if value}, variables
 
 
