@@ -114,7 +114,7 @@ class Channel:
         self._buffer += data
 
     def _complete(self, first_bytes: bytearray, size: int) -> bytearray:
-        """Return a body of `size` bytes that starts with `first_bytes`. The rest is read into it."""
+        """Return a body of `size` bytes that starts with `first_bytes`, and read the rest."""
         body, offset = bytearray(size), len(first_bytes)
         body[:offset] = first_bytes
         while offset < size:

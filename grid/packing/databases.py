@@ -45,14 +45,14 @@ class Copies:
         self._copies: dict[str, str] = {}
         self.superseded: set[str] = set()
         """The absolute paths of the auxiliary files of the copied databases."""
-        suspects = functools.cache(_suspects)
+        candidates_in = functools.cache(_names_with_possible_log)
         for path in dict.fromkeys(paths):
             folder, name = os.path.split(path)
-            names = suspects(folder)
+            names = candidates_in(folder)
             # SQLite keeps the log beside the target of a symbolic link.
-            if (names is None or name in names) and _has_log(real := os.path.realpath(path)):
+            if (names is None or name in names) and _has_log(real_path := os.path.realpath(path)):
                 copy = staging / FOLDER / str(len(self._copies))
-                _copy(real, copy)
+                _copy(real_path, copy)
                 self._copies[path] = str(copy)
                 self.superseded.update(path + suffix for suffix in AUXILIARY)
 
@@ -96,7 +96,7 @@ def merge_log(path: str) -> None:
             connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
 
-def _suspects(folder: str) -> set[str] | None:
+def _names_with_possible_log(folder: str) -> set[str] | None:
     """Return the names in a folder that may have a log, or None if the folder can't be listed.
 
     One listing is much faster than several system calls for each file of a large data set.

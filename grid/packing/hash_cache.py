@@ -98,8 +98,8 @@ class HashCache:
         records, self._unsaved = self._unsaved, []
         if records:
             self._run("REPLACE INTO hashes VALUES (?, ?, ?)", *records)
-            oldest = "DELETE FROM hashes WHERE rowid <= (SELECT max(rowid) FROM hashes) - ?"
-            self._run(oldest, [RECORDS_MAX])
+            delete_oldest = "DELETE FROM hashes WHERE rowid <= (SELECT max(rowid) FROM hashes) - ?"
+            self._run(delete_oldest, [RECORDS_MAX])
 
     def _run(self, statement: str, *parameters: Sequence[object]) -> list[Any]:
         """Run a statement for each tuple of parameters, in one transaction, and return its rows.

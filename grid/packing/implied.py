@@ -45,10 +45,10 @@ def requirements(modules: Collection[Path]) -> list[str]:
     names = "|".join(["grid", *_ALIAS.findall(code)])
     if not (re.search(rf"\b({names})\.sql\b", code) or _IMPORTS_SQL.search(code)):
         return []
-    return [*sql.REQUIREMENTS, *sorted({*_CONVERTS.findall(code)}), *_readers(sources)]
+    return [*sql.REQUIREMENTS, *sorted({*_CONVERTS.findall(code)}), *_reader_packages(sources)]
 
 
-def _readers(sources: dict[Path, str]) -> list[str]:
+def _reader_packages(sources: dict[Path, str]) -> list[str]:
     """Return the packages that are needed to read the tables in `sources`.
 
     The packages depend on each table's kind, such as PostgreSQL or Delta. Any string literal may be
@@ -70,29 +70,31 @@ def _readers(sources: dict[Path, str]) -> list[str]:
         for string in _strings(code):
             is_query = bool(re.match(r"(?is)\W*(select|with|from|describe)\s|\s*--", string))
             try:
-                named = text.paths(string) if is_query else [string]
+                locations = text.paths(string) if is_query else [string]
             # The query reports its own mistake when it runs.
             except SqlError:
                 continue
-            for place in named:
+            for location in locations:
                 # A script may use web URLs for other purposes than tables.
-                if urls.kind_of(place) == "web" and not (is_query or _TABLE_URL.search(place)):
+                if urls.kind_of(location) == "web" and not (
+                    is_query or _TABLE_URL.search(location)
+                ):
                     continue
-                is_table = urls.kind_of(place) == "s3" or (is_query and urls.kind_of(place))
-                if is_table or re.match(r"postgres(ql)?://.*/.+/.", place):
+                is_table = urls.kind_of(location) == "s3" or (is_query and urls.kind_of(location))
+                if is_table or re.match(r"postgres(ql)?://.*/.+/.", location):
                     try:
-                        places.refuse_password(place)
+                        places.refuse_password(location)
                     except SqlError as error:
                         raise PackError(f"{path.name}: {error}") from None
                 # Checking the scheme alone also covers the constant start of an f-string, such as
                 # f"postgresql://{host}/db".
-                if scheme := _SCHEMES.get(place.partition("://")[0]):
+                if scheme := _SCHEMES.get(location.partition("://")[0]):
                     kinds.add(scheme)
-                for each in (place, str(path.parent / place)):
+                for candidate in (location, str(path.parent / location)):
                     # Most strings don't name a table, so errors are ignored. If the string does
                     # name one, the query reports the error when it runs.
                     with contextlib.suppress(SqlError, OSError, ValueError, ControlError):
-                        kinds |= places.parse(each.partition("?")[0]).kinds
+                        kinds |= places.parse(candidate.partition("?")[0]).kinds
             with contextlib.suppress(SqlError, OSError, ControlError):
                 kinds |= views.kinds(string, ()) if is_query else set()
     return places.requirements(kinds)

@@ -104,22 +104,25 @@ def walk(
         search, module = [module.tool.parent], None
     packages = {*map(name_of, declared)}
     # The user's module that `-m` names is never replaced by a package.
-    own = top_level(module.name) if module and not module.is_installed else ""
-    path = ImportPath(
-        collector.script, lambda top: bool(packages and top != own and candidates(top) & packages)
+    main_module = top_level(module.name) if module and not module.is_installed else ""
+    import_path = ImportPath(
+        collector.script,
+        lambda top: bool(packages and top != main_module and candidates(top) & packages),
     )
-    kept: set[Path] = set()
+    import_path_places: set[Path] = set()
     while True:
-        traversal = _Walk(collector, search, path, kept)
-        found = traversal.run(tree, module)
-        if len(found.search) == len(search):
-            return found
+        traversal = _Walk(collector, search, import_path, import_path_places)
+        imports = traversal.run(tree, module)
+        if len(imports.search) == len(search):
+            return imports
         # The source adds folders to sys.path. Modules that seemed foreign may be in those folders,
         # so the walk is repeated.
-        search = found.search
+        search = imports.search
         # A file that may never run, such as setup.py, may have added a module's folder to sys.path.
         # The job can't rely on that, so the module still counts as found by the import path.
-        kept.update(place for _, place in found.places if place.parent not in traversal.added)
+        import_path_places.update(
+            place for _, place in imports.places if place.parent not in traversal.added
+        )
 
 
 class _Walk:
@@ -137,11 +140,13 @@ class _Walk:
         self._collector = collector
         self._found = Imports(search=[*search])
         self._folders = search
-        self._beside = {name.partition(".")[0] for folder in search for name in os.listdir(folder)}
+        self._names_in_folders = {
+            name.partition(".")[0] for folder in search for name in os.listdir(folder)
+        }
         self._path = path
         self._seen = {collector.script}
         self._taken: dict[Path, str] = {}
-        self._far_files: set[Path] = set()
+        self._import_path_files: set[Path] = set()
         self._queue: list[tuple[Path, ast.Module, str]] = []
         # These imports, with their "file:line", wait until the import path is searched for all of
         # them at once.
@@ -149,7 +154,7 @@ class _Walk:
         # Conditional imports wait until all others have been followed.
         self._conditional: ImportSites | None = {}
         # These modules might be imported dynamically. Errors in them are ignored.
-        self._later: list[Path] = []
+        self._optional_files: list[Path] = []
         # The script can run without these top-level modules. A name's value is True if the source
         # may pass it to a function such as `import_module`.
         self._optional: dict[str, bool] = {}
@@ -157,7 +162,7 @@ class _Walk:
         # The `FileCollector` makes one group of files for each path or pattern in the source. Some
         # of those files may be Python modules. This counts the groups that have already been
         # searched for modules.
-        self._groups = 0
+        self._searched_group_count = 0
 
     def run(self, tree: ast.Module, module: Runnable | None) -> Imports:
         """Return the modules that are reachable from the script, whose syntax tree is `tree`.
@@ -165,42 +170,42 @@ class _Walk:
         Required imports are followed first, then conditional ones and plugins, and optional ones
         last. A module that is reachable in several ways thus counts as the strictest of them.
         """
-        found, script = self._found, self._collector.script
+        imports, script = self._found, self._collector.script
         package = module.package if module else None
         self._queue = [(script, tree, package or "")]
         if module is not None:
             self._import(module.name, f"-m {module.name}")
         self._follow_required()
-        required = set(map(top_level, found.foreign))
+        required = set(map(top_level, imports.foreign))
         conditional, self._conditional = self._conditional or {}, None
-        for name, where in conditional.items():
-            self._import(name, where)
+        for name, site in conditional.items():
+            self._import(name, site)
         self._follow_required()
-        if self._uses_path and self._reads_metadata:
-            for name, where in metadata.plugins(self._path, self._metadata()).items():
-                self._import(name, where)
+        if self._uses_import_path and self._reads_metadata:
+            for name, site in metadata.plugins(self._path, self._metadata()).items():
+                self._import(name, site)
             self._follow_required()
-        found.conditional = {name for name in found.foreign if top_level(name) not in required}
+        imports.conditional = {name for name in imports.foreign if top_level(name) not in required}
         self._follow_optional()
-        if self._uses_path or self._reads_metadata:
-            found.metadata = self._metadata()
+        if self._uses_import_path or self._reads_metadata:
+            imports.metadata = self._metadata()
             if self._reads_metadata and (
-                note := metadata.lacking(self._path, found.files, found.metadata)
+                note := metadata.lacking(self._path, imports.files, imports.metadata)
             ):
-                found.notes.append(note)
-            for name in metadata.entry_modules(found.metadata):
+                imports.notes.append(note)
+            for name in metadata.entry_modules(imports.metadata):
                 self._may_import(name)
             self._follow_optional()
-        folders = [place.parent for _, place in found.places]
-        found.path = [
+        folders = [place.parent for _, place in imports.places]
+        imports.path = [
             *dict.fromkeys([*filter(folders.__contains__, self._path.variable), *folders])
         ]
-        found.files.discard(script)
-        found.mentioned -= {*self._taken.values()}
-        return found
+        imports.files.discard(script)
+        imports.mentioned -= {*self._taken.values()}
+        return imports
 
     @property
-    def _uses_path(self) -> bool:
+    def _uses_import_path(self) -> bool:
         return bool(self._found.places or self._collector.module)
 
     def _metadata(self) -> Texts:
@@ -213,27 +218,27 @@ class _Walk:
             self._follow(strict=True)
             waiting, self._waiting = self._waiting, {}
             locations = self._path.locate(map(top_level, waiting))
-            for name, where in waiting.items():
-                self._import(name, where, locations[top_level(name)])
+            for name, site in waiting.items():
+                self._import(name, site, locations[top_level(name)])
 
     def _follow(self, strict: bool) -> None:
         """Analyse the queued modules. Unless `strict` is true, all their imports are optional."""
         while self._queue:
             path, tree, package = self._queue.pop()
-            shown = os.path.relpath(path, self._folders[0])
+            relative_path = os.path.relpath(path, self._folders[0])
             is_script, unconditional = path == self._collector.script, {*tree.body}
-            for name, node, guarded in _imports(tree, package):
+            for name, node, may_fail in _imports(tree, package):
                 self._reads_metadata |= name in READS_METADATA
-                where = f"{shown}:{node.lineno}"
+                site = f"{relative_path}:{node.lineno}"
                 if strict and node in unconditional and self._conditional is not None:
                     self._found.eager.add(name)
-                if guarded or not strict:
+                if may_fail or not strict:
                     self._may_import(name)
                 elif is_script or node in unconditional or self._conditional is None:
-                    self._import(name, where)
+                    self._import(name, site)
                 else:
-                    self._conditional.setdefault(name, where)
-            self._found.mentioned.update(_mentioned(tree) if strict else ())
+                    self._conditional.setdefault(name, site)
+            self._found.mentioned.update(_top_level_imports(tree) if strict else ())
             self._names(path, tree, strict)
 
     def _import(self, name: str, where: str, location: Location | None = None) -> None:
@@ -245,7 +250,7 @@ class _Walk:
             return
         if top in sys.builtin_module_names or top in ("__future__", "__main__"):
             return
-        if location is None and self._is_for_path(top):
+        if location is None and self._needs_import_path(top):
             self._waiting.setdefault(name, where)
             return
         places = self._places(name, location or Location())
@@ -253,38 +258,42 @@ class _Walk:
             self._found.foreign.setdefault(name, where)
         for place in places:
             self._take(top, place)
-            for file, inside in _local(place, name):
+            for file, package in _local(place, name):
                 if file not in self._seen:
                     self._seen.add(file)
-                    self._queue.append((file, parse(file)[1], inside))
+                    self._queue.append((file, parse(file)[1], package))
 
     def _may_import(self, name: str, by_name: bool = False) -> None:
         """Send a module if it is local, without requiring it or anything that it imports."""
         top = top_level(name)
         if top == "grid" or top in sys.builtin_module_names:
             return
-        if top in self._beside:
+        if top in self._names_in_folders:
             with contextlib.suppress(PackError):
                 for place in self._places(top, Location()):
                     self._take(top, place)
-                    self._later += [file for file, _ in _local(place, name)]
-        if self._is_for_path(top):
+                    self._optional_files += [file for file, _ in _local(place, name)]
+        if self._needs_import_path(top):
             self._optional[top] = by_name or self._optional.get(top, False)
-        for known, place in self._found.places:
-            if known == top:
-                self._later += [file for file, _ in _local(place, name)]
+        for module_name, place in self._found.places:
+            if module_name == top:
+                self._optional_files += [file for file, _ in _local(place, name)]
 
     def _follow_optional(self) -> None:
         """Add the local modules that the script may import but can run without, ignoring errors."""
         while True:
-            while self._later:
-                if (path := self._later.pop()) not in self._seen:
+            while self._optional_files:
+                if (path := self._optional_files.pop()) not in self._seen:
                     self._seen.add(path)
                     # A file that does not parse may be a template that is never imported.
                     with contextlib.suppress(PackError):
                         self._queue = [(path, parse(path)[1], self._package(path))]
                         self._follow(strict=False)
-            names = [name for name, by_name in self._optional.items() if by_name or self._uses_path]
+            names = [
+                name
+                for name, by_name in self._optional.items()
+                if by_name or self._uses_import_path
+            ]
             if not names:
                 return
             for name, location in self._path.locate(names).items():
@@ -293,9 +302,11 @@ class _Walk:
                     with contextlib.suppress(PackError):
                         self._take(name, place)
 
-    def _is_for_path(self, top: str) -> bool:
+    def _needs_import_path(self, top: str) -> bool:
         """Return whether the import path decides where a top-level module is found."""
-        if top in self._beside and any(is_regular(folder / top) for folder in self._folders):
+        if top in self._names_in_folders and any(
+            is_regular(folder / top) for folder in self._folders
+        ):
             return False
         return top not in sys.stdlib_module_names or any(
             is_regular(folder / top) for folder in self._path.variable
@@ -308,20 +319,22 @@ class _Walk:
         a namespace package.
         """
         top = top_level(name)
-        near = [folder / top for folder in self._folders if top in self._beside]
-        if regular := next(filter(is_regular, (*near, *location.own)), None):
+        search_folder_places = [
+            folder / top for folder in self._folders if top in self._names_in_folders
+        ]
+        if regular := next(filter(is_regular, (*search_folder_places, *location.own)), None):
             return [regular]
         if top in sys.stdlib_module_names:
             return []
-        near = [*filter(has_python, near)]
+        search_folder_places = [*filter(has_python, search_folder_places)]
         # A part of the namespace that the user's folders lack is left to an installed package.
         parts = name.split(".")[1:2]
-        far = [
+        import_path_places = [
             place
             for place in location.own
-            if (is_importable(place / parts[0]) if parts else not near)
+            if (is_importable(place / parts[0]) if parts else not search_folder_places)
         ]
-        return [*dict.fromkeys([*near, *far])]
+        return [*dict.fromkeys([*search_folder_places, *import_path_places])]
 
     def _take(self, top: str, place: Path) -> None:
         """Add all files of a top-level module to the files to pack. Raises PackError."""
@@ -330,38 +343,38 @@ class _Walk:
         self._taken[place] = top
         files = module_files(place.parent, place.name)
         self._found.files.update(files)
-        self._later += [file for file in files if file.suffix == ".py"][:FOLLOWED_MAX]
+        self._optional_files += [file for file in files if file.suffix == ".py"][:FOLLOWED_MAX]
         if place.parent not in self._folders or place.name != top or place in self._kept:
             self._found.places[top, place] = None
-            self._far_files.update(files)
+            self._import_path_files.update(files)
             self._collector.code_folders[place.parent] = None
             # The project of a `src` folder has the data files that its code names.
-            above = place.parent.parent
-            if any(os.path.isfile(above / mark) for mark in ("pyproject.toml", "setup.py")):
-                self._collector.code_folders[above] = None
+            project_root = place.parent.parent
+            if any(os.path.isfile(project_root / mark) for mark in ("pyproject.toml", "setup.py")):
+                self._collector.code_folders[project_root] = None
 
     def _names(self, path: Path, tree: ast.Module, strict: bool) -> None:
         """Follow the paths, additions to `sys.path` and module names in a module's strings."""
-        named = path_literals.read(tree, path, self._collector)
-        for text in named.search:
+        literals = path_literals.read(tree, path, self._collector)
+        for text in literals.search:
             folder = Path(os.path.normpath(self._collector.cwd / text.lstrip(path_literals.ROOTED)))
             if folder.is_dir() and folder not in self._found.search:
                 self._found.search.append(folder)
-            if strict and not self._collector.module and path not in self._far_files:
+            if strict and not self._collector.module and path not in self._import_path_files:
                 self.added.add(folder)
-        for text in named.modules:
+        for text in literals.modules:
             match = MODULE.match(text)
             if (
                 match
-                and (match[2] or named.imports_by_name)
+                and (match[2] or literals.imports_by_name)
                 and match[1] not in sys.stdlib_module_names
             ):
-                self._may_import(match[1], named.imports_by_name)
-        for group in [*self._collector.groups.values()][self._groups :]:
-            self._groups += 1
-            self._later += [Path(file) for file in group.files or () if file.endswith(".py")][
-                :FOLLOWED_MAX
-            ]
+                self._may_import(match[1], literals.imports_by_name)
+        for group in [*self._collector.groups.values()][self._searched_group_count :]:
+            self._searched_group_count += 1
+            self._optional_files += [
+                Path(file) for file in group.files or () if file.endswith(".py")
+            ][:FOLLOWED_MAX]
 
     def _package(self, path: Path) -> str:
         for place, top in self._taken.items():
@@ -426,7 +439,7 @@ def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, ast.stmt, bo
             yield from ((alias.name, node, guarded) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             may_fail = guarded and not node.level
-            yield from ((name, node, may_fail) for name in _from(node, package))
+            yield from ((name, node, may_fail) for name in _from_import_names(node, package))
         elif isinstance(node, ast.Try | ast.TryStar):
             catches = any(_catches_import_error(handler.type) for handler in node.handlers)
             handling = [child for handler in node.handlers for child in handler.body]
@@ -442,7 +455,7 @@ def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, ast.stmt, bo
             queue += ((child, guarded) for child in ast.iter_child_nodes(node))
 
 
-def _mentioned(tree: ast.Module) -> Iterator[str]:
+def _top_level_imports(tree: ast.Module) -> Iterator[str]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from (top_level(alias.name) for alias in node.names)
@@ -450,7 +463,7 @@ def _mentioned(tree: ast.Module) -> Iterator[str]:
             yield top_level(node.module)
 
 
-def _from(node: ast.ImportFrom, package: str) -> Iterator[str]:
+def _from_import_names(node: ast.ImportFrom, package: str) -> Iterator[str]:
     if not node.level:
         base = node.module or ""
     else:
@@ -496,16 +509,16 @@ def _local(place: Path, name: str) -> list[tuple[Path, str]]:
     last part of `name` may be an attribute instead of a module.
     """
     files: list[tuple[Path, str]] = []
-    here = place.parent
+    module_path = place.parent
     parts = name.split(".")
     for position, part in enumerate([place.name, *parts[1:]]):
-        here = here / part
-        if (file := here / "__init__.py").is_file():
+        module_path = module_path / part
+        if (file := module_path / "__init__.py").is_file():
             files.append((file, ".".join(parts[: position + 1])))
-        elif (file := Path(f"{here}.py")).is_file():
+        elif (file := Path(f"{module_path}.py")).is_file():
             files.append((file, ".".join(parts[:position])))
             break
-        elif extensions(here) or not here.is_dir():
+        elif extensions(module_path) or not module_path.is_dir():
             break
     return files
 

@@ -36,15 +36,15 @@ def find(specs: Iterable[FileSpec], script_folder: Path, notes: Notes) -> InputP
     relative to `script_folder`. Models' URLs are skipped. Raises PackError if a spec matches no
     file, or if there are too many files.
     """
-    found: InputPaths = {}
+    path_by_name: InputPaths = {}
     for spec, base in specs:
         if spec.startswith(MODEL_SCHEME):
             continue
         matched = False
         for path in expand(spec, base, notes):
             matched = True
-            found[patterns.manifest_name(_plain_name(path, spec, script_folder))] = path
-            if len(found) > FILES_MAX:
+            path_by_name[patterns.manifest_name(_plain_name(path, spec, script_folder))] = path
+            if len(path_by_name) > FILES_MAX:
                 raise PackError(
                     f"more than {FILES_MAX} input files", "put them into fewer, larger files"
                 )
@@ -54,7 +54,7 @@ def find(specs: Iterable[FileSpec], script_folder: Path, notes: Notes) -> InputP
                 "a pattern or path is relative to the folder you are in, and a dotfile needs its "
                 "exact name",
             )
-    return found
+    return path_by_name
 
 
 def models(specs: Iterable[FileSpec]) -> list[str]:
@@ -88,17 +88,18 @@ def bulky(sizes: Sizes, folder: Path) -> set[str]:
     out. A kind is a suffix and a subfolder of `folder`. Small settings beside a large data set thus
     still reach every machine with the script.
     """
-    kinds: dict[str, list[str]] = {}
+    paths_by_kind: dict[str, list[str]] = {}
     for path in sizes:
         suffix = os.path.splitext(path)[1]
         if suffix not in CODE and not libraries.is_compiled(path):
-            top = os.path.dirname(path.removeprefix(f"{folder}/")).partition("/")[0]
-            kinds.setdefault(f"{top}/{suffix}", []).append(path)
+            subfolder = os.path.dirname(path.removeprefix(f"{folder}/")).partition("/")[0]
+            paths_by_kind.setdefault(f"{subfolder}/{suffix}", []).append(path)
     weights = {
-        kind: sum(sizes[path] + MEMBER_BYTES for path in paths) for kind, paths in kinds.items()
+        kind: sum(sizes[path] + MEMBER_BYTES for path in paths)
+        for kind, paths in paths_by_kind.items()
     }
-    small, _ = tarball.fit(weights, patterns.PACK_BYTES)
-    return {path for kind in kinds.keys() - small for path in kinds[kind]}
+    fitting_kinds, _ = tarball.fit(weights, patterns.PACK_BYTES)
+    return {path for kind in paths_by_kind.keys() - fitting_kinds for path in paths_by_kind[kind]}
 
 
 def _plain_name(path: str, spec: str, script_folder: Path) -> str:
@@ -109,8 +110,8 @@ def _plain_name(path: str, spec: str, script_folder: Path) -> str:
     if spec.startswith(patterns.STDLIB):
         return f"{patterns.STDLIB}/{os.path.relpath(path, patterns.library_folder())}"
     # This shortcut saves seconds for a large data set.
-    if path.startswith(below := f"{script_folder}/"):
-        return path.removeprefix(below)
+    if path.startswith(prefix := f"{script_folder}/"):
+        return path.removeprefix(prefix)
     relative = os.path.relpath(path, script_folder)
     if relative.startswith("..") and os.path.isabs(os.path.expanduser(spec)):
         return path
@@ -127,7 +128,7 @@ def expand(spec: str, base: Path, notes: Notes) -> Iterator[str]:
     if os.path.isdir(target):
         yield from (
             os.path.join(target, relative)
-            for relative, _ in patterns.walk(target, _noter(notes, target))
+            for relative, _ in patterns.walk(target, _skip_reporter(notes, target))
         )
     elif os.path.isfile(target):
         if patterns.is_peer_home(os.path.dirname(os.path.realpath(target))):
@@ -148,12 +149,12 @@ def expand(spec: str, base: Path, notes: Notes) -> Iterator[str]:
     elif patterns.has_magic(spec):
         root, pattern = patterns.split(target)
         matches = patterns.matcher(pattern)
-        for relative, _ in patterns.walk(root, _noter(notes, root)):
+        for relative, _ in patterns.walk(root, _skip_reporter(notes, root)):
             if matches(relative):
                 yield os.path.join(root, relative)
 
 
-def _noter(notes: Notes, root: str) -> patterns.Skipped:
+def _skip_reporter(notes: Notes, root: str) -> patterns.Skipped:
     def note(relative: str, why: str) -> None:
         if len(notes) < NOTES_MAX:
             notes.append(f"left out {os.path.join(root, relative)}: {why}")

@@ -49,8 +49,8 @@ def add(
     If the job works `in_place`, the names of the user's folders in `snapshot` are absolute paths.
     """
     texts = {}
-    is_needed = bool(found.places or collector.module or in_place)
-    if is_needed:
+    needs_import_path = bool(found.places or collector.module or in_place)
+    if needs_import_path:
         folders = [snapshot.name(folder) for folder in found.path]
         texts[DESCRIPTION] = json.dumps({"path": [SITE, *folders], "module": collector.module})
     for name, place in found.places:
@@ -58,7 +58,7 @@ def add(
             relative = os.path.relpath(f"/{snapshot.name(place)}", f"/{SITE}/{name}/__init__.py")
             folder = repr(str(place)) if in_place else f"__file__ + {'/' + relative!r}"
             texts[f"{SITE}/{name}/__init__.py"] = RENAMED.format(folder=folder)
-    site = SITE if is_needed else snapshot.name(collector.script.parent)
+    site = SITE if needs_import_path else snapshot.name(collector.script.parent)
     texts |= {os.path.join(site, name): text for name, text in found.metadata.items()}
     for number, (name, text) in enumerate(texts.items()):
         file = snapshot.substitutes[name] = staging / f"generated-{number}"

@@ -22,13 +22,17 @@ def variables() -> dict[str, str]:
     in the variable that `umask.VARIABLE` names. GRID_CHECK_CHANGES goes along too, so that it works
     as it does for `python job.py`.
     """
-    found = {
+    inherited_variables = {
         name: value
         for name, value in sorted(os.environ.items())
         if name in ("LANG", "LANGUAGE", "GRID_CHECK_CHANGES") or name.startswith("LC_")
     }
     zone = os.environ.get("TZ") or _system_zone()
-    return found | {umask.VARIABLE: f"{umask.current():03o}"} | ({"TZ": zone} if zone else {})
+    return (
+        inherited_variables
+        | {umask.VARIABLE: f"{umask.current():03o}"}
+        | ({"TZ": zone} if zone else {})
+    )
 
 
 def _system_zone() -> str:
@@ -38,8 +42,8 @@ def _system_zone() -> str:
     """
     if not LOCALTIME.exists():
         return "UTC"
-    _, named, name = str(LOCALTIME.resolve()).partition("/zoneinfo/")
-    if named:
+    _, separator, name = str(LOCALTIME.resolve()).partition("/zoneinfo/")
+    if separator:
         return name.removeprefix("posix/")
     try:
         # The last line of a time zone file is the POSIX TZ rule that currently applies (RFC 8536).

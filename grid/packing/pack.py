@@ -73,46 +73,54 @@ def pack(
 
     Raises PackError if the script can't be submitted as it is.
     """
-    text, collector, found, code, specs, submission, _, launcher = prepare(
+    text, collector, script_imports, code, specs, submission, _, launcher = prepare(
         Path(script), args, options, staging, recipient, module
     )
-    real, notes = collector.script, submission.notes
+    script_path, notes = collector.script, submission.notes
     for word in submission.argv:
         collector.take_argument(word)
     words = dict.fromkeys(word.partition("=")[0] for word in submission.argv)
     # The options of an installed tool or module are unknown.
-    if real in code:
+    if script_path in code:
         checks.check_misplaced([word for word in words if word in option_names], code, notes)
 
-    input_files = inputs.find(specs, real.parent, notes)
-    placed = inputs.placed(input_files)
+    input_files = inputs.find(specs, script_path.parent, notes)
+    input_sizes = inputs.placed(input_files)
     if script_header.seeds_generator(text) and "seed" not in submission.options:
         notes.append(script_header.UNSEEDED)
-    checks.check_dotenv(collector, submission.env, placed)
+    checks.check_dotenv(collector, submission.env, input_sizes)
 
-    sent: list[str] = []
-    snapshot, large, oversized = _snapshot(collector, code, placed, sent, submission)
+    sent_descriptions: list[str] = []
+    snapshot, pack_files, oversized = _snapshot(
+        collector, code, input_sizes, sent_descriptions, submission
+    )
     checks.check_absolute(collector, notes)
     checks.check_variables(collector, submission.options | {"env": submission.env}, notes)
-    copies = databases.Copies([*map(str, snapshot.files), *large, *input_files.values()], staging)
-    large |= copies.into_tarball(snapshot)
-    scan = unsent.Scan(snapshot, collector.bases, [*large, *copies.superseded], oversized=oversized)
+    copies = databases.Copies(
+        [*map(str, snapshot.files), *pack_files, *input_files.values()], staging
+    )
+    pack_files |= copies.into_tarball(snapshot)
+    scan = unsent.Scan(
+        snapshot, collector.bases, [*pack_files, *copies.superseded], oversized=oversized
+    )
     submission.unsent = scan.write(staging)
-    notes += sent_line.describe(sent, scan, collector, submission)
-    job_path.add(snapshot, collector, found, staging)
-    snapshot.hide_header_urls(real, staging)
-    name = add_launcher(snapshot, launcher) if launcher else snapshot.name(real)
+    notes += sent_line.describe(sent_descriptions, scan, collector, submission)
+    job_path.add(snapshot, collector, script_imports, staging)
+    snapshot.hide_header_urls(script_path, staging)
+    script_name = add_launcher(snapshot, launcher) if launcher else snapshot.name(script_path)
     snapshot.write(staging / TARBALL)
     submission = dataclasses.replace(
         submission,
-        script=name,
+        script=script_name,
         cwd=snapshot.name(collector.cwd),
-        lay_out=_must_lay_out(collector, large),
+        lay_out=_must_lay_out(collector, pack_files),
         models=inputs.models(specs),
-        platforms=libraries.platforms([*snapshot.files, *placed]),
+        platforms=libraries.platforms([*snapshot.files, *input_sizes]),
     )
-    if specs or large:
-        files = copies.among_inputs(_by_name(input_files, large, (snapshot.root / name).parent))
+    if specs or pack_files:
+        files = copies.among_inputs(
+            _by_name(input_files, pack_files, (snapshot.root / script_name).parent)
+        )
         add_inputs(submission, files, staging, recipient)
     return submission
 
@@ -148,28 +156,32 @@ def prepare(
     tool = module.tool if module else None
     text, tree = ("", ast.parse("")) if is_installed and not tool else _read_script(tool or path)
     header = script_header.read(path, text)
-    merged, specs = with_header(header, options, path.absolute().parent)
-    real = path.resolve() if module is None else module.script
-    collector = FileCollector(Path.cwd(), real, module.name if module and not tool else "")
+    merged_options, specs = with_header(header, options, path.absolute().parent)
+    script_path = path.resolve() if module is None else module.script
+    collector = FileCollector(Path.cwd(), script_path, module.name if module and not tool else "")
     if "as-is" in options:
         collector.is_withheld = whole_project.is_secret
-    found = imports.walk(tree, collector, declared_by(header, options), module)
-    code = list(found.files) if is_installed else [real, *found.files]
+    script_imports = imports.walk(tree, collector, declared_by(header, options), module)
+    code = list(script_imports.files) if is_installed else [script_path, *script_imports.files]
     typed = collector.typed if module else ""
-    needed = implied.requirements(code)
-    if is_notebook := real.suffix == ".ipynb":
-        needed += cells.REQUIREMENTS
-    wanted = Wanted(path, header, options, found, needed, typed=typed, runs_script=True)
+    implied_packages = implied.requirements(code)
+    if is_notebook := script_path.suffix == ".ipynb":
+        implied_packages += cells.REQUIREMENTS
+    wanted = Wanted(
+        path, header, options, script_imports, implied_packages, typed=typed, runs_script=True
+    )
     wanted.whole_environment = is_installed and "as-is" in options
     shipment = pack_packages(
         wanted, staging, peers_index=recipient.peers_index, show=recipient.show
     )
-    name = str(merged.get("name") or (module or path).name)
-    submission = assemble(name, str(real), list(args), merged, shipment, staging)
-    submission.notes += found.notes
+    name = str(merged_options.get("name") or (module or path).name)
+    submission = assemble(name, str(script_path), list(args), merged_options, shipment, staging)
+    submission.notes += script_imports.notes
     if is_notebook:
         submission.needs.append(features.NOTEBOOKS)
-    return Prepared(text, collector, found, code, specs, submission, shipment.has_conda, tool)
+    return Prepared(
+        text, collector, script_imports, code, specs, submission, shipment.has_conda, tool
+    )
 
 
 def add_launcher(snapshot: tarball.FolderSnapshot, launcher: Path) -> str:
@@ -217,13 +229,15 @@ def _by_name(named: InputPaths, large: Iterable[str], folder: Path) -> InputPath
 
     These are the `large` files, and those of `named` that have no place beside the script.
     """
-    below = f"{folder}/"
-    names = {name: path for name, path in named.items() if not inputs.has_place(name)}
+    prefix = f"{folder}/"
+    path_by_name = {name: path for name, path in named.items() if not inputs.has_place(name)}
     for path in large:
         # The shortcut saves seconds for a large data set.
-        name = path.removeprefix(below) if path.startswith(below) else os.path.relpath(path, folder)
-        names[patterns.manifest_name(name)] = path
-    return names
+        name = (
+            path.removeprefix(prefix) if path.startswith(prefix) else os.path.relpath(path, folder)
+        )
+        path_by_name[patterns.manifest_name(name)] = path
+    return path_by_name
 
 
 def _snapshot(
@@ -254,19 +268,23 @@ def _snapshot(
             "move data out of the code, and send it with --file",
         )
     bulky = inputs.bulky(placed, collector.script.parent)
-    asked, room = tarball.fit({path: placed[path] for path in placed.keys() - bulky}, room)
-    data, room = tarball.fit(tarball.sizes_of({*modules} - code), room)
-    known = {*map(str, code), *asked, *data}
-    chosen, included, omitted = collector.choose(room, {*known, *placed})
-    mentioned = tarball.sizes_of(chosen)
-    bulky = inputs.bulky(mentioned, collector.script.parent)
-    chosen = [path for path in chosen if path not in bulky]
-    large = {path: size for path, size in placed.items() if path not in known}
-    large |= {path: mentioned[path] for path in sorted(bulky)}
-    chosen += add_libraries(collector, {*known, *chosen}, placed, included, omitted, notes)
-    project = add_project(collector, [*known, *chosen], large, submission)
-    chosen += project
-    checks.check_outside(collector, placed | project, notes)
+    tarball_inputs, room = tarball.fit({path: placed[path] for path in placed.keys() - bulky}, room)
+    package_data, room = tarball.fit(tarball.sizes_of({*modules} - code), room)
+    priority_files = {*map(str, code), *tarball_inputs, *package_data}
+    automatic_files, included, omitted = collector.choose(room, {*priority_files, *placed})
+    mentioned_sizes = tarball.sizes_of(automatic_files)
+    bulky = inputs.bulky(mentioned_sizes, collector.script.parent)
+    automatic_files = [path for path in automatic_files if path not in bulky]
+    pack_files = {path: size for path, size in placed.items() if path not in priority_files}
+    pack_files |= {path: mentioned_sizes[path] for path in sorted(bulky)}
+    automatic_files += add_libraries(
+        collector, {*priority_files, *automatic_files}, placed, included, omitted, notes
+    )
+    project_files = add_project(
+        collector, [*priority_files, *automatic_files], pack_files, submission
+    )
+    automatic_files += project_files
+    checks.check_outside(collector, placed | project_files, notes)
     if included:
         sent.append(auto_files.listed(included))
     for group in omitted:
@@ -276,26 +294,32 @@ def _snapshot(
                 "which is too large to send automatically",
                 f"grid submit {file_option(group)} {collector.typed}",
             )
-    reached = {*known, *large, *(each.path for each in omitted)}
-    for path in sorted({path for path in modules if str(path) not in reached}):
+    handled_paths = {*priority_files, *pack_files, *(each.path for each in omitted)}
+    for path in sorted({path for path in modules if str(path) not in handled_paths}):
         omitted.append(Group(str(path), collector.shown(path), tarball.sizes_of([path])))
     if omitted:
-        ask = " ".join(map(file_option, omitted[: auto_files.SHOWN_MAX]))
+        file_options = " ".join(map(file_option, omitted[: auto_files.SHOWN_MAX]))
         notes.append(
-            f"too large to send automatically: {auto_files.listed(omitted)}; to send it, add {ask}"
+            f"too large to send automatically: {auto_files.listed(omitted)}; "
+            f"to send it, add {file_options}"
         )
-    files = map(Path, (*known, *chosen))
+    files = map(Path, (*priority_files, *automatic_files))
     folders = [
         *collector.bases,
-        *map(Path, sorted({*map(os.path.dirname, (*known, *chosen, *large))})),
+        *map(
+            Path, sorted({*map(os.path.dirname, (*priority_files, *automatic_files, *pack_files))})
+        ),
     ]
-    left = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
-    submission.left = list(map(collector.shown, left))
-    oversized = {*map(str, left), *(path for group in omitted for path in group.files or ())}
+    omitted_folders = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
+    submission.left = list(map(collector.shown, omitted_folders))
+    oversized = {
+        *map(str, omitted_folders),
+        *(path for group in omitted for path in group.files or ()),
+    }
     snapshot = tarball.FolderSnapshot(
-        folders, files, [*collector.folders, *left], "after" in submission.options
+        folders, files, [*collector.folders, *omitted_folders], "after" in submission.options
     )
-    return snapshot, large, oversized
+    return snapshot, pack_files, oversized
 
 
 def file_option(group: Group) -> str:
@@ -314,15 +338,15 @@ def add_libraries(
 
     Those that fit are added to `included`, and the others to `omitted`.
     """
-    needed = libraries.neighbours([*packed, *placed], collector.cwd, notes, collector.groups)
-    if not needed:
+    library_paths = libraries.neighbours([*packed, *placed], collector.cwd, notes, collector.groups)
+    if not library_paths:
         return []
-    sizes = tarball.sizes_of(needed)
-    taken, _ = tarball.fit(sizes, tarball.BYTES_MAX - sum(map(os.path.getsize, packed)))
+    sizes = tarball.sizes_of(library_paths)
+    fitting_paths, _ = tarball.fit(sizes, tarball.BYTES_MAX - sum(map(os.path.getsize, packed)))
     for path, size in sizes.items():
         group = Group(path, collector.shown(path), {path: size})
-        (included if path in taken else omitted).append(group)
-    return taken
+        (included if path in fitting_paths else omitted).append(group)
+    return fitting_paths
 
 
 def _must_lay_out(collector: FileCollector, large: Sizes) -> bool:
@@ -333,15 +357,15 @@ def _must_lay_out(collector: FileCollector, large: Sizes) -> bool:
     """
     if sum(large.values()) <= tarball.BYTES_MAX:
         return bool(large)
-    through_grid = [path for path, group in collector.groups.items() if group.is_input]
-    by_path = [path for path, group in collector.groups.items() if not group.is_input]
+    on_demand_patterns = [path for path, group in collector.groups.items() if group.is_input]
+    direct_patterns = [path for path, group in collector.groups.items() if not group.is_input]
 
     def covers(named: str, path: str) -> bool:
         return path == named or path.startswith(auto_files.fixed_prefix(named) + "/")
 
     return any(
-        not any(covers(named, path) for named in through_grid)
-        or any(covers(named, path) for named in by_path)
+        not any(covers(named, path) for named in on_demand_patterns)
+        or any(covers(named, path) for named in direct_patterns)
         for path in large
     )
 

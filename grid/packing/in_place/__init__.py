@@ -31,7 +31,7 @@ from grid.protocol.job import InPlace
 from grid.storage.blobs.manifest import Manifest
 
 
-class _Folders(FolderSnapshot):
+class _InPlaceSnapshot(FolderSnapshot):
     """A tarball that has none of the user's files, and names them by their own paths."""
 
     def __init__(self) -> None:
@@ -52,8 +52,8 @@ class InPlacePacker:
     def script(self, path: Path, args: list[str], module: Runnable | None) -> Submission:
         """Return the submission of a Python job. Raises PackError."""
         prepared = prepare(path, args, self.options, self.staging, self.recipient, module)
-        prepared.submission.notes += _outside(prepared.code)
-        snapshot = _Folders()
+        prepared.submission.notes += _note_outside_code(prepared.code)
+        snapshot = _InPlaceSnapshot()
         if prepared.launcher:
             prepared.submission.script = add_launcher(snapshot, prepared.launcher)
         return self._finish(prepared, snapshot, {})
@@ -71,14 +71,16 @@ class InPlacePacker:
             for call in calls:
                 call.argv[len(program.interpreter)] = name
         else:
-            submission.notes += _outside(prepared.code)
+            submission.notes += _note_outside_code(prepared.code)
 
         files |= commands.write_plan(command, calls, submission, staging)
-        snapshot = _Folders()
+        snapshot = _InPlaceSnapshot()
         commands.add_script(snapshot, staging)
         return self._finish(prepared, snapshot, files)
 
-    def _finish(self, prepared: Prepared, snapshot: _Folders, files: InputPaths) -> Submission:
+    def _finish(
+        self, prepared: Prepared, snapshot: _InPlaceSnapshot, files: InputPaths
+    ) -> Submission:
         """Write the tarball, stage `files` and the job's models, and name the folder."""
         submission, specs = prepared.submission, prepared.specs
         if submission.options.get("verify", "none") != "none":
@@ -106,7 +108,7 @@ def named_by_commands(manifest: Path, packs: Mapping[bytes, Path], folder: str) 
     return {path for line in lines for path in plan.read_call(line).named(folder)}
 
 
-def _outside(code: list[Path]) -> Notes:
+def _note_outside_code(code: list[Path]) -> Notes:
     """Return a note if some of the job's code lies outside its folder."""
     paths = [str(path) for path in code if not path.is_relative_to(Path.cwd())]
     if not paths:

@@ -37,11 +37,11 @@ def parse(url: str) -> ModelUrl:
             f"{url} is one of the hub's {kind}, but only models can be sent with a job",
             "download the files, and give their folder to --file",
         )
-    found = _URL.fullmatch(url)
-    revision = unquote(found["revision"] or MAIN) if found else ""
-    if found is None or not revision.isprintable() or {"", ".", ".."} & {*revision.split("/")}:
+    match = _URL.fullmatch(url)
+    revision = unquote(match["revision"] or MAIN) if match else ""
+    if match is None or not revision.isprintable() or {"", ".", ".."} & {*revision.split("/")}:
         raise PackError(
             f"{url} is not the URL of a model",
             "write hf://ORG/MODEL, or hf://ORG/MODEL@REVISION/PATH",
         )
-    return ModelUrl(found["model"], revision, found["pattern"] or "**")
+    return ModelUrl(match["model"], revision, match["pattern"] or "**")

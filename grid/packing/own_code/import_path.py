@@ -106,25 +106,31 @@ class ImportPath:
         Each call with a new name starts interpreters, so pass as many names at once as possible.
         """
         names = list(dict.fromkeys(names))
-        left = [name for name in names if name not in self._known and not self._is_declared(name)]
-        self._known |= dict.fromkeys(left, Location())
-        for source in self._sources() if left else ():
-            found = {name: where for name, where in source(left).items() if any(where)}
-            self._known |= found
-            if not (left := [name for name in left if name not in found]):
+        unlocated_names = [
+            name for name in names if name not in self._known and not self._is_declared(name)
+        ]
+        self._known |= dict.fromkeys(unlocated_names, Location())
+        for source in self._sources() if unlocated_names else ():
+            locations = {
+                name: location
+                for name, location in source(unlocated_names).items()
+                if any(location)
+            }
+            self._known |= locations
+            if not (unlocated_names := [name for name in unlocated_names if name not in locations]):
                 break
         return {name: self._known.get(name, Location()) for name in names}
 
     def _sources(self) -> list[Callable[[list[str]], Locations]]:
-        asks = [functools.partial(_ask, each.python) for each in self.environments]
+        lookups = [functools.partial(_ask, each.python) for each in self.environments]
         if self.project is None:
-            return [*asks]
-        chosen = [os.environ.get("VIRTUAL_ENV"), os.environ.get("CONDA_PREFIX")]
-        chosen.append(str(self.project.root / ".venv"))
-        prefixes = {Path(prefix).resolve() for prefix in chosen if prefix}
-        count = sum(each.prefix.resolve() in prefixes for each in self.environments)
-        layout = functools.partial(_in_layout, self.project, self.variable)
-        return [*asks[:count], layout, *asks[count:]]
+            return [*lookups]
+        preferred_folders = [os.environ.get("VIRTUAL_ENV"), os.environ.get("CONDA_PREFIX")]
+        preferred_folders.append(str(self.project.root / ".venv"))
+        prefixes = {Path(prefix).resolve() for prefix in preferred_folders if prefix}
+        preferred_count = sum(each.prefix.resolve() in prefixes for each in self.environments)
+        layout_lookup = functools.partial(_in_layout, self.project, self.variable)
+        return [*lookups[:preferred_count], layout_lookup, *lookups[preferred_count:]]
 
 
 def is_regular(place: Path) -> bool:
@@ -160,7 +166,7 @@ def is_peergrid(folder: Path) -> bool:
 def _ask(python: Path, names: list[str]) -> Locations:
     """Ask an interpreter for the locations of modules. One that doesn't work finds nothing."""
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             [python, "-c", ASK],
             input=" ".join(names).encode(),
             capture_output=True,
@@ -168,16 +174,16 @@ def _ask(python: Path, names: list[str]) -> Locations:
             check=True,
         )
         # The answer is on a line of its own, because a `.pth` file or a finder may print, too.
-        line = [line for line in done.stdout.splitlines() if line.startswith(b"{")][-1]
-        found = ast.literal_eval(line.decode())
+        line = [line for line in process.stdout.splitlines() if line.startswith(b"{")][-1]
+        paths_by_name = ast.literal_eval(line.decode())
     except (OSError, subprocess.SubprocessError, ValueError, SyntaxError, IndexError):
         return {}
-    return {name: _location(map(Path, paths)) for name, paths in found.items()}
+    return {name: _location(map(Path, paths)) for name, paths in paths_by_name.items()}
 
 
 def _location(paths: Iterable[Path]) -> Location:
     """Return the location of a module, given its file or the folders of a namespace package."""
-    own, is_installed = [], False
+    user_places, is_installed = [], False
     for path in filter(os.path.exists, paths):
         stem = path.name.partition(".")[0]
         if path.is_dir():
@@ -191,8 +197,8 @@ def _location(paths: Iterable[Path]) -> Location:
         if _is_installed(place):
             is_installed = True
         elif not is_peergrid(place.parent) and is_importable(place):
-            own.append(place.parent.resolve() / place.name)
-    return Location(tuple(dict.fromkeys(own)), is_installed)
+            user_places.append(place.parent.resolve() / place.name)
+    return Location(tuple(dict.fromkeys(user_places)), is_installed)
 
 
 def _is_installed(place: Path) -> bool:
@@ -220,22 +226,22 @@ def _in_layout(project: Project, variable: list[Path], names: list[str]) -> Loca
         return {}
     if is_peergrid(root) or compiles(root):
         return {}
-    required = project.table.get("dependencies")
+    requirements = project.table.get("dependencies")
     dependencies = {
         canonicalize_name(re.split(r"[^\w.-]", str(text).strip())[0])
-        for text in (required if isinstance(required, list) else ())
+        for text in (requirements if isinstance(requirements, list) else ())
     }
-    found = {}
+    locations = {}
     for name in names:
         if canonicalize_name(name) in dependencies or any(
             is_regular(folder / name) for folder in variable
         ):
             continue
-        source = root / "src" / name
-        places = [place for place in (source, root / name) if is_regular(place)]
-        if places or has_python(source):
-            found[name] = Location(((places or [source])[0],))
-    return found
+        src_place = root / "src" / name
+        places = [place for place in (src_place, root / name) if is_regular(place)]
+        if places or has_python(src_place):
+            locations[name] = Location(((places or [src_place])[0],))
+    return locations
 
 
 def compiles(root: Path) -> bool:

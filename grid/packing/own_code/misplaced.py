@@ -32,28 +32,28 @@ def imports(script: Path, typed: str, missing: ImportSites) -> PackError | None:
     folders = _folders(script)
     for name, where in missing.items():
         top = top_level(name)
-        if (folder := _holder(folders, name)) is None:
+        if (folder := _folder_with_module(folders, name)) is None:
             continue
         hint = f"PYTHONPATH={_shown(folder)} grid submit {typed}"
         if folder == Path.cwd() and script.resolve().is_relative_to(folder / top):
             dotted = ".".join(script.resolve().relative_to(folder).with_suffix("").parts)
             hint = f"grid submit -m {dotted.removesuffix('.__main__')}"
-        return PackError(f"{where} imports {top}, {_lies(folder, top)}", hint)
+        return PackError(f"{where} imports {top}, {_not_found_clause(folder, top)}", hint)
     return None
 
 
 def module(name: str, script: Path) -> PackError | None:
     """Return the error for `-m name` if that module is the user's own, or else None."""
-    folder, top = _holder(_folders(script), name), top_level(name)
+    folder, top = _folder_with_module(_folders(script), name), top_level(name)
     if folder is None:
         return None
     return PackError(
-        f"-m {name} needs {top}, {_lies(folder, top)}",
+        f"-m {name} needs {top}, {_not_found_clause(folder, top)}",
         f"PYTHONPATH={_shown(folder)} grid submit -m {name}",
     )
 
 
-def _lies(folder: Path, top: str) -> str:
+def _not_found_clause(folder: Path, top: str) -> str:
     path = folder / top if os.path.isdir(folder / top) else folder / f"{top}.py"
     return f"which Python doesn't find: {os.path.relpath(path)} is not on its import path"
 
@@ -62,7 +62,7 @@ def _shown(folder: Path) -> str:
     return shlex.quote(os.path.relpath(folder))
 
 
-def _holder(folders: list[Path], name: str) -> Path | None:
+def _folder_with_module(folders: list[Path], name: str) -> Path | None:
     """Return the first folder from which the dotted `name`, or its top level, could be imported."""
     parts = name.split(".")
     for folder in folders:
@@ -74,21 +74,23 @@ def _holder(folders: list[Path], name: str) -> Path | None:
 
 def _folders(script: Path) -> list[Path]:
     """Return the folders around the script that could be put on the import path, nearest first."""
-    project, above = projects.find(script), script.resolve().parent
-    while os.path.isfile(above / "__init__.py") and above != above.parent:
-        above = above.parent
-    starts = [Path.cwd(), above, *([project.root] if project else [])]
+    project, package_parent = projects.find(script), script.resolve().parent
+    while (
+        os.path.isfile(package_parent / "__init__.py") and package_parent != package_parent.parent
+    ):
+        package_parent = package_parent.parent
+    starts = [Path.cwd(), package_parent, *([project.root] if project else [])]
     queue = deque((folder, 0) for folder in starts)
-    found: dict[Path, None] = {}
-    while queue and len(found) < FOLDERS_MAX:
+    folders: dict[Path, None] = {}
+    while queue and len(folders) < FOLDERS_MAX:
         folder, depth = queue.popleft()
-        marks = ("pyvenv.cfg", "conda-meta", *(["__init__.py"] if depth else []))
-        if folder in found or any(os.path.exists(folder / mark) for mark in marks):
+        skip_markers = ("pyvenv.cfg", "conda-meta", *(["__init__.py"] if depth else []))
+        if folder in folders or any(os.path.exists(folder / mark) for mark in skip_markers):
             continue
         if is_peergrid(folder) or folder.name.endswith(("site-packages", "dist-packages")):
             continue
-        found[folder] = None
+        folders[folder] = None
         if depth < DEPTH_MAX:
             names = sorted(next(os.walk(folder), ("", [], []))[1])[:FOLDERS_MAX]
             queue += ((folder / name, depth + 1) for name in names if not name.startswith("."))
-    return [*found]
+    return [*folders]

@@ -69,8 +69,8 @@ def without_python(words: Words) -> Words:
 def find_tool(word: str) -> Runnable | None:
     """Return the Python tool that `word` names in one of the user's environments, or None."""
     folders = [each.prefix / "bin" for each in project.environments(None)]
-    found = word if os.path.isfile(word) else shutil.which(word) or folders[0] / word
-    path = Path(os.path.abspath(found))
+    executable = word if os.path.isfile(word) else shutil.which(word) or folders[0] / word
+    path = Path(os.path.abspath(executable))
     head = tarball.first_bytes(path, SHEBANG_BYTES_MAX)
     if path.parent.resolve() in map(Path.resolve, folders) and PYTHON_SHEBANG.match(head):
         return Runnable(path.name, tool=path)
@@ -121,11 +121,11 @@ def _locate(top: str, script: Path) -> tuple[list[Path], bool]:
     As in Python, a regular module in the working folder hides all others, and any regular module
     wins over the portions of a namespace package. The paths have no suffix.
     """
-    here = Path.cwd() / top
-    if is_regular(here):
-        return [here], False
+    cwd_place = Path.cwd() / top
+    if is_regular(cwd_place):
+        return [cwd_place], False
     location = ImportPath(script).locate([top])[top]
-    portions = [*filter(has_python, [here]), *location.own]
+    portions = [*filter(has_python, [cwd_place]), *location.own]
     regular = [*filter(is_regular, portions)]
     return regular or portions, location.is_installed or top in sys.stdlib_module_names
 
@@ -138,8 +138,8 @@ def _own_module(name: str, place: Path) -> Runnable:
         return Runnable(name, place / "__main__.py", name)
     if not place.is_dir():
         raise PackError(f"{name} is a compiled module, which -m can't run", "submit a script")
-    inside = sorted(path.stem for path in place.glob("[!_]*.py"))
+    submodules = sorted(path.stem for path in place.glob("[!_]*.py"))
     raise PackError(
         f"{name} is a package without a __main__.py, so it can't be run",
-        f"name one of its modules, as in -m {name}.{inside[0] if inside else 'main'}",
+        f"name one of its modules, as in -m {name}.{submodules[0] if submodules else 'main'}",
     )

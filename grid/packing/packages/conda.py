@@ -114,28 +114,28 @@ class Solved:
 
 def read(paths: Sequence[Path]) -> Declared:
     """Read and check environment files. Raises PackError."""
-    found = Declared(", ".join(map(os.path.relpath, paths)))
+    declared = Declared(", ".join(map(os.path.relpath, paths)))
     for path in paths:
         text = settings.text_of(path)
         content = _parse(text, os.path.relpath(path))
-        found.text += text
-        found.channels += content.channels
-        found.variables |= content.variables
-        found.specs += [each for each in content.dependencies if isinstance(each, str) and each]
+        declared.text += text
+        declared.channels += content.channels
+        declared.variables |= content.variables
+        declared.specs += [each for each in content.dependencies if isinstance(each, str) and each]
         sections = (each.get("pip", ()) for each in content.dependencies if isinstance(each, dict))
         for line in (line.strip() for section in sections for line in section):
             # An editable install would only point to its folder, which is not sent.
             line = re.sub(r"^(-e|--editable)[\s=]*", "", line)
             option = None if "://" in line else _PATH_OPTION.match(line)
             if option and option[1] in ("-r", "--requirement"):
-                found.pip_files.append(path.parent / line[option.end() :])
+                declared.pip_files.append(path.parent / line[option.end() :])
             elif option:
-                found.pip_options.append(f"{option[1]} {path.parent / line[option.end() :]}")
+                declared.pip_options.append(f"{option[1]} {path.parent / line[option.end() :]}")
             elif line.startswith("-") or " --" in line:
-                found.pip_options.append(line)
+                declared.pip_options.append(line)
             elif line:
-                found.pip.append((line, path.parent))
-    return found
+                declared.pip.append((line, path.parent))
+    return declared
 
 
 def _parse(text: str, name: str) -> _File:
@@ -171,16 +171,16 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
     """
     with _reported(declared):
         channels = Channels.configured()
-    found: dict[str, _Records] = {}
+    records_by_platform: dict[str, _Records] = {}
     failures: list[PackError] = []
-    limits: list[str] = []
+    constraints: list[str] = []
     for platform in dict.fromkeys((COMMON_PLATFORM, lock.own_platform())):
-        attempt = partial(_records, declared, channels, resolver, platform)
+        solve_with = partial(_solve_platform, declared, channels, resolver, platform)
         try:
-            records = attempt(limits)
+            records = solve_with(constraints)
             if runs_script and not _can_run_scripts(records):
                 try:
-                    records = attempt([f"python[version='{SCRIPTS_PYTHON}', build='^.*[^t]$']"])
+                    records = solve_with([f"python[version='{SCRIPTS_PYTHON}', build='^.*[^t]$']"])
                 except PackError:
                     suffix = "t" if _is_free_threaded(records) else ""
                     raise PackError(
@@ -192,15 +192,17 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
         except PackError as error:
             failures.append(error)
             continue
-        found[platform] = records
+        records_by_platform[platform] = records
         # Machines exchange pickles, so all need the same version of Python.
         version = _python(records)
-        limits = [f"python {version.rpartition('.')[0]}.*"] if version else []
-    if not found:
+        constraints = [f"python {version.rpartition('.')[0]}.*"] if version else []
+    if not records_by_platform:
         raise failures[0]
-    first = next(iter(found.values()))
+    first_records = next(iter(records_by_platform.values()))
     with _reported(declared):
-        solutions = {name: _solution(each, channels, declared) for name, each in found.items()}
+        solutions = {
+            name: _solution(each, channels, declared) for name, each in records_by_platform.items()
+        }
     provided = [
         Package(
             {
@@ -208,20 +210,20 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
                 "version": each.version,
             }
         )
-        for each in first
+        for each in first_records
         if any(spec.split()[0] in ("python", "python_abi") for spec in each.depends)
         and re.fullmatch(r"\d+(\.\d+)*((a|b|rc|\.post|\.dev)\d+)*", each.version)
     ]
-    python = _python(first)
+    python = _python(first_records)
     return Solved(
         lock.Lock(solutions, runs_script and bool(python)),
         python,
         provided,
-        _is_free_threaded(first),
+        _is_free_threaded(first_records),
     )
 
 
-def _records(
+def _solve_platform(
     declared: Declared,
     channels: Channels,
     resolver: Resolver,
@@ -236,10 +238,14 @@ def _records(
     urls = urls or channels.urls(USUAL_CHANNEL)
     specs = []
     for spec in declared.specs:
-        channel, _, rest = spec.rpartition("::")
-        named = channels.urls(re.sub(r"/(noarch|(linux|osx)-\w+)$", "", channel)) if channel else []
-        urls += named
-        specs.append(f"{named[0]}::{rest}" if len(named) == 1 else rest)
+        channel, _, package_spec = spec.rpartition("::")
+        channel_urls = (
+            channels.urls(re.sub(r"/(noarch|(linux|osx)-\w+)$", "", channel)) if channel else []
+        )
+        urls += channel_urls
+        specs.append(
+            f"{channel_urls[0]}::{package_spec}" if len(channel_urls) == 1 else package_spec
+        )
     request: dict[str, Any] = {
         "channels": [*dict.fromkeys(urls)],
         "specs": specs,
@@ -282,13 +288,17 @@ def _reported(declared: Declared) -> Iterator[None]:
 
 def _solution(records: _Records, channels: Channels, declared: Declared) -> lock.Solution:
     """Return the lock's entry for one platform. Raises EnvironmentFailed or ValidationError."""
-    names = {each.channel: channels.name(each.channel, declared.text) for each in records}
+    names = {record.channel: channels.name(record.channel, declared.text) for record in records}
     # If not even this machine could download from a channel, say so before the job is sent.
     for name in names.values():
         channels.locate(name, anywhere=True)
-    packages = sorted([names[each.channel], each.subdir, each.fn, each.sha256] for each in records)
-    system = {spec for each in records for spec in each.depends if spec.startswith("__")}
-    entry = {"packages": packages, "python": _python(records), "system": sorted(system)}
+    packages = sorted(
+        [names[record.channel], record.subdir, record.fn, record.sha256] for record in records
+    )
+    virtual_packages = {
+        spec for record in records for spec in record.depends if spec.startswith("__")
+    }
+    entry = {"packages": packages, "python": _python(records), "system": sorted(virtual_packages)}
     return msgspec.convert(entry, lock.Solution)
 
 

@@ -56,10 +56,14 @@ class Installed:
     @cached_property
     def distributions(self) -> dict[str, Distribution]:
         """The environment's packages by their normalized names."""
-        found: dict[str, Distribution] = {}
-        for each in distributions(path=list(self.environment.sites)):
-            found.setdefault(canonicalize_name(each.metadata["Name"] or ""), each)
-        return {name: each for name, each in found.items() if name not in ("", OWN_NAME)}
+        by_name: dict[str, Distribution] = {}
+        for distribution in distributions(path=list(self.environment.sites)):
+            by_name.setdefault(canonicalize_name(distribution.metadata["Name"] or ""), distribution)
+        return {
+            name: distribution
+            for name, distribution in by_name.items()
+            if name not in ("", OWN_NAME)
+        }
 
     def owners(self, *modules: str) -> set[str]:
         """Return the names of the packages that provide these modules, given by dotted names."""
@@ -67,11 +71,11 @@ class Installed:
 
     def _owners_of(self, module: str) -> set[str]:
         top = top_level(module)
-        found = {name for name, modules in self._modules.items() if top in modules}
+        providers = {name for name, modules in self._modules.items() if top in modules}
         # Several packages may share a namespace, such as `google`.
-        path = re.compile(rf"(?m)^{re.escape(module.replace('.', '/'))}[/.]")
-        files = {name: self.distributions[name].read_text("RECORD") or "" for name in found}
-        return {name for name in found if path.search(files[name])} or found
+        path_pattern = re.compile(rf"(?m)^{re.escape(module.replace('.', '/'))}[/.]")
+        files = {name: self.distributions[name].read_text("RECORD") or "" for name in providers}
+        return {name for name in providers if path_pattern.search(files[name])} or providers
 
     def has(self, module: str) -> bool:
         """Return whether a module is installed, even if no package lists it as its own."""
@@ -80,12 +84,15 @@ class Installed:
 
     def has_other_commit(self, package: Package) -> bool:
         """Return whether a package from Git is installed from the same branch at another commit."""
-        each, wanted = self.distributions.get(package.name), package.entry.get("vcs", {})
-        origin = each.read_text("direct_url.json") if each else None
-        found = json.loads(origin or "{}").get("vcs_info")
-        return bool(wanted and found) and (
-            found.get("requested_revision") == wanted.get("requested-revision")
-            and found.get("commit_id") != wanted["commit-id"]
+        distribution, wanted_vcs = (
+            self.distributions.get(package.name),
+            package.entry.get("vcs", {}),
+        )
+        origin = distribution.read_text("direct_url.json") if distribution else None
+        installed_vcs = json.loads(origin or "{}").get("vcs_info")
+        return bool(wanted_vcs and installed_vcs) and (
+            installed_vcs.get("requested_revision") == wanted_vcs.get("requested-revision")
+            and installed_vcs.get("commit_id") != wanted_vcs["commit-id"]
         )
 
     def versions(self) -> Packages:
@@ -112,15 +119,17 @@ class Installed:
         for name, extra in queue:
             for text in self.distributions[name].requires or ():
                 with contextlib.suppress(InvalidRequirement):
-                    needed = Requirement(text)
-                    other = canonicalize_name(needed.name)
-                    given = {"extra": extra, "python_version": self.environment.version}
-                    if other in self.distributions and (
-                        needed.marker is None or needed.marker.evaluate(given)
+                    requirement = Requirement(text)
+                    dependency = canonicalize_name(requirement.name)
+                    marker_values = {"extra": extra, "python_version": self.environment.version}
+                    if dependency in self.distributions and (
+                        requirement.marker is None or requirement.marker.evaluate(marker_values)
                     ):
-                        new = {(other, each) for each in ("", *needed.extras)} - seen
-                        seen |= new
-                        queue += sorted(new)
+                        new_pairs = {
+                            (dependency, each) for each in ("", *requirement.extras)
+                        } - seen
+                        seen |= new_pairs
+                        queue += sorted(new_pairs)
         return {name for name, _ in seen}
 
     def packages(
@@ -132,13 +141,15 @@ class Installed:
         `required`, and is left out otherwise.
         """
         public = self._on_index(names, resolver)
-        others = sorted({*names} - public.keys())
-        stuck = [name for name in others if not self._is_from_wheel(name)]
-        if stuck and required:
-            raise self.not_on_index(f"{name} {self.distributions[name].version}" for name in stuck)
+        private_names = sorted({*names} - public.keys())
+        unsendable_names = [name for name in private_names if not self._is_from_wheel(name)]
+        if unsendable_names and required:
+            raise self.not_on_index(
+                f"{name} {self.distributions[name].version}" for name in unsendable_names
+            )
         return [
             *public.values(),
-            *(self._own(name, resolver) for name in others if name not in stuck),
+            *(self._own(name, resolver) for name in private_names if name not in unsendable_names),
         ]
 
     def private(self, names: Collection[str], resolver: Resolver) -> Packages:
@@ -146,17 +157,17 @@ class Installed:
 
         Comparing a large package takes seconds, so the cache remembers those that are public.
         """
-        marks = {
+        marker_files = {
             name: resolver.cache / f"{self._identity(name, resolver)}.txt"
             for name in names
             if name in self.distributions and self._is_from_wheel(name)
         }
-        unknown = [name for name in marks if not os.path.exists(marks[name])]
-        public = self._on_index(unknown, resolver)
+        unchecked_names = [name for name in marker_files if not os.path.exists(marker_files[name])]
+        public = self._on_index(unchecked_names, resolver)
         with contextlib.suppress(OSError):
             for name in public:
-                marks[name].touch()
-        return [self._own(name, resolver) for name in sorted({*unknown} - public.keys())]
+                marker_files[name].touch()
+        return [self._own(name, resolver) for name in sorted({*unchecked_names} - public.keys())]
 
     def _identity(self, name: str, resolver: Resolver) -> str:
         """Return a hash of a package's installed files and of the settings of the indexes."""
@@ -167,26 +178,36 @@ class Installed:
         """Return those of the named packages that the index has with the same files, by name."""
         names = [name for name in names if not self._is_direct(name)]
 
-        def look_up(*some: str) -> Packages:
-            pins = [f"{name}=={self.distributions[name].version}" for name in sorted(some)]
+        def look_up(*batch: str) -> Packages:
+            pins = [f"{name}=={self.distributions[name].version}" for name in sorted(batch)]
             with contextlib.suppress(PackError):
                 return resolver.resolve(Request(pins, complete=True)) if pins else []
             return []
 
-        def matching(*some: Package) -> Packages | None:
+        def matching(*batch: Package) -> Packages | None:
             with contextlib.suppress(PackError):
                 # Nothing is built, because that would run the code of a possible stranger.
-                folders = wheels.unpacked(resolver, some, "--no-build")
-                return [each for each in some if self._matches(each.name, folders[each.name])]
+                folders = wheels.unpacked(resolver, batch, "--no-build")
+                return [
+                    candidate
+                    for candidate in batch
+                    if self._matches(candidate.name, folders[candidate.name])
+                ]
             return None
 
         # uv gives up at the first package that it can't get, so each is then tried by itself.
         with ThreadPoolExecutor(LOOKUPS_MAX) as pool:
-            found = look_up(*names) or [each for some in pool.map(look_up, names) for each in some]
-            same = matching(*found)
-            if same is None:
-                same = [each for some in pool.map(matching, found) for each in some or ()]
-        return {package.name: package for package in same}
+            candidates = look_up(*names) or [
+                candidate for batch in pool.map(look_up, names) for candidate in batch
+            ]
+            matches = matching(*candidates)
+            if matches is None:
+                matches = [
+                    candidate
+                    for batch in pool.map(matching, candidates)
+                    for candidate in batch or ()
+                ]
+        return {package.name: package for package in matches}
 
     def not_on_index(self, names: Iterable[str]) -> PackError:
         """Return the error for packages that other machines can't get."""
@@ -201,18 +222,19 @@ class Installed:
     @cached_property
     def _modules(self) -> dict[str, set[str]]:
         return {
-            name: {*(each.read_text("top_level.txt") or "").split()}
+            name: {*(distribution.read_text("top_level.txt") or "").split()}
             | provided.modules_among(
-                line.partition(",")[0] for line in (each.read_text("RECORD") or "").splitlines()
+                line.partition(",")[0]
+                for line in (distribution.read_text("RECORD") or "").splitlines()
             )
-            for name, each in self.distributions.items()
+            for name, distribution in self.distributions.items()
         }
 
     def _is_from_wheel(self, name: str) -> bool:
-        each = self.distributions[name]
-        installer = (each.read_text("INSTALLER") or "").strip()
+        distribution = self.distributions[name]
+        installer = (distribution.read_text("INSTALLER") or "").strip()
         return installer not in ("conda", "debian", "rpm") and all(
-            map(each.read_text, ("WHEEL", "RECORD"))
+            map(distribution.read_text, ("WHEEL", "RECORD"))
         )
 
     def _is_direct(self, name: str) -> bool:
@@ -223,34 +245,34 @@ class Installed:
 
     def _matches(self, name: str, folder: Path) -> bool:
         """Return whether an installed package is the one whose wheel is unpacked in `folder`."""
-        each, files = self.distributions[name], wheels.files_in(folder)
+        distribution, files = self.distributions[name], wheels.files_in(folder)
         tags = wheels.tags_in(next(folder.glob("*.dist-info/WHEEL")).read_text("utf-8"))
         is_same_build = self._is_from_wheel(name) and tags == wheels.tags_in(
-            each.read_text("WHEEL") or ""
+            distribution.read_text("WHEEL") or ""
         )
-        same = [
-            (installed := Path(str(each.locate_file(file)))).is_file()
+        file_matches = [
+            (installed := Path(str(distribution.locate_file(file)))).is_file()
             and filecmp.cmp(installed, path)
             for file, path in files.items()
             if not file.partition("/")[0].endswith((".dist-info", ".data"))
             and (is_same_build or file.endswith(".py"))
         ]
         # Another build of the same release has other binaries, and a few other Python files.
-        return all(same) if is_same_build else 2 * sum(same) >= len(same)
+        return all(file_matches) if is_same_build else 2 * sum(file_matches) >= len(file_matches)
 
     def _own(self, name: str, resolver: Resolver) -> Package:
         """Return a package that is sent as it is installed."""
-        each = self.distributions[name]
-        origin: Mapping[str, object] = json.loads(each.read_text("direct_url.json") or "{}")
+        distribution = self.distributions[name]
+        origin: Mapping[str, object] = json.loads(distribution.read_text("direct_url.json") or "{}")
         if origin.get("dir_info") == {"editable": True}:
             # Its installed files only point to its folder.
             return resolver.resolve(Request([f"{name} @ {origin['url']}"], complete=True))[0]
         files = {
             file.as_posix(): path
-            for file in each.files or ()
+            for file in distribution.files or ()
             if ".." not in file.parts
             and not WRITTEN_BY_INSTALLERS.fullmatch(file.as_posix())
             and (path := Path(str(file.locate()))).is_file()
         }
         wheel = wheels.zipped(files, resolver)
-        return Package({"name": name, "version": each.version}, wheel)
+        return Package({"name": name, "version": distribution.version}, wheel)

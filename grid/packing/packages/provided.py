@@ -139,11 +139,11 @@ def undeclared(script: str, absent: ImportSites, private: Collection[str] = ()) 
 
     `private` names those of their packages for which `--with` would fetch a stranger's.
     """
-    listed = list(dict.fromkeys(map(top_level, absent)))
-    with_ = " ".join(f"--with {suggestion(top)}" for top in listed)
+    modules = list(dict.fromkeys(map(top_level, absent)))
+    with_options = " ".join(f"--with {suggestion(top)}" for top in modules)
     return PackError(
-        f"{next(iter(absent.values()))} imports {series(listed)}, which the job doesn't declare",
+        f"{next(iter(absent.values()))} imports {series(modules)}, which the job doesn't declare",
         f"add {series(sorted(private))} to the script's header, with the index or source to use"
         if private
-        else f"grid submit {with_} {script}",
+        else f"grid submit {with_options} {script}",
     )

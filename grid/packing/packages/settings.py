@@ -54,35 +54,35 @@ def combined(project: Project | None, header: Settings | None, folder: Path) -> 
     `header` is the table `[tool.uv]` of its header, or None if it has no header. The header's
     settings take precedence over the project's. Raises PackError.
     """
-    found = {
+    settings = {
         name: value
         for name, value in of_project(project).items()
         if not NOT_INHERITED.fullmatch(name) or (header is None and name in LIMITS)
     }
     for name, value in _absolute(header or {}, folder).items():
-        if isinstance(value, list) and isinstance(found.get(name), list):
-            found[name] = value + found[name]
+        if isinstance(value, list) and isinstance(settings.get(name), list):
+            settings[name] = value + settings[name]
         else:
-            found[name] = value
-    if isinstance(indexes := found.get("index"), list):
-        found["index"] = without_repeats(indexes)
-    if isinstance(pip := found.get("pip"), dict):
-        found["pip"] = {name: pip[name] for name in pip if FROM_PIP_TABLE.fullmatch(name)}
+            settings[name] = value
+    if isinstance(indexes := settings.get("index"), list):
+        settings["index"] = without_repeats(indexes)
+    if isinstance(pip := settings.get("pip"), dict):
+        settings["pip"] = {name: pip[name] for name in pip if FROM_PIP_TABLE.fullmatch(name)}
     # This setting concerns the user's uv, and peergrid brings its own.
-    found.pop("required-version", None)
-    return found
+    settings.pop("required-version", None)
+    return settings
 
 
 def of_project(project: Project | None) -> TomlTable:
     """Return the nearest settings at or above a project, or above its workspace if it has one."""
-    for each in workspace(project).outwards if project else ():
-        found = table(each)
-        if "uv.toml" in each.files:
+    for candidate in workspace(project).outwards if project else ():
+        settings = table(candidate)
+        if "uv.toml" in candidate.files:
             # uv.toml replaces the table, except for what only pyproject.toml may say.
-            found = {name: found[name] for name in found if NOT_INHERITED.fullmatch(name)}
-            found |= read_toml(each.root / "uv.toml")
-        if found:
-            return dict(_absolute(found, each.root))
+            settings = {name: settings[name] for name in settings if NOT_INHERITED.fullmatch(name)}
+            settings |= read_toml(candidate.root / "uv.toml")
+        if settings:
+            return dict(_absolute(settings, candidate.root))
     return {}
 
 
@@ -91,11 +91,11 @@ def sources_of(project: Project | None) -> dict[str, list[TomlTable]]:
 
     Entries that refer to the project's workspace, extras or groups are left out.
     """
-    found = of_project(project).get("sources")
-    if not isinstance(found, dict):
+    sources_table = of_project(project).get("sources")
+    if not isinstance(sources_table, dict):
         return {}
     sources: dict[str, list[TomlTable]] = {}
-    for name, value in found.items():
+    for name, value in sources_table.items():
         entries = value if isinstance(value, list) else [value]
         sources[canonicalize_name(name)] = [
             entry
@@ -151,12 +151,12 @@ def logins_in(files: Iterable[Path]) -> list[str]:
 
 def hashes_in(files: Iterable[Path]) -> dict[str, set[str]]:
     """Return the SHA-256 hashes that these requirements files allow, by the packages' names."""
-    found: dict[str, set[str]] = {}
+    hashes: dict[str, set[str]] = {}
     for _, text in with_included(files):
         for name, rest in _HASHED.findall(re.sub(r"\\\r?\n", " ", text)):
             for digest in re.findall(r"sha256:(\w+)", rest):
-                found.setdefault(canonicalize_name(name), set()).add(digest)
-    return found
+                hashes.setdefault(canonicalize_name(name), set()).add(digest)
+    return hashes
 
 
 def are_self_contained(files: Iterable[Path]) -> bool:
@@ -198,14 +198,14 @@ def text_of(file: Path) -> str:
 def table(project: Project) -> TomlTable:
     """Return the table `[tool.uv]` of a project's `pyproject.toml`."""
     tools = project.pyproject.get("tool")
-    found = tools.get("uv") if isinstance(tools, dict) else None
-    return found if isinstance(found, dict) else {}
+    uv_table = tools.get("uv") if isinstance(tools, dict) else None
+    return uv_table if isinstance(uv_table, dict) else {}
 
 
 def _indexes(settings: Settings) -> list[Settings]:
     """Return the well-formed indexes. uv itself reports the others."""
-    found = settings.get("index")
-    return [each for each in found if isinstance(each, dict)] if isinstance(found, list) else []
+    indexes = settings.get("index")
+    return [each for each in indexes if isinstance(each, dict)] if isinstance(indexes, list) else []
 
 
 def _absolute(value: Any, folder: Path, name: str = "") -> Any:

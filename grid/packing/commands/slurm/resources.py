@@ -87,8 +87,8 @@ def request(
     if cpus > (most_slots := max((machine.slots.total for machine in machines), default=cpus)):
         lines.warn(
             "",
-            f"asks for {cpus} cores, but no machine has more than {plural(most_slots, 'slot')}: each run "
-            f"takes a whole machine. To tell the script so, add --cpus {most_slots}",
+            f"asks for {cpus} cores, but no machine has more than {plural(most_slots, 'slot')}: "
+            f"each run takes a whole machine. To tell the script so, add --cpus {most_slots}",
         )
 
     # Express the result as the grid's options, and as the variables that Slurm would set.
