@@ -65,6 +65,8 @@ LOOSE_BYTES: Final = 8
 """A fingerprint holds this many bytes of the loose identity."""
 KEY_BYTES: Final = 64
 """The size of the digests for `--reuse` at the start of a stage's key. A `KeyTail` may follow."""
+# An encoded fingerprint consists of padding, the marks and samples (4 bytes each), and this tail:
+# the loose identity, the digest, the numbers of marks and of samples, and `_MAGIC`.
 _TAIL: Final = struct.Struct(f"<{LOOSE_BYTES}sQHH8s")
 _MAGIC: Final = b"\0g1seal\0"
 FINGERPRINT_BYTES_MAX: Final = _TAIL.size + 4 * (MARKS_MAX + SAMPLES_MAX) + ALIGNMENT
@@ -95,6 +97,7 @@ def mark(name: str) -> int:
 
 
 EVERYTHING: Final = mark("/")
+"""The mark of the whole folder, which covers every name."""
 
 
 def is_marked(name: str, marks: Marks) -> bool:
@@ -109,7 +112,10 @@ def is_marked(name: str, marks: Marks) -> bool:
 
 
 def named_in(files: Iterable[OwnFile], text: bytes) -> list[str]:
-    """Return the names of those files whose last part occurs in `text`."""
+    """Return the names of those files whose base name occurs in `text`.
+
+    Files that count as used in any case need no mark, and are left out.
+    """
     return [
         name for name, _, is_always_used in files if not is_always_used and _last_part(name) in text
     ]
@@ -126,6 +132,7 @@ def pickles_of(segment: Buffer) -> bytes | None:
     try:
         _, _, _, chunk_count, buffer_count, size = HEAD.unpack_from(segment)
         start = HEAD.size + CHUNK.size * chunk_count
+        # `size` begins as the length of the classes' pickle. `row[0]` is that of a chunk's pickle.
         size += sum(row[0] for row in CHUNK.iter_unpack(segment[HEAD.size : start]))
     except struct.error:
         return None
@@ -164,6 +171,7 @@ class FileFingerprint(NamedTuple):
         """Return the fingerprint of the segment with these first and last bytes, or None."""
         try:
             if not end.endswith(_MAGIC):
+                # Field 2 of a segment's head holds its flags.
                 is_untouched = HEAD.unpack_from(head)[2] & UNTOUCHED_MASK == UNTOUCHED
                 return cls(b"", frozenset(), 0, ()) if is_untouched else None
             loose, digest, mark_count, sample_count, _ = _TAIL.unpack(end[-_TAIL.size :])

@@ -92,9 +92,11 @@ def matcher(pattern: str, whole: bool = False) -> Callable[[str], bool]:
 
 
 def _fits(names: Sequence[str], parts: Sequence[str], whole: bool) -> bool:
+    """Return whether the components of a path, `names`, match those of a pattern, `parts`."""
     if not parts:
         return not (whole and names)
     if parts[0] == "**":
+        # An empty component is the root of an absolute path, which `**` must not cross.
         return "" not in names and any(
             _fits(names[start:], parts[1:], whole) for start in range(len(names))
         )
@@ -146,6 +148,7 @@ def walk(
     is left out is reported to `skipped`.
     """
     skip = skipped or (lambda path, reason: None)
+    # Each entry has a folder's path, its relative path, and the inodes of it and its ancestors.
     stack: list[tuple[str, str, frozenset[tuple[int, int]]]] = [(folder, "", _key(folder))]
     while stack:
         path, prefix, ancestor_inodes = stack.pop()

@@ -253,6 +253,7 @@ class RangeSet:
         range_set = cls()
         end = 0
         for position in range(0, len(deltas), 2):
+            # Ranges must not touch, so only the first gap may be 0.
             gap, length = deltas[position], deltas[position + 1]
             if gap < (1 if position else 0) or length < 1 or gap > INDEX_MAX or length > INDEX_MAX:
                 raise ValueError(
@@ -276,6 +277,7 @@ class RangeSet:
 
 
 def _checked(lo: int, hi: int) -> bool:
+    """Raise ValueError for a reversed range, and otherwise return True."""
     if lo > hi:
         raise ValueError(f"reversed range [{lo}, {hi})")
     return True

@@ -58,12 +58,15 @@ class RecordedHints:
     """
 
     def __init__(self, path: str) -> None:
+        # The entries that were read but not yet taken, by (function name, ordered).
         self._stages: defaultdict[tuple[str, bool], deque[StageCuts]] = defaultdict(deque)
         self._path = path
         self._offset = 0
+        # The total number of entries in `_stages`.
         self._ahead = 0
 
     def _read_batch(self) -> None:
+        """Read the next batch. At the end of the file or on an error, clear `_path` to stop."""
         try:
             with open(self._path, "rb") as file:
                 file.seek(self._offset)

@@ -35,8 +35,8 @@ needs only one or two.
 SPARE_S = 5.0
 """The time after which an unused block is freed."""
 STEP_BYTES = 1 << 20
-"""The number of bytes that are copied at a time. New pages then stay in the processor's cache
-between their allocation and the copy.
+"""The number of bytes that are copied at a time. New memory then stays in the processor's cache
+between its allocation and the copy.
 """
 TWO_THREADS_BYTES_MIN = 16 << 20
 """The size from which a new block is filled by two threads. Less takes a few milliseconds."""
@@ -50,6 +50,7 @@ class SharedMemory:
         self.closed = threading.Event()
         """This is set when the pool is no longer needed, which frees all spare blocks at once."""
         self._lock = threading.Lock()
+        # The blocks that the peer has not released yet, by their paths.
         self._sent: dict[str, _Block] = {}
         # The most recently used block is last. It is reused first, since it may still be in the
         # CPU's cache.
@@ -140,6 +141,7 @@ class _Block:
     def __init__(self) -> None:
         self.size = 0
         self.since_s = 0.0
+        """The monotonic time at which the block last became a spare."""
         self._map: mmap.mmap | None = None
         self._fd = memory.anonymous_file("grid-page")
         self.path = memory.shared_path(self._fd)

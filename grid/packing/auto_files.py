@@ -6,12 +6,12 @@ as many of the matching files as fit into the job's tarball. For example, `open(
 that file, and `glob("data/*.csv")` sends the folder `data`. If that folder is too large, only its
 CSV files are sent.
 
-Two rules apply:
+The files that one string matches form a `Group`. The *base folders* are the script's folder, the
+working folder, and the projects whose code is sent. Two rules apply:
 
-- To protect the user's other files, a file is sent only if it lies below the script's folder, the
-  working folder, a project whose code is sent, or a path in the script's arguments. The target of a
-  symbolic link must lie there too. Dotfiles are not sent, except for Zarr's metadata. Nor is a
-  peer's home, which holds the peer's secret key.
+- To protect the user's other files, a file is sent only if it lies below a base folder or a path
+  in the script's arguments. The target of a symbolic link must lie there too. Dotfiles are not
+  sent, except for Zarr's metadata. Nor is a peer's home, which holds the peer's secret key.
 - A path or pattern may match several files. Either all of them are sent, or none. A script that saw
   only half of them would silently give a wrong result.
 
@@ -55,6 +55,7 @@ word counts only if it contains a dot or a slash.
 MANIFESTS = ("/pyproject.toml", "/setup.cfg", "/tox.ini")
 """The files that describe how a project is built and tested."""
 TEXT_BYTES_MAX = 1 << 18
+"""The size of the largest text file that is searched for the names of further files."""
 SYSTEMS = ("/dev", "/proc", "/sys")
 """Folders of the operating system that store no data. If a script writes to a folder by its
 absolute path, the user is normally told that each machine has its own such folder. That note is
@@ -129,7 +130,9 @@ class FileCollector:
     is_withheld: Callable[[str], bool] = lambda path: False
     """Says whether a file stays here although a mentioned folder or pattern includes it."""
     _known: dict[tuple[str, str], Sizes | None] = field(default_factory=dict)
+    """The cached results of `_matching`, by (folder, pattern)."""
     _listings: dict[str, list[tuple[str, str, int]] | None] = field(default_factory=dict)
+    """The cached results of `_listed`, by folder."""
 
     @property
     def bases(self) -> tuple[Path, ...]:
@@ -158,6 +161,7 @@ class FileCollector:
         paths = self._search(text, near)
         for path in paths:
             group = self._add(path, is_input)
+            # A single mention outside `grid.files` and `grid.sql` clears the flag.
             group.is_input &= is_input
             group.is_listed |= text.startswith(ROOTED) and patterns.has_magic(text)
         if not paths:
@@ -179,6 +183,7 @@ class FileCollector:
         self.words.update(NAME.findall(text))
 
     def _add(self, path: str, is_input: bool = False) -> Group:
+        """Return the group for a path or pattern, and register it as a candidate if it is new."""
         group = self.groups.get(path)
         if group is None:
             group = self.groups[path] = self._build_group(path, is_input)
@@ -234,6 +239,7 @@ class FileCollector:
         The user has typed the argument, so a relative path in it is accepted even if it leads
         outside the base folders.
         """
+        # The path may be the whole argument, or the value in one such as `--data=a.csv`.
         for word in dict.fromkeys((text, text.partition("=")[2])):
             path = os.path.normpath(os.path.join(self.cwd, word))
             is_barred = os.path.isabs(word) or is_hidden(word, os.path.isfile(path))
@@ -298,6 +304,7 @@ class FileCollector:
         if not os.path.exists(prefix) or not self._may_send(prefix):
             return False
         if prefix == path:
+            # Naming a base folder must not send everything in it.
             return not self._contains_base(path)
         if not os.path.isdir(prefix):
             return False
@@ -315,9 +322,14 @@ class FileCollector:
                 or pattern.endswith(".py")
             ):
                 return False
+        # None, which means too many files, counts as a match.
         return self._matching(prefix, pattern) != {}
 
     def _is_outside(self, path: str) -> bool:
+        """Return whether `path` exists outside the base folders and the paths in the arguments.
+
+        An ancestor of a base folder does not count.
+        """
         within = any(
             Path(path).is_relative_to(folder) for folder in (*self.bases, *self.argument_paths)
         )
@@ -412,6 +424,7 @@ class FileCollector:
         return self._known[key]
 
     def _measure(self, folder: str, pattern: str) -> Sizes | None:
+        """Compute the result of `_matching` from the disk."""
         sizes: Sizes = {}
         if "**" in pattern:
             listing = self._listed(folder)
@@ -472,6 +485,8 @@ class FileCollector:
         )
         for group in sorted_groups:
             candidate: Group | None = group
+            # Try the group and then its fallback. A group with too many files to list is not
+            # reported as omitted if all of them are sent anyway, as with `--file`.
             while candidate is not None:
                 if candidate.files is None and _is_covered(
                     candidate.path.replace(UNKNOWN, "*"), packed_paths

@@ -153,7 +153,7 @@ def _back_up(path: str, copy: Path) -> bool:
 
     Return False if SQLite can't read it without writing, or if a writer has locked it.
     """
-    # Without an index, even a read-only connection may create files beside the database.
+    # Without the WAL index, even a read-only connection may create files beside the database.
     if not os.path.exists(path + "-shm"):
         return False
     uri = f"{Path(path).as_uri()}?mode=ro&readonly_shm=1"
@@ -183,6 +183,7 @@ def _recover(path: str, copy: Path) -> bool:
         with suppress(FileNotFoundError):
             shutil.copyfile(path + suffix, f"{copy}{suffix}")
     # A whole transaction may have come and gone, leaving the journal as blank as it was.
+    # Without a WAL (`headers[0]`), the main file's mtime must therefore be unchanged too.
     if _log_headers(path) != headers or (
         not headers[0] and os.stat(path).st_mtime_ns != changed_ns
     ):

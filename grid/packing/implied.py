@@ -80,6 +80,7 @@ def _reader_packages(sources: dict[Path, str]) -> list[str]:
                     is_query or _TABLE_URL.search(location)
                 ):
                     continue
+                # The script's text goes to other machines, so a table's URL must hold no password.
                 is_table = urls.kind_of(location) == "s3" or (is_query and urls.kind_of(location))
                 if is_table or re.match(r"postgres(ql)?://.*/.+/.", location):
                     try:

@@ -16,6 +16,10 @@ script. Nor is the import path searched for it, unless the job depends on that p
 Libraries import some packages only inside a function or under an `if`, for a rare feature or for
 another platform. Such an import in any module but the script is called conditional, and so are all
 imports of a module that only it leads to. A package is sought for it, but the job may go without.
+
+The *search folders* are the script's folder and the source's additions to `sys.path`. The *import
+path* is the rest of Python's path. Searching it starts interpreters, so names are looked up there
+in batches. A module's *place* is the path of its folder, or that of its file without the suffix.
 """
 
 from __future__ import annotations
@@ -79,7 +83,7 @@ class Imports(ForeignImports):
     the path of a module's folder, or that of its file without the suffix.
     """
     path: list[Path] = field(default_factory=list)
-    """The folders that contain those places, in the order of the import path."""
+    """The folders that contain `places`, in the order of the import path."""
     metadata: Texts = field(default_factory=dict)
     """The metadata of the user's own projects, as the text of each file by its relative path."""
     notes: Notes = field(default_factory=list)
@@ -138,6 +142,7 @@ class _Walk:
         """The folders that the script and the modules beside it add to `sys.path`."""
         self._kept = kept
         self._collector = collector
+        # The result, which the traversal fills in.
         self._found = Imports(search=[*search])
         self._folders = search
         self._names_in_folders = {
@@ -145,13 +150,16 @@ class _Walk:
         }
         self._path = path
         self._seen = {collector.script}
+        # The name of each top-level module whose files are in the result, by its place.
         self._taken: dict[Path, str] = {}
         self._import_path_files: set[Path] = set()
+        # The modules to analyse, as (file, syntax tree, name of the containing package).
         self._queue: list[tuple[Path, ast.Module, str]] = []
         # These imports, with their "file:line", wait until the import path is searched for all of
         # them at once.
         self._waiting: ImportSites = {}
-        # Conditional imports wait until all others have been followed.
+        # Conditional imports wait until all others have been followed. This then becomes None,
+        # and further ones are followed at once.
         self._conditional: ImportSites | None = {}
         # These modules might be imported dynamically. Errors in them are ignored.
         self._optional_files: list[Path] = []
@@ -181,6 +189,7 @@ class _Walk:
         for name, site in conditional.items():
             self._import(name, site)
         self._follow_required()
+        # Code that reads entry points may load plugins without any import statement.
         if self._uses_import_path and self._reads_metadata:
             for name, site in metadata.plugins(self._path, self._metadata()).items():
                 self._import(name, site)
@@ -206,6 +215,7 @@ class _Walk:
 
     @property
     def _uses_import_path(self) -> bool:
+        """True if the job runs with `-m`, or has a local module from the import path."""
         return bool(self._found.places or self._collector.module)
 
     def _metadata(self) -> Texts:
@@ -242,7 +252,10 @@ class _Walk:
             self._names(path, tree, strict)
 
     def _import(self, name: str, where: str, location: Location | None = None) -> None:
-        """Follow an import that must succeed. `location` is the import path's answer, if known."""
+        """Follow an import that must succeed. `where` is its "file:line", for messages.
+
+        `location` is the result of searching the import path, or None if that was not done yet.
+        """
         top = top_level(name)
         if top == "grid":
             _check_grid(self._folders[0])
@@ -264,7 +277,10 @@ class _Walk:
                     self._queue.append((file, parse(file)[1], package))
 
     def _may_import(self, name: str, by_name: bool = False) -> None:
-        """Send a module if it is local, without requiring it or anything that it imports."""
+        """Send a module if it is local, without requiring it or anything that it imports.
+
+        `by_name` is true if the source may pass the name to a function such as `import_module`.
+        """
         top = top_level(name)
         if top == "grid" or top in sys.builtin_module_names:
             return
@@ -344,6 +360,8 @@ class _Walk:
         files = module_files(place.parent, place.name)
         self._found.files.update(files)
         self._optional_files += [file for file in files if file.suffix == ".py"][:FOLLOWED_MAX]
+        # If the search folders won't lead the job to this module, record its place, so that
+        # `job_path.py` puts it on the job's import path.
         if place.parent not in self._folders or place.name != top or place in self._kept:
             self._found.places[top, place] = None
             self._import_path_files.update(files)
@@ -363,6 +381,8 @@ class _Walk:
             if strict and not self._collector.module and path not in self._import_path_files:
                 self.added.add(folder)
         for text in literals.modules:
+            # A bare word counts as a module only if the file imports modules by name. A word that
+            # is followed by ".", ":" or an unknown part (group 2) needs no such evidence.
             match = MODULE.match(text)
             if (
                 match
@@ -377,6 +397,7 @@ class _Walk:
             ][:FOLLOWED_MAX]
 
     def _package(self, path: Path) -> str:
+        """Return the dotted name of the package that contains a file, or "" if there is none."""
         for place, top in self._taken.items():
             if path.parent.is_relative_to(place):
                 return ".".join((top, *path.parent.relative_to(place).parts))
@@ -415,6 +436,7 @@ def parse(path: Path) -> tuple[str, ast.Module]:
 
 
 def _check_grid(folder: Path) -> None:
+    """Raise PackError if a module in `folder` would hide peergrid's package `grid`."""
     for path in (folder / "grid.py", folder / "grid" / "__init__.py"):
         if path.exists() and not path.samefile(Path(__file__).parents[1] / "__init__.py"):
             shown = path if path.name == "grid.py" else path.parent
@@ -456,6 +478,7 @@ def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, ast.stmt, bo
 
 
 def _top_level_imports(tree: ast.Module) -> Iterator[str]:
+    """Yield the first part of the name of each absolute import, wherever it stands."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from (top_level(alias.name) for alias in node.names)
@@ -464,6 +487,7 @@ def _top_level_imports(tree: ast.Module) -> Iterator[str]:
 
 
 def _from_import_names(node: ast.ImportFrom, package: str) -> Iterator[str]:
+    """Yield "a" and "a.b" for `from a import b`, because `b` may be a submodule."""
     if not node.level:
         base = node.module or ""
     else:

@@ -83,6 +83,8 @@ def has_place(name: str) -> bool:
 def bulky(sizes: Sizes, folder: Path) -> set[str]:
     """Return those of the files in `sizes` that belong in packs, even if the tarball has room.
 
+    A pack is a blob of input files, which is sent again only if it has changed.
+
     The tarball is read and sent whole whenever anything in it changes, so it takes only code and
     about one pack of data. Files of one kind stay together, or else adding one would push another
     out. A kind is a suffix and a subfolder of `folder`. Small settings beside a large data set thus
@@ -155,6 +157,8 @@ def expand(spec: str, base: Path, notes: Notes) -> Iterator[str]:
 
 
 def _skip_reporter(notes: Notes, root: str) -> patterns.Skipped:
+    """Return a callback for `patterns.walk` that adds a note for each of the first skips."""
+
     def note(relative: str, why: str) -> None:
         if len(notes) < NOTES_MAX:
             notes.append(f"left out {os.path.join(root, relative)}: {why}")

@@ -44,10 +44,11 @@ def add(
     staging: Path,
     in_place: bool = False,
 ) -> None:
-    """Add the files to `snapshot`.
+    """Add the generated files to `snapshot`, the job's tarball. `found` has the script's imports.
 
     If the job works `in_place`, the names of the user's folders in `snapshot` are absolute paths.
     """
+    # The text of each generated file, by its name in the tarball.
     texts = {}
     needs_import_path = bool(found.places or collector.module or in_place)
     if needs_import_path:
@@ -58,6 +59,7 @@ def add(
             relative = os.path.relpath(f"/{snapshot.name(place)}", f"/{SITE}/{name}/__init__.py")
             folder = repr(str(place)) if in_place else f"__file__ + {'/' + relative!r}"
             texts[f"{SITE}/{name}/__init__.py"] = RENAMED.format(folder=folder)
+    # Without the list of folders, `SITE` is not on the path, so metadata goes beside the script.
     site = SITE if needs_import_path else snapshot.name(collector.script.parent)
     texts |= {os.path.join(site, name): text for name, text in found.metadata.items()}
     for number, (name, text) in enumerate(texts.items()):

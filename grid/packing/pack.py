@@ -3,6 +3,10 @@
 `grid submit` calls `pack` in the command's own process. The tarball and the input files are written
 to a staging folder. The peer takes the files from there when it accepts the job.
 
+A file travels in one of two ways. Code and small data go into the *tarball*, which every machine
+unpacks. Larger data goes into *packs*, which are blobs that the job's *manifest* lists by file
+name. `prepare` first finds the imports and packages, and `_snapshot` then divides the files.
+
 This module guarantees three things:
 
 - A problem with the script, its options or its imports is reported in one line, before anything is
@@ -132,6 +136,7 @@ class Prepared(NamedTuple):
     """The source of the Python script, or "" if there is none."""
     collector: FileCollector
     found: imports.Imports
+    """The local and third-party modules that the script imports."""
     code: list[Path]
     """The script and its local modules."""
     specs: list[FileSpec]
@@ -247,7 +252,10 @@ def _snapshot(
     sent: list[str],
     submission: Submission,
 ) -> tuple[tarball.FolderSnapshot, Sizes, set[str]]:
-    """Choose the files for the tarball. Describe the choice in `sent`, and gaps in `submission`.
+    """Choose the files for the tarball.
+
+    `placed` has the sizes of the `--file` inputs that have a path relative to the script. A summary
+    of the automatic choice is appended to `sent`, and omissions are noted in `submission`.
 
     The second result has the sizes of the files that go into packs instead (see `inputs.bulky`).
     The third has the files and folders that are too large to send.
@@ -267,6 +275,7 @@ def _snapshot(
             f"the largest is {os.path.relpath(largest)}: "
             "move data out of the code, and send it with --file",
         )
+    # Fill the remaining room in order of priority, and divert bulky data to packs.
     bulky = inputs.bulky(placed, collector.script.parent)
     tarball_inputs, room = tarball.fit({path: placed[path] for path in placed.keys() - bulky}, room)
     package_data, room = tarball.fit(tarball.sizes_of({*modules} - code), room)
@@ -284,6 +293,7 @@ def _snapshot(
         collector, [*priority_files, *automatic_files], pack_files, submission
     )
     automatic_files += project_files
+    # Tell the user what is sent and what is not.
     checks.check_outside(collector, placed | project_files, notes)
     if included:
         sent.append(auto_files.listed(included))
@@ -294,6 +304,7 @@ def _snapshot(
                 "which is too large to send automatically",
                 f"grid submit {file_option(group)} {collector.typed}",
             )
+    # Data files of local packages that found no room count as omitted too.
     handled_paths = {*priority_files, *pack_files, *(each.path for each in omitted)}
     for path in sorted({path for path in modules if str(path) not in handled_paths}):
         omitted.append(Group(str(path), collector.shown(path), tarball.sizes_of([path])))
@@ -323,6 +334,7 @@ def _snapshot(
 
 
 def file_option(group: Group) -> str:
+    """Return the `--file` option with which the user can send a group's files."""
     return "--file " + shlex.quote(group.label.rstrip("/"))
 
 

@@ -98,6 +98,7 @@ class Stage(_Row, frozen=True):
     name: str
     ordered: bool
     submitted: bool
+    """True if the tasks were submitted one by one, and False if they come from a `map`."""
     key: bytes
     """The digests of `grid.api.reuse.keys.Key`, or b"" if none were recorded."""
     resources: bytes
@@ -149,13 +150,13 @@ class Book(_Row, frozen=True):
     has_more_files: bool = False
     """True if files were added, as when the earlier job's output files are sent with this one."""
     edited: tuple[str, ...] = ()
-    """The files that have changed in the folder of a job in place. A command that names one runs
-    again.
+    """The files that have changed in the folder of a job with `--in-place`. A command that names
+    one runs again.
     """
 
 
 class Segment(_Row, frozen=True):
-    """The script's findings about one segment of calls."""
+    """The outcome of comparing one segment of the new job's calls with the book."""
 
     doubt: str
     """The reason why these calls must run, or "" if equal arguments are enough."""
@@ -170,7 +171,7 @@ class Segment(_Row, frozen=True):
 
 
 class Verdict(_Row, frozen=True):
-    """The script's findings about one page of calls. It is the body of `wire.Reusable`."""
+    """The outcome of comparing a page of calls with the book. It is sent in `wire.Reusable`."""
 
     source: int
     """The index of the earlier stage that corresponds to the page's stage, or -1."""

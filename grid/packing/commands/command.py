@@ -30,7 +30,7 @@ class Command(NamedTuple):
     limit: int = 0
     """At most this many commands run at once in the whole grid. 0 means that there is no limit."""
     adjust: Callable[[Call], Call] | None = None
-    """This function adds a Slurm script's settings to each entry of the plan."""
+    """This function adds a Slurm script's settings to each of the job's commands."""
     named: Sequence[str] = ()
     """Further paths and patterns that the script may read. A path with a placeholder names a
     different file for each item.
@@ -73,6 +73,8 @@ class Command(NamedTuple):
         if self.lines_file:
             return values
         outside_paths = (value for value in values if value.startswith("../"))
+        # An item such as `../data/a.csv` stands for its folder. `../a.csv` stands only for itself,
+        # because its folder is an ancestor of the working folder.
         folders = (
             item if item.rpartition("/")[0].endswith("..") else os.path.dirname(item)
             for item in outside_paths

@@ -58,6 +58,7 @@ class Recipe(NamedTuple):
     sources: list[tuple[Source, Items | None]]
     """Each source has the items from the submission, or None if it is read at the start."""
     has_columns: bool
+    """True if `{1}` and `{name}` select columns of an item, and are not ordinary text."""
 
     @property
     def is_needed(self) -> bool:
@@ -127,7 +128,10 @@ def _compare_matches(source: Source, submitted: Items) -> None:
 
 
 def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
-    """Yield the job's commands. `sample` has a Slurm script's settings. Raises PackError."""
+    """Yield the job's commands. Raises PackError.
+
+    `sample` is the first entry of the submitted plan, which has a Slurm script's settings.
+    """
     program = recipe.program
     if program.is_unbuilt:
         program = programs.program_of(program.words)
@@ -147,8 +151,10 @@ def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
     for number, row in enumerate(all_items.rows, 1):
         words = [*program.words, row[0]] if has_shell_lines else template.command(row, number)
         argv = [*program.interpreter, *words]
+        # Keep the script's submitted path, which allows for `--chdir` and `--in-place`.
         if sample.slurm:
             argv[len(program.interpreter)] = sample.argv[len(program.interpreter)]
+        # If an item names a file that was not sent, its command only fails with an explanation.
         for value in row:
             if os.path.normpath(os.path.join(working_folder, value)) in unsent:
                 error = f"grid: {value} was not sent with the job: add --file {shlex.quote(value)}"

@@ -49,11 +49,17 @@ class Template:
     def __init__(
         self, words: Words, headings: Row | None = None, named: Iterable[str] = ()
     ) -> None:
-        """`headings` and `named` are as in `Command`. Raises PackError."""
+        """Analyse the placeholders in `words`. Raises PackError.
+
+        `headings` names the items' columns, or is None if they have none. `named` lists further
+        paths that the command may read, which may have placeholders too.
+        """
         self._headings = headings
         self._meanings = {modifier: (0, modifier) for modifier in (*MODIFIERS, "#")}
         """Maps the text of each placeholder to its column, or 0 for all, and its modifier."""
         columns = [*enumerate(headings or (), 1)]
+        # A column can be selected by its heading or its number. A heading such as "." is left out,
+        # because it would be mistaken for a modifier.
         names = [
             *((n, name) for n, name in columns if name.strip("./#")),
             *((n, str(n)) for n, _ in columns),
@@ -72,6 +78,7 @@ class Template:
             )
         self.words = words if any(map(self.varies, words)) else [*words, "{}"]
         self._scripts = shells.scripts(self.words)
+        """Maps each word that a shell runs as code to an example of safe use for that shell."""
         as_options = [f"--command={word}" if BRACES.match(word) else word for word in self.words]
         self._dashed_scripts = self._scripts and self._scripts | shells.scripts(as_options)
         """The scripts for an item that begins with a dash. In `fish -c SCRIPT {}`, such an item is
@@ -142,8 +149,11 @@ class Template:
         def replaced(match: re.Match[str]) -> str:
             if match[1] in self._meanings:
                 return " ".join(self._values(match[1], row, number))
+            # With columns, the escape `{{name}}` loses one pair of braces.
             return match[1] if self._headings and match[1].startswith("{") else match[0]
 
+        # Only a placeholder at the start of a word can make it look like an option. Without one,
+        # the modifier "#" serves as a default that needs no protection.
         leading_match = BRACES.match(word)
         column, modifier = self._meanings.get(leading_match[1] if leading_match else "#", (0, "#"))
         if (
@@ -158,6 +168,7 @@ class Template:
         return [as_path(filled) if "/" in modifier and "/" in row[max(0, column - 1)] else filled]
 
     def _values(self, text: str, row: Row, number: int) -> list[str]:
+        """Return the values of the placeholder `{text}`, one for each column that it selects."""
         column, modifier = self._meanings[text]
         if modifier == "#":
             return [str(number)]

@@ -77,6 +77,7 @@ def is_marked(path: str) -> bool:
 def program_of(words: Words) -> Program:
     """Return the way to start the command that consists of `words`."""
     executable, *arguments = words
+    # `python [-u] FILE` runs with the job's Python, and not with the one on a machine's PATH.
     if executable in ("python", "python3"):
         flags = [word for word in arguments[:1] if word in ("-u", "-O", "-OO", "-B")]
         if os.path.isfile(script := "".join(arguments[len(flags) :][:1])):
@@ -107,6 +108,7 @@ def first_line(path: str) -> bytes:
 
 
 def _sent(path: str, arguments: Words, interpreter: Words) -> Program:
+    """Return a program whose file is sent with the job, and is started by its relative path."""
     relative = os.path.relpath(path)
     word = relative if relative.startswith("../") else f"./{relative}"
     return Program([word, *arguments], interpreter, os.path.abspath(path))

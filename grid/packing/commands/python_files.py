@@ -49,9 +49,10 @@ def used_by_shell(paths: Iterable[str], text: str, directory: str = ".") -> list
 
 
 def foreign_imports(paths: Iterable[str]) -> ForeignImports:
-    """Return the foreign imports of the Python scripts among the absolute `paths`.
+    """Return the third-party imports of the Python scripts among the absolute `paths`.
 
-    All of them count as conditional, because the shell may never start these scripts.
+    The shell may never start these scripts. All the imports therefore count as conditional, which
+    means that the job is submitted even if no package provides them.
     """
     foreign: ImportSites = {}
     scripts = [Path(path) for path in paths if path.endswith(".py")]

@@ -51,6 +51,7 @@ def scripts(words: Words) -> dict[str, str]:
             example_by_script |= dict.fromkeys(_wrapper_scripts(arguments), EXAMPLE)
         elif name == "flock":
             # Its `-c` follows the lock file. A later one belongs to the program that it starts.
+            # The three words after the options are the lock file, `-c` and the script.
             end = len(_options(arguments, FLOCK_VALUES)) + 3
             example_by_script |= dict.fromkeys(_wrapper_scripts(arguments[:end]), EXAMPLE)
         elif not SHELL.fullmatch(name):
@@ -65,7 +66,10 @@ def scripts(words: Words) -> dict[str, str]:
 
 
 def _options(words: Words, values: re.Pattern[str]) -> Words:
-    """Return the options at the start of `words`, with their values."""
+    """Return the options at the start of `words`, with their values and any closing `--`.
+
+    `values` is a pattern such as `SH_VALUES`, which matches the options that take a value.
+    """
     pending_values = 0
     for index, word in enumerate(words):
         is_option = word.startswith(("-", "+"))

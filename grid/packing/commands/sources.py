@@ -24,8 +24,11 @@ class Source(NamedTuple):
 
     option: str
     texts: list[str]
+    """The option's values. Only `--each` can have more than one."""
     null: bool = False
+    """True if the lines of the list end in NUL bytes (`-0`)."""
     has_headings: bool = True
+    """False if a table's first row is data (`--no-header`)."""
 
     @property
     def file(self) -> str:
@@ -48,6 +51,7 @@ class Source(NamedTuple):
             ]
         else:
             values = items.lines(self._bytes(), label, null=self.null)
+        # Drop comments. With `-0`, an item may have several lines, and so code after its comment.
         if option == "--commands":
             values = [line for line in values if not line.lstrip().startswith("#") or "\n" in line]
             if not values:

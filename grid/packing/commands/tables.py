@@ -22,6 +22,7 @@ SEPARATORS: Final = "\t;,"
 FIRST_ROW: Final = re.compile(r'\s*(?:sep=(.)[\r\n]+)?((?:"[^"]*"|[^\r\n])*)')
 """Matches a table's first row, and the line before it by which Excel may be told the separator."""
 NOT_TEXT: Final = re.compile("[\0\udc80-\udcff]")
+"""Matches NUL, and the surrogates that stand for bytes which are not valid UTF-8."""
 NAMED: Final = re.compile(r"(?:([^\W\d][\w-]*)=)?(.*)", re.DOTALL)
 
 
@@ -63,6 +64,7 @@ def _rows(data: bytes, source: str) -> Iterator[tuple[int, Row]]:
         text = data.decode("utf-16", "replace")
     else:
         text = data.decode("utf-8-sig", "surrogateescape")
+    # Group 1 is the separator of a line such as `sep=;`, if any, and group 2 is the first row.
     first_row = FIRST_ROW.match(text)
     assert first_row is not None, "the pattern matches any text"
     unquoted = re.sub('"[^"]*"', "", first_row[2])
@@ -77,6 +79,7 @@ def _rows(data: bytes, source: str) -> Iterator[tuple[int, Row]]:
                 raise PackError(
                     f"{source}, line {line}: this is not UTF-8 text", "save the table as CSV UTF-8"
                 )
+            # Skip blank rows and the `sep=` line.
             if joined.strip() and not (first_row[1] and line == 1):
                 yield line, tuple(row)
             line = reader.line_num + 1

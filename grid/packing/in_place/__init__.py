@@ -64,6 +64,7 @@ class InPlacePacker:
         prepared = commands.prepare(command, self.options, staging, self.recipient)
         submission = prepared.submission
         calls, files = [*commands.calls_of(command)], {}
+        # Only a Slurm script has `adjust`. Its commands run the copy that is sent.
         if command.adjust and commands.is_shell_script(program):
             runnable = commands.runnable_copy(program, staging, submission.notes)
             name = plan.SCRIPTS + os.path.basename(program.file)

@@ -110,6 +110,7 @@ class ImportPath:
             name for name in names if name not in self._known and not self._is_declared(name)
         ]
         self._known |= dict.fromkeys(unlocated_names, Location())
+        # A source doesn't know a name if both fields of its `Location` are empty or false.
         for source in self._sources() if unlocated_names else ():
             locations = {
                 name: location
@@ -122,6 +123,7 @@ class ImportPath:
         return {name: self._known.get(name, Location()) for name in names}
 
     def _sources(self) -> list[Callable[[list[str]], Locations]]:
+        """Return the functions that look up modules, in the order given in the module docstring."""
         lookups = [functools.partial(_ask, each.python) for each in self.environments]
         if self.project is None:
             return [*lookups]

@@ -73,6 +73,7 @@ class _IndexEntry(msgspec.Struct):
     channel: str
     subdir: str
     fn: str
+    """The name of the package's file."""
     sha256: str
     depends: list[str] = []
 
@@ -178,6 +179,8 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
         solve_with = partial(_solve_platform, declared, channels, resolver, platform)
         try:
             records = solve_with(constraints)
+            # If the solver chose an unsuitable Python, solve again with a constraint. The build
+            # strings of free-threaded Pythons end in "t".
             if runs_script and not _can_run_scripts(records):
                 try:
                     records = solve_with([f"python[version='{SCRIPTS_PYTHON}', build='^.*[^t]$']"])
@@ -203,6 +206,7 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
         solutions = {
             name: _solution(each, channels, declared) for name, each in records_by_platform.items()
         }
+    # Keep the packages that depend on Python, and whose versions are valid on PyPI too.
     provided = [
         Package(
             {
@@ -237,6 +241,7 @@ def _solve_platform(
     urls = [url for entry in entries for url in channels.urls(entry)]
     urls = urls or channels.urls(USUAL_CHANNEL)
     specs = []
+    # A spec may name its own channel, as in `bioconda::samtools`.
     for spec in declared.specs:
         channel, _, package_spec = spec.rpartition("::")
         channel_urls = (
@@ -265,6 +270,7 @@ def _solve_platform(
 
 
 async def _ask(channels: Channels, resolver: Resolver, request: dict[str, Any]) -> Any:
+    """Run py-rattler's solver, in an environment of its own. Raises EnvironmentFailed."""
     cache = resolver.cache.parent
     with contextlib.suppress(OSError):
         cache.mkdir(parents=True, exist_ok=True)
@@ -295,6 +301,7 @@ def _solution(records: _Records, channels: Channels, declared: Declared) -> lock
     packages = sorted(
         [names[record.channel], record.subdir, record.fn, record.sha256] for record in records
     )
+    # Virtual packages, such as `__glibc`, are requirements on the machine itself.
     virtual_packages = {
         spec for record in records for spec in record.depends if spec.startswith("__")
     }

@@ -153,7 +153,7 @@ class Installed:
         ]
 
     def private(self, names: Collection[str], resolver: Resolver) -> Packages:
-        """Return those of the named packages that pip or uv has installed from elsewhere.
+        """Return those of the named packages that pip or uv has installed, but not from the index.
 
         Comparing a large package takes seconds, so the cache remembers those that are public.
         """
@@ -221,6 +221,7 @@ class Installed:
 
     @cached_property
     def _modules(self) -> dict[str, set[str]]:
+        """The top-level modules of each package, by the package's name."""
         return {
             name: {*(distribution.read_text("top_level.txt") or "").split()}
             | provided.modules_among(
@@ -231,6 +232,7 @@ class Installed:
         }
 
     def _is_from_wheel(self, name: str) -> bool:
+        """Return whether a package was installed from a wheel, so that it can become one again."""
         distribution = self.distributions[name]
         installer = (distribution.read_text("INSTALLER") or "").strip()
         return installer not in ("conda", "debian", "rpm") and all(
@@ -258,6 +260,7 @@ class Installed:
             and (is_same_build or file.endswith(".py"))
         ]
         # Another build of the same release has other binaries, and a few other Python files.
+        # It counts as the same package if at least half of its Python files are equal.
         return all(file_matches) if is_same_build else 2 * sum(file_matches) >= len(file_matches)
 
     def _own(self, name: str, resolver: Resolver) -> Package:

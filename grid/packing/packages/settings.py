@@ -87,7 +87,7 @@ def of_project(project: Project | None) -> TomlTable:
 
 
 def sources_of(project: Project | None) -> dict[str, list[TomlTable]]:
-    """Return the project's `[tool.uv.sources]` by normalized names, in a form that holds anywhere.
+    """Return the project's `[tool.uv.sources]` by normalized names, for use outside the project.
 
     Entries that refer to the project's workspace, extras or groups are left out.
     """
@@ -160,7 +160,7 @@ def hashes_in(files: Iterable[Path]) -> dict[str, set[str]]:
 
 
 def are_self_contained(files: Iterable[Path]) -> bool:
-    """Return whether the texts of `with_included` and one index decide what these files yield.
+    """Return whether only these files, those that they include and one index decide the packages.
 
     That is not so for a project's file, whose dependencies may be computed. Nor is it if a file
     includes a URL, or names a further place in which a private package may appear.

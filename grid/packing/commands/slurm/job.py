@@ -6,6 +6,9 @@ command also gets a `Batch`, which holds its `SLURM_*` variables, its folder and
 An option on the command line, or in a Python script's header, wins over the lines. An array from
 the lines leaves the script's arguments as they are. `--array` on the command line also passes the
 index as an argument, as it does for any command.
+
+Paths here may contain two marker characters. `INDEX` stands for the array's index, and `UNKNOWN`
+for text that is known only when the script runs, such as the job's id.
 """
 
 from __future__ import annotations
@@ -62,6 +65,7 @@ def as_batch(
     program, sbatch_values = command.program, lines.values
     text = inputs.text_of(program.file)
     header = script_header.read(Path(program.file), text).options if program.is_python else {}
+    # `#SBATCH --array` applies only if the command line has listed no items.
     if has_own_array := command.items is None and "array" in sbatch_values:
         array, limit = items.split_limit(sbatch_values["array"])
         indexes = sorted({*map(int, items.numbers(array))})
@@ -89,6 +93,7 @@ def as_batch(
     if exported := formats.exported(sbatch_values.get("export", "")):
         options["env"] = exported | options.get("env", {})
 
+    # Set up the log files, and the signal that warns the script of its time limit.
     batch, in_place = Batch(variables), "in-place" in options
     if has_files:
         batch = _with_files(batch, lines, bool(array), in_place)
@@ -118,6 +123,7 @@ def as_batch(
         )
 
     def adjust(call: Call) -> Call:
+        """Give one command the Slurm settings, and the script's path as seen from `--chdir`."""
         argv = list(call.argv)
         if has_own_array:
             argv = [*program.interpreter, *program.words]
@@ -157,6 +163,7 @@ def _as_input(path: str, array: str | None) -> str:
 
 
 def _array_variables(array: str | None) -> dict[str, int]:
+    """Return the variables that describe an array such as "1-9:2", without "SLURM_"."""
     if array is None:
         return {}
     indexes = {*map(int, items.numbers(items.split_limit(array)[0]))}

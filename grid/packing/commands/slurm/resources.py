@@ -1,8 +1,9 @@
 """Works out the cores, memory, GPUs and time that each run of a Slurm script gets.
 
-A run stays on one machine, so its cores are those of all of Slurm's tasks together. A request that
-no machine can meet is dropped with a warning, because the job would wait for ever. If the same
-request is made on the command line, the job does wait for a suitable machine.
+A *run* is one execution of the script, such as one element of an array. It stays on one machine, so
+its cores are those of all of Slurm's tasks together. A request for GPUs or memory that no machine
+can meet is dropped with a warning, because the job would wait for ever. If the same request is made
+on the command line, the job does wait for a suitable machine.
 """
 
 from __future__ import annotations
