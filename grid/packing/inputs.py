@@ -139,7 +139,10 @@ def expand(spec: str, base: Path, notes: Notes) -> Iterator[str]:
                 "leave it out",
             )
         if patterns.is_hidden(os.path.basename(target), is_file=True):
-            notes.append(f"all members of the grid can read {spec}, which is sent with the job")
+            notes.append(
+                f"all members of the grid can read {spec}, which is sent with the job: "
+                "if it holds a password, use grid secret instead"
+            )
         yield target
     elif os.path.lexists(target) and not patterns.has_magic(spec):
         raise PackError(

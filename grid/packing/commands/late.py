@@ -85,7 +85,7 @@ def main() -> int:
     try:
         return driver.main(_plan)
     except PackError as error:
-        tell(f"the job can't start: {error}")
+        tell(f"the job can't start: {error}" + (f"; {error.hint}" if error.hint else ""))
         return driver.GRID_FAILED
 
 

@@ -94,7 +94,10 @@ class InPlacePacker:
         submission.in_place = InPlace(os.getcwd(), os.stat(os.curdir).st_ino)
         submission.models = inputs.models(specs)
         if len(specs) > len(submission.models):
-            submission.notes.append("the files of --file are not sent: the job works in place")
+            submission.notes.append(
+                "the files of --file are not sent: the job works in place, "
+                "so you can leave them out"
+            )
         if files or submission.models:
             add_inputs(submission, files, self.staging, self.recipient)
         return submission

@@ -149,7 +149,9 @@ def _parse(text: str, name: str) -> _File:
     except (yaml.YAMLError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
         why = f" at line {mark.line + 1}: {getattr(error, 'problem', '')}" if mark else ""
-        raise PackError(f"{name} is not valid YAML{why}") from None
+        raise PackError(
+            f"{name} is not valid YAML{why}", "correct its syntax, and indent with spaces"
+        ) from None
     except msgspec.ValidationError as error:
         raise PackError(
             f"{name} is not a conda environment file: {str(error).replace('`$.', '`')}",
@@ -289,7 +291,10 @@ def _reported(declared: Declared) -> Iterator[None]:
         yield
     except (EnvironmentFailed, OSError, msgspec.ValidationError) as error:
         why = " ".join(str(error).removeprefix(CANT_BUILD).split())
-        raise PackError(f"the packages in {declared.names} can't be resolved: {why}") from None
+        raise PackError(
+            f"the packages in {declared.names} can't be resolved: {why}",
+            "check the names and versions, and that this machine reaches the channels",
+        ) from None
 
 
 def _solution(records: _Records, channels: Channels, declared: Declared) -> lock.Solution:

@@ -189,7 +189,10 @@ def text_of(file: Path) -> str:
     try:
         data = file.read_bytes()
     except OSError as error:
-        raise PackError(f"{os.path.relpath(file)} can't be read: {error.strerror}") from None
+        raise PackError(
+            f"{os.path.relpath(file)} can't be read: {error.strerror}",
+            "check the file's path and permissions",
+        ) from None
     # PowerShell writes the output of `pip freeze` as UTF-16.
     is_wide = data.startswith((b"\xff\xfe", b"\xfe\xff"))
     return data.decode("utf-16" if is_wide else "utf-8-sig", "replace")
