@@ -47,13 +47,13 @@ def parse(text: str) -> Iterator[Wanted]:
 
 def of_script(text: str) -> tuple[list[Wanted], bool]:
     """Return the jobs of this grid in a `#SBATCH --dependency`, and whether it names no other."""
-    named, home = list(parse(text)), Home.open()
+    requested, home = list(parse(text)), Home.open()
     try:
         with Client.open(home.path) as client:
-            found = [each for each in named if _exists(home, client, each.job)]
+            existing = [each for each in requested if _exists(home, client, each.job)]
     except NoPeer:
         return [], False
-    return found, found == named
+    return existing, existing == requested
 
 
 def _exists(home: Home, client: Client, job: str) -> bool:
@@ -74,22 +74,22 @@ def resolve(home: Home, client: Client, wanted: Sequence[Wanted], in_place: bool
     Raises UsageError, or ControlError if a job is unknown.
     """
     dependencies: dict[str, Step] = {}
-    for each in wanted:
-        _check_supported(each)
-        shown = client.ask(Description, "show", job=resolve_job(home, client, each.job, own=True))
-        _check_files(shown, in_place)
-        folder = os.path.relpath(folders.of_job(home, shown.id) or os.curdir)
+    for request in wanted:
+        _check_supported(request)
+        direct = client.ask(Description, "show", job=resolve_job(home, client, request.job, own=True))
+        _check_files(direct, in_place)
+        folder = os.path.relpath(folders.of_job(home, direct.id) or os.curdir)
         # A job that works in place finds the files of all earlier jobs in its folder.
-        for earlier in () if in_place or shown.in_place else shown.after or ():
-            below = os.path.relpath(os.path.join(folder, earlier.folder))
+        for indirect in () if in_place or direct.in_place else direct.after or ():
+            indirect_folder = os.path.relpath(os.path.join(folder, indirect.folder))
             dependency = Step(
-                bytes.fromhex(earlier.id), earlier.name, must_succeed=False, folder=below
+                bytes.fromhex(indirect.id), indirect.name, must_succeed=False, folder=indirect_folder
             )
-            dependencies.setdefault(earlier.id, dependency)
-        must_succeed = MUST_SUCCEED[each.kind] or (
-            shown.id in dependencies and dependencies[shown.id].must_succeed
+            dependencies.setdefault(indirect.id, dependency)
+        must_succeed = MUST_SUCCEED[request.kind] or (
+            direct.id in dependencies and dependencies[direct.id].must_succeed
         )
-        dependencies[shown.id] = Step(bytes.fromhex(shown.id), shown.name, must_succeed, folder)
+        dependencies[direct.id] = Step(bytes.fromhex(direct.id), direct.name, must_succeed, folder)
     if len(dependencies) > DEPENDENCIES_MAX:
         raise UsageError(
             f"the job would depend on {len(dependencies)} earlier jobs, but the limit is "

@@ -38,12 +38,12 @@ def hint(client: Client, shown: Description) -> str:
     if not (folder := folders.of_job(home, shown.id)):
         return ""
     shares = saved_options(home).shares or ()
-    shared = [share.removesuffix(":rw") for share in shares]
-    known = "|".join(re.escape(path) for path in (folder, *shared) if path != "/")
-    path = re.compile(rf"(?<![\w./-])(?:{known})(?![\w.-])")
+    shared_folders = [share.removesuffix(":rw") for share in shares]
+    folders_regex = "|".join(re.escape(path) for path in (folder, *shared_folders) if path != "/")
+    path = re.compile(rf"(?<![\w./-])(?:{folders_regex})(?![\w.-])")
     for line in _stderr(client, shown.id).splitlines():
-        if known and (found := path.search(line)) and re.search(FILE_ERROR, line):
-            return HINT.format(found[0])
+        if folders_regex and (mention := path.search(line)) and re.search(FILE_ERROR, line):
+            return HINT.format(mention[0])
     return ""
 
 

@@ -62,11 +62,11 @@ def notifying(
         yield lambda job: None
         return
     _tell_peer(home)
-    named = re.findall(r"\$\{?(\w+)", command)
+    used_variables = re.findall(r"\$\{?(\w+)", command)
     env = {
         variable: value
         for variable, value in os.environ.items()
-        if variable in named or SESSION_VARIABLES.fullmatch(variable)
+        if variable in used_variables or SESSION_VARIABLES.fullmatch(variable)
     }
     notification = Notification(name, WAITING, command=command, folder=os.getcwd(), env=env)
 
@@ -104,7 +104,7 @@ def _report(home: Path, job: str, is_local_grid: bool) -> None:
     with suppress(ControlError, KeyboardInterrupt), Client.open(home) as client:
         if is_local_grid:
             client.call("cancel", job=job)
-        while (found := load(path)) and not found.failure and time.monotonic() < deadline:
+        while (notification := load(path)) and not notification.failure and time.monotonic() < deadline:
             # This request also ends the loop if the peer dies.
             if (
                 client.ask(Ending, "wait", job=job, timeout_s=POLL_S).state not in FINAL
@@ -113,6 +113,6 @@ def _report(home: Path, job: str, is_local_grid: bool) -> None:
                 break
             console.busy("Running the command of --notify")
             time.sleep(POLL_S)
-    if (found := load(path)) and (found.failure or is_local_grid):
-        what = found.failure or "did not finish, because the local grid has ended"
-        console.warn(f"the command of --notify {what}")
+    if (notification := load(path)) and (notification.failure or is_local_grid):
+        problem = notification.failure or "did not finish, because the local grid has ended"
+        console.warn(f"the command of --notify {problem}")

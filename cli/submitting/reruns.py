@@ -30,7 +30,7 @@ OFFERS_MAX: Final = 50
 """Only this many command lines are kept, because the file is rewritten for each new one."""
 SHOWN_CHARS_MAX: Final = 7
 """A longer value of `--env` may be a secret, so it is neither saved nor shown."""
-_OWN = ("--reuse", "--keep-results-of")
+_REUSE_OPTIONS = ("--reuse", "--keep-results-of")
 
 
 class Offer(NamedTuple):
@@ -54,12 +54,12 @@ def remember(
     if "submit" not in typed:
         return
     has_script = not (command and command.lines_file)
-    first, end = typed.index("submit") + 1, len(typed) - arguments - has_script
-    kept = ["--keep-results-of", command.program_name] if command and command.items else []
-    options, hidden = _other_options(typed[first:end])
-    after = [*kept, *options, *typed[end:]]
+    options_start, options_end = typed.index("submit") + 1, len(typed) - arguments - has_script
+    keep_option = ["--keep-results-of", command.program_name] if command and command.items else []
+    options, hidden = _other_options(typed[options_start:options_end])
+    after = [*keep_option, *options, *typed[options_end:]]
     with suppress(OSError):
-        _save(home, job, Offer(os.getcwd(), [*typed[:first]], after, hidden, bool(command)))
+        _save(home, job, Offer(os.getcwd(), [*typed[:options_start]], after, hidden, bool(command)))
 
 
 def inherit(home: Home, job: str, earlier: str) -> None:
@@ -89,33 +89,33 @@ def offer(home: Home, client: Client, job: str) -> None:
     machine that has submitted the job.
     """
     try:
-        shown = client.ask(Description, "show", job=job)
+        description = client.ask(Description, "show", job=job)
     except ControlError:
         return
-    stages, is_cancelled = shown.stages, shown.state == "cancelled"
-    if not (is_cancelled or shown.state == "failed"):
+    stages, is_cancelled = description.stages, description.state == "cancelled"
+    if not (is_cancelled or description.state == "failed"):
         return
-    if features.COMMANDS in shown.needs and any(stage.total > 1 for stage in stages):
+    if features.COMMANDS in description.needs and any(stage.total > 1 for stage in stages):
         console.raw_stderr(
             f"To retry with the files already sent: grid retry {short(job)}\n".encode()
         )
-    if (saved := _offers(home).get(job)) is None or not any(stage.done for stage in stages):
+    if (command_line := _offers(home).get(job)) is None or not any(stage.done for stage in stages):
         return
     # A function whose task has failed or hung is likely to be changed.
-    unfinished = [stage.name for stage in stages if stage.failed and stage.done]
-    unfinished += [stage.name for stage in stages if is_cancelled and 0 < stage.done < stage.total]
-    if unfinished and not saved.is_command:
+    partly_done_stages = [stage.name for stage in stages if stage.failed and stage.done]
+    partly_done_stages += [stage.name for stage in stages if is_cancelled and 0 < stage.done < stage.total]
+    if partly_done_stages and not command_line.is_command:
         console.say(
-            f"If you change {unfinished[0]} and its finished results are still valid, "
-            f"add --keep-results-of {shlex.quote(unfinished[0])} after the job's id."
+            f"If you change {partly_done_stages[0]} and its finished results are still valid, "
+            f"add --keep-results-of {shlex.quote(partly_done_stages[0])} after the job's id."
         )
-    if saved.is_command:
+    if command_line.is_command:
         console.say(
             "The next command does not repeat the items that succeeded, "
             "even if you edit their files."
         )
-    if saved.hidden:
-        console.say(f"Export {', '.join(saved.hidden)} first. Long values of --env are not shown.")
+    if command_line.hidden:
+        console.say(f"Export {', '.join(command_line.hidden)} first. Long values of --env are not shown.")
     # The line is not wrapped, because it could then not be pasted.
     console.raw_stderr(os.fsencode(f"To resume with your current files: {line_of(home, job)}\n"))
 
@@ -134,7 +134,7 @@ def _other_options(options: Sequence[str]) -> tuple[list[str], list[str]]:
     words, others, hidden = iter(options), [], []
     for word in words:
         name, equals, value = word.partition("=")
-        if name not in (*_OWN, "--env"):
+        if name not in (*_REUSE_OPTIONS, "--env"):
             others.append(word)
             continue
         value = value if equals else next(words, "")

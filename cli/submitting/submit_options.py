@@ -285,13 +285,13 @@ class SubmitFlags(Flags, frozen=True):
 
 def check_local(options: JobOptions) -> None:
     """Raise UsageError if a local grid would have too few GPUs for the job's `--gpus`."""
-    if not (wanted := options.get("gpus")):
+    if not (job_gpus := options.get("gpus")):
         return
     from grid.worker.gpu_devices import available
 
-    if wanted > (found := len(available() or ())):
+    if job_gpus > (local_gpus := len(available() or ())):
         raise UsageError(
-            f"the job has --gpus {wanted:g}, but a local grid finds {found} here",
+            f"the job has --gpus {job_gpus:g}, but a local grid finds {local_gpus} here",
             "submit it on a grid that has GPUs, or with --gpus 0",
         )
 
@@ -319,7 +319,7 @@ def _gpus(text: str) -> float:
 
 def environment(words: list[str]) -> dict[str, str] | None:
     """Return the variables that the values of `--env` set. Raises UsageError."""
-    found = {}
+    variables = {}
     for word in words:
         name, equals, value = word.partition("=")
         if not name or not name.isprintable() or " " in name:
@@ -331,5 +331,5 @@ def environment(words: list[str]) -> dict[str, str] | None:
             raise UsageError(
                 f"the environment variable {name} is not set here", f"write --env {name}=VALUE"
             )
-        found[name] = value if equals else os.environ[name]
-    return found or None
+        variables[name] = value if equals else os.environ[name]
+    return variables or None

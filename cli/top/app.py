@@ -46,8 +46,8 @@ class Top(App[None]):
         self.clear_notifications()
         if isinstance(self.focused, Table) and self.focused.edit_filter(event):
             return
-        if found := self.active_bindings.get(event.key):
-            await self.run_action(found.binding.action, found.node)
+        if active_binding := self.active_bindings.get(event.key):
+            await self.run_action(active_binding.binding.action, active_binding.node)
 
     def on_mount(self) -> None:
         self.set_interval(1, self._end_without_terminal)

@@ -28,28 +28,28 @@ class History:
 
     def add(self, loads: dict[str, MachineLoad]) -> None:
         """Record one sample for each machine, and forget those that have reported none."""
-        new: dict[str, Sample] = {
+        new_samples: dict[str, Sample] = {
             peer: (load.cpu, load.grid_cpu or 0) for peer, load in loads.items()
         }
-        if new:
-            new[ALL] = _mean([*new.values()])
-        self._samples = {peer: self._samples.get(peer, deque(maxlen=SAMPLES_MAX)) for peer in new}
-        for peer, sample in new.items():
+        if new_samples:
+            new_samples[ALL] = _mean([*new_samples.values()])
+        self._samples = {peer: self._samples.get(peer, deque(maxlen=SAMPLES_MAX)) for peer in new_samples}
+        for peer, sample in new_samples.items():
             self._samples[peer].append(sample)
 
     def graph(self, peer: str, width: int, height: int = 1) -> Lines:
         """Draw all of a machine's samples, the newest on the right. The full height is 100 %."""
         samples = [*self._samples.get(peer, ())]
-        count = min(width, len(samples))
-        lines: Lines = [[(" " * (width - count), "")] for _ in range(height)]
-        for column in range(count):
-            start, end = (len(samples) * at // count for at in (column, column + 1))
-            busy, grid = _mean(samples[start:end])
+        columns = min(width, len(samples))
+        lines: Lines = [[(" " * (width - columns), "")] for _ in range(height)]
+        for column in range(columns):
+            start, end = (len(samples) * edge // columns for edge in (column, column + 1))
+            busy_share, grid_share = _mean(samples[start:end])
             for row, line in enumerate(reversed(lines)):
-                filled = min(max(busy * height - row, 0), 1)
+                filled = min(max(busy_share * height - row, 0), 1)
                 # The bottom row is never blank, so that an idle machine differs from a silent one.
                 level = max(round(8 * filled), row == 0)
-                is_grid = grid * height - row >= filled / 2
+                is_grid = grid_share * height - row >= filled / 2
                 line.append((LEVELS[level], "green" if is_grid else "yellow"))
         return lines
 

@@ -41,18 +41,18 @@ class Growth(NamedTuple):
 
 def growths(trace: JobTrace, share_min: float) -> Iterator[Growth]:
     """Yield the rises that last for at least `share_min` of their task or piece."""
-    usual: dict[str, float] = {}
+    usual_peaks: dict[str, float] = {}
     for lane in trace.lanes:
         for piece in _pieces(lane):
-            if (found := _rise(lane, piece, share_min)) is None:
+            if (growth := _rise(lane, piece, share_min)) is None:
                 continue
-            if found.task is not None and found.seconds < share_min * trace.seconds:
+            if growth.task is not None and growth.seconds < share_min * trace.seconds:
                 # Many functions build up their result and then free it, in each of their tasks.
-                if found.function not in usual:
-                    usual[found.function] = _usual_peak(trace, found.function)
-                if found.to_bytes < RATIO_MIN * usual[found.function]:
+                if growth.function not in usual_peaks:
+                    usual_peaks[growth.function] = _usual_peak(trace, growth.function)
+                if growth.to_bytes < RATIO_MIN * usual_peaks[growth.function]:
                     continue
-            yield found
+            yield growth
 
 
 def _pieces(lane: PlacedLane) -> list[list[Span]]:
@@ -78,20 +78,20 @@ def _rise(lane: PlacedLane, piece: list[Span], share_min: float) -> Growth | Non
         return None
     tenths = [min(9, 10 * (span.size - low) // (high - low)) for span in piece]
     end = tenths.index(9)
-    start = max((at for at in range(end) if tenths[at] == 0), default=0)
+    start = max((index for index in range(end) if tenths[index] == 0), default=0)
     if len(set(tenths[start : end + 1])) < LEVELS_MIN:
         return None
-    top = piece[end]
-    own = [span for span in piece if (span.stage, span.first) == (top.stage, top.first)]
-    is_one_task = own[0].size - low < (high - low) / 2
-    whole = own if is_one_task else piece
-    rise_us = top.end_us - piece[start].start_us
-    if rise_us < max(RISE_MIN_S * 1e6, share_min * (whole[-1].end_us - whole[0].start_us)):
+    top_sample = piece[end]
+    task_samples = [span for span in piece if (span.stage, span.first) == (top_sample.stage, top_sample.first)]
+    is_one_task = task_samples[0].size - low < (high - low) / 2
+    samples = task_samples if is_one_task else piece
+    rise_us = top_sample.end_us - piece[start].start_us
+    if rise_us < max(RISE_MIN_S * 1e6, share_min * (samples[-1].end_us - samples[0].start_us)):
         return None
-    peak = max(whole, key=lambda span: span.size)
-    task = (top.stage, top.first) if is_one_task else None
-    seconds = (peak.end_us - whole[0].start_us) / 1e6
-    return Growth(lane.peer, lane.function_of(top), task, low, peak.size, seconds)
+    peak = max(samples, key=lambda span: span.size)
+    task = (top_sample.stage, top_sample.first) if is_one_task else None
+    seconds = (peak.end_us - samples[0].start_us) / 1e6
+    return Growth(lane.peer, lane.function_of(top_sample), task, low, peak.size, seconds)
 
 
 def _usual_peak(trace: JobTrace, function: str) -> float:

@@ -80,8 +80,8 @@ class JobTrace:
     def seconds(self) -> float:
         """The time at which the last recorded activity ends."""
         ends = (
-            each.offset_s + max((span.end_us for span in each.lane.spans), default=0) / 1e6
-            for each in self.lanes
+            placed.offset_s + max((span.end_us for span in placed.lane.spans), default=0) / 1e6
+            for placed in self.lanes
         )
         return max(ends, default=0.0)
 
@@ -103,36 +103,36 @@ class JobTrace:
     def tasks(self) -> list[TaskRun]:
         """Return the recorded runs of tasks as `grid tasks --json` lists them, in order of task."""
         rows = []
-        newest_s = max((each.until_s for each in self.lanes), default=0.0)
-        for each in self.lanes:
-            is_live = self.job.state not in FINAL and each.until_s > newest_s - STALE_S
-            rows += [_row(self, each, task, is_live) for task in each.lane.tasks]
+        newest_s = max((placed.until_s for placed in self.lanes), default=0.0)
+        for placed in self.lanes:
+            is_live = self.job.state not in FINAL and placed.until_s > newest_s - STALE_S
+            rows += [_row(self, placed, task, is_live) for task in placed.lane.tasks]
         rows = sorted(_joined(rows), key=lambda row: (*row.key, row.start_s))
         return self._with_final_failures(rows)
 
     def _with_final_failures(self, rows: list[TaskRun]) -> list[TaskRun]:
         """Mark or add the final failures that are known only from the job's log."""
-        last = {row.key: row for row in rows}
-        recorded = {row.key for row in rows if row.state == trace.FAILED}
+        last_runs = {row.key: row for row in rows}
+        failed_keys = {row.key for row in rows if row.state == trace.FAILED}
         functions = {stage.index: stage.name for stage in self.job.stages}
         for name, error in (self.job.errors or {}).items():
             if (match := _TASK_NAME.fullmatch(name)) is None:
                 continue
-            if (key := (int(match[1]), int(match[2]))) in recorded:
+            if (key := (int(match[1]), int(match[2]))) in failed_keys:
                 continue
-            if key not in last:
+            if key not in last_runs:
                 task = Task(*key, functions.get(key[0], ""), trace.FAILED, 0, 0)
-                last[key] = _row(self, _NO_LANE, task, is_live=False)
-                rows.append(last[key])
-            last[key].state, last[key].error = trace.FAILED, error or last[key].error
+                last_runs[key] = _row(self, _NO_LANE, task, is_live=False)
+                rows.append(last_runs[key])
+            last_runs[key].state, last_runs[key].error = trace.FAILED, error or last_runs[key].error
         return sorted(rows, key=lambda row: row.key)
 
     def missing(self) -> list[Untraced]:
         """Return the machines that worked on the job, but whose lane is not in the trace."""
-        traced = {each.peer for each in self.lanes}
-        done = {peer: tally.done for peer, tally in self.job.peers.items() if tally.done}
+        traced_peers = {each.peer for each in self.lanes}
+        tasks_by_peer = {peer: tally.done for peer, tally in self.job.peers.items() if tally.done}
         if self.job.leader and self.job.state != "pending":
-            done.setdefault(self.job.leader, 0)
+            tasks_by_peer.setdefault(self.job.leader, 0)
         return [
             Untraced(
                 peer,
@@ -140,8 +140,8 @@ class JobTrace:
                 tasks,
                 "outdated" if peer in self.outdated else "unknown",
             )
-            for peer, tasks in done.items()
-            if peer not in traced
+            for peer, tasks in tasks_by_peer.items()
+            if peer not in traced_peers
         ]
 
     def missing_text(self) -> str:
@@ -170,17 +170,17 @@ class TraceReader:
 
         Machines that don't answer `within_s` seconds are left out, or have an older lane.
         """
-        known = [(*key, packed.version) for key, (packed, _) in self._lanes.items()]
-        stream = client.stream("trace", job=self._job, known=known, within_s=within_s)
+        cached_versions = [(*key, packed.version) for key, (packed, _) in self._lanes.items()]
+        stream = client.stream("trace", job=self._job, known=cached_versions, within_s=within_s)
         for _, _, body in stream:
             # A lane that can't be read counts as missing.
             with suppress(codec.CodecError):
                 packed = codec.decode(body, PackedLane)
                 self._lanes[packed.key] = packed, trace.unpack(packed.data)
-        found = sorted(self._lanes.values(), key=lambda pair: pair[0].began_s)
+        oldest_first = sorted(self._lanes.values(), key=lambda pair: pair[0].began_s)
         lanes = [
-            PlacedLane(each.key[0].hex(), each.began_s - found[0][0].began_s, lane)
-            for each, lane in found
+            PlacedLane(packed_lane.key[0].hex(), packed_lane.began_s - oldest_first[0][0].began_s, lane)
+            for packed_lane, lane in oldest_first
         ]
         answer = typed(Traced, stream.result)
         return JobTrace(answer.job, lanes, answer.outdated)

@@ -42,22 +42,22 @@ class SlowMachine(NamedTuple):
 
 def slow_machines(trace: JobTrace) -> Iterator[SlowMachine]:
     """Yield each machine that is slow, once for each function at which it is."""
-    functions: dict[str, dict[str, list[PlacedSpan]]] = defaultdict(lambda: defaultdict(list))
+    spans_by_function: dict[str, dict[str, list[PlacedSpan]]] = defaultdict(lambda: defaultdict(list))
     # Stopped tasks count too, since other machines finish most tasks of a very slow one.
     for lane, span in trace.spans(TASKS, STOPPED):
         if span.busy_us and not span.failed and span.function >= 0:
-            functions[lane.function_of(span)][lane.peer].append((lane, span))
-    for function, machines in functions.items():
-        sums = {peer: _sums(samples) for peer, samples in machines.items()}
+            spans_by_function[lane.function_of(span)][lane.peer].append((lane, span))
+    for function, spans_by_peer in spans_by_function.items():
+        sums = {peer: _sums(samples) for peer, samples in spans_by_peer.items()}
         all_tasks, all_s = map(sum, zip(*sums.values(), strict=True))
         suspects = []
         for peer, (tasks, busy_s) in sums.items():
             others_s = (all_s - busy_s) / max(all_tasks - tasks, 1)
             if 0 < RATIO_MIN * others_s <= busy_s / tasks:
-                own = machines[peer]
-                suspects.append(SlowMachine(peer, function, tasks, busy_s / tasks, others_s, own))
+                machine_spans = spans_by_peer[peer]
+                suspects.append(SlowMachine(peer, function, tasks, busy_s / tasks, others_s, machine_spans))
         if suspects:
-            yield from _confirmed(suspects, [each for own in machines.values() for each in own])
+            yield from _confirmed(suspects, [sample for machine_spans in spans_by_peer.values() for sample in machine_spans])
 
 
 def _sums(samples: list[PlacedSpan]) -> tuple[int, float]:
@@ -75,19 +75,19 @@ def _confirmed(suspects: list[SlowMachine], samples: list[PlacedSpan]) -> Iterat
     `samples` holds all machines' spans for one function. A border lies between two spans of a stage
     that are neighbours in the order of tasks, but ran on different machines.
     """
-    times = sorted(_task_us(span) for _, span in samples)
-    borders: dict[str, list[float]] = defaultdict(list)
+    all_times = sorted(_task_us(span) for _, span in samples)
+    border_ratios: dict[str, list[float]] = defaultdict(list)
     samples.sort(key=lambda each: (each[1].stage, each[1].first))
     for (lane, span), (next_lane, next_span) in pairwise(samples):
         if lane.peer != next_lane.peer and span.stage == next_span.stage:
-            borders[lane.peer].append(_task_us(span) / _task_us(next_span))
-            borders[next_lane.peer].append(_task_us(next_span) / _task_us(span))
+            border_ratios[lane.peer].append(_task_us(span) / _task_us(next_span))
+            border_ratios[next_lane.peer].append(_task_us(next_span) / _task_us(span))
     for suspect in suspects:
-        own = sorted(_task_us(span) for _, span in suspect.spans)
-        pairs = len(own) * (len(times) - len(own))
+        suspect_times = sorted(_task_us(span) for _, span in suspect.spans)
+        pairs = len(suspect_times) * (len(all_times) - len(suspect_times))
         # This is the U statistic: the pairs of spans in which the suspect's is the slower one.
-        slower = sum(bisect_left(times, each) - bisect_left(own, each) for each in own)
-        deviations = (slower - pairs / 2) / math.sqrt(pairs * (len(times) + 1) / 12)
-        at_borders = median_low(borders[suspect.peer] or [0.0])
-        if deviations >= DEVIATIONS_MIN and at_borders >= BORDER_RATIO_MIN:
+        slower_pairs = sum(bisect_left(all_times, each) - bisect_left(suspect_times, each) for each in suspect_times)
+        deviations = (slower_pairs - pairs / 2) / math.sqrt(pairs * (len(all_times) + 1) / 12)
+        border_ratio = median_low(border_ratios[suspect.peer] or [0.0])
+        if deviations >= DEVIATIONS_MIN and border_ratio >= BORDER_RATIO_MIN:
             yield suspect

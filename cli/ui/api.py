@@ -100,21 +100,21 @@ class Api:
 
     async def pause(self, request: Request) -> Response:
         method = "pause" if _field(request, "paused", bool) else "resume"
-        found = await self._with_peer(request, lambda client: client.call(method))
+        answer = await self._with_peer(request, lambda client: client.call(method))
         self._grid.expire()
-        return json_response(found)
+        return json_response(answer)
 
     async def invite(self, request: Request) -> Response:
         """Make the invite that `grid invite` makes without options."""
         terms = {"uses": 1, "expires_s": INVITE_HOURS * 3600.0, "role": "member"}
-        found = await self._with_peer(
+        answer = await self._with_peer(
             request, lambda client: client.ask(NewInvite, "invite", **terms)
         )
         note = (
             f"The invite admits one machine of a colleague, and expires in {INVITE_HOURS} hours. "
             "For a machine of your own, type: grid invite --same-owner"
         )
-        return json_response({"command": JOIN_LINE.format(found.invite), "note": note})
+        return json_response({"command": JOIN_LINE.format(answer.invite), "note": note})
 
     async def cancel(self, request: Request) -> Response:
         job = _job(request)
@@ -135,11 +135,11 @@ class Api:
         return json_response({"url": DOWNLOAD_PATH + self._download_tokens.issue((job, file))})
 
     async def download(self, request: Request) -> Response:
-        found = self._download_tokens.redeem(request.path_params["token"])
-        if found is None:
+        job_and_file = self._download_tokens.redeem(request.path_params["token"])
+        if job_and_file is None:
             message = "this download link has expired or has been used"
             raise ControlError("unauthorized", message, "click the file on the job's page again")
-        return await self._with_peer(request, lambda client: _attachment(client, *found))
+        return await self._with_peer(request, lambda client: _attachment(client, *job_and_file))
 
     async def _with_peer(self, request: Request, work: Callable[[Client], T]) -> T:
         """Run `work` in a thread, with a connection that stays open until the response has ended.

@@ -25,28 +25,28 @@ JsonObject = dict[str, object]
 
 def job_view(trace: JobTrace) -> JsonObject:
     """Return all that the page shows about a job, apart from its output and its files."""
-    found = advice(trace)
+    job_advice = advice(trace)
     by_state: dict[str, list[TaskRun]] = {}
     for task in trace.tasks():
         by_state.setdefault(task.state, []).append(task)
     by_state.get(DONE, []).sort(key=lambda task: -task.seconds)
-    cause = {"code": found.code, "peer": found.peer, "task": found.task} if found else {}
+    cause = {"code": job_advice.code, "peer": job_advice.peer, "task": job_advice.task} if job_advice else {}
     # Without advice, no machine was slow enough to matter, and the search is costly.
-    slow = slow_machines(trace) if found else ()
+    slow = slow_machines(trace) if job_advice else ()
     slow_rows = [
         {key: getattr(each, key) for key in ("peer", "function", "task_s", "others_s")}
         for each in slow
     ]
-    grown = [each._asdict() for each in growths(trace, SHARE_MIN)]
+    growth_rows = [each._asdict() for each in growths(trace, SHARE_MIN)]
     shown_tasks = [task for tasks in by_state.values() for task in tasks[:TASKS_MAX]]
     return {
         "job": msgspec.to_builtins(trace.job),
-        "advice": found.text if found else "",
+        "advice": job_advice.text if job_advice else "",
         "cause": cause,
         "missing": trace.missing_text(),
         "seconds": trace.seconds,
         "stale_s": STALE_S,
-        "growths": grown,
+        "growths": growth_rows,
         "slow_machines": slow_rows,
         "lanes": [_lane(each, trace) for each in trace.lanes],
         "tasks": msgspec.to_builtins(shown_tasks),

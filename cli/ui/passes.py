@@ -36,11 +36,11 @@ class Passes(Generic[T]):
 
     def redeem(self, secret: str) -> T | None:
         """Return the value of a valid secret, or None. Secrets are compared in constant time."""
-        given = secret.encode(errors="replace")
+        given_secret = secret.encode(errors="replace")
         with self._lock:
-            for at, (issued, until_s, value) in enumerate(self._issued):
-                if hmac.compare_digest(issued, given) and time.time() < until_s:
+            for index, (issued_secret, until_s, value) in enumerate(self._issued):
+                if hmac.compare_digest(issued_secret, given_secret) and time.time() < until_s:
                     if self._single_use:
-                        del self._issued[at]
+                        del self._issued[index]
                     return value
         return None

@@ -76,10 +76,10 @@ class GridReader:
 
     def read(self, client: Client) -> JsonObject:
         """Return the answer to GET /api/grid."""
-        found = self.snapshot(client)
-        status = plain(found.status)
-        loads = plain(found.loads)
-        return {"status": status, "jobs": status["jobs"], "loads": loads, "paused": found.paused}
+        snapshot = self.snapshot(client)
+        status = plain(snapshot.status)
+        loads = plain(snapshot.loads)
+        return {"status": status, "jobs": status["jobs"], "loads": loads, "paused": snapshot.paused}
 
     def snapshot(self, client: Client) -> Snapshot:
         """Return the grid's machines, their loads and its jobs."""
@@ -90,21 +90,21 @@ class GridReader:
                 self._is_expired = False
                 self._status_s = self._listed_s = -math.inf
             now_s = time.monotonic()
-            age_s = STATUS_S + STATUS_S_PER_MACHINE * len(self._status.peers)
-            before = self._jobs.copy()
-            if now_s >= self._listed_s + age_s + min(LIST_S_PER_JOB * len(before), LIST_S_MAX):
+            max_age_s = STATUS_S + STATUS_S_PER_MACHINE * len(self._status.peers)
+            previous_rows = self._jobs.copy()
+            if now_s >= self._listed_s + max_age_s + min(LIST_S_PER_JOB * len(previous_rows), LIST_S_MAX):
                 self._read_jobs(client)
                 self._listed_s = now_s
-            last, pulse = self._pulse, self._read_pulse(client)
-            has_changed = pulse.gone != last.gone or pulse.peers.keys() != last.peers.keys()
-            if has_changed or now_s >= self._status_s + age_s:
+            previous_pulse, pulse = self._pulse, self._read_pulse(client)
+            machines_changed = pulse.gone != previous_pulse.gone or pulse.peers.keys() != previous_pulse.peers.keys()
+            if machines_changed or now_s >= self._status_s + max_age_s:
                 self._status = client.ask(Status, "status", without_jobs=True)
                 self._status_s = now_s
             self._pulse = pulse
             if self._has_whole_queue:
                 self._renumber()
             # A view redraws only the rows that are new objects.
-            self._jobs |= {job: row for job, row in before.items() if row == self._jobs.get(job)}
+            self._jobs |= {job: row for job, row in previous_rows.items() if row == self._jobs.get(job)}
             rows = [row for row in self._jobs.values() if row.state != "removed"]
             rows.sort(key=lambda row: (row.state in FINAL, row.state == PENDING, -row.submitted_s))
             status = replace(
@@ -121,8 +121,8 @@ class GridReader:
         rows = job_rows(stream.result + older)
         self._jobs = {row.id: row for row in rows}
         # Another machine's list may lack the front of a queue of thousands.
-        told = [row.place for row in rows if row.place]
-        self._has_whole_queue = max(told, default=0) <= len(told)
+        queue_positions = [row.place for row in rows if row.place]
+        self._has_whole_queue = max(queue_positions, default=0) <= len(queue_positions)
 
     def _read_pulse(self, client: Client) -> Pulse:
         """Apply the changes to the jobs, and return the pulse. An old peer's is empty."""
@@ -163,8 +163,8 @@ def _updated(machine: Machine, change: MachineChange | None) -> Machine:
     """Return a machine's row with the known values of `change`."""
     if change is None or machine.state == "gone":
         return machine
-    known = {key: value for key, value in asdict(change).items() if value is not None}
-    return replace(machine, **known)
+    new_values = {key: value for key, value in asdict(change).items() if value is not None}
+    return replace(machine, **new_values)
 
 
 class JobReader:
@@ -189,14 +189,14 @@ class JobReader:
 
     def output(self, client: Client) -> JsonObject:
         """Return the ends of the script's stdout and stderr, and the bytes skipped before them."""
-        found: JsonObject = {}
-        for name, (known, data) in list(self._tails.items()):
-            new = client.ask(Tail, "tail", job=self._job, stream=name, start=known, size=TAIL_BYTES)
-            data = ((data if new.offset == known else b"") + new.data)[-TAIL_BYTES:]
-            length = new.offset + len(new.data)
+        answer: JsonObject = {}
+        for name, (old_length, data) in list(self._tails.items()):
+            tail = client.ask(Tail, "tail", job=self._job, stream=name, start=old_length, size=TAIL_BYTES)
+            data = ((data if tail.offset == old_length else b"") + tail.data)[-TAIL_BYTES:]
+            length = tail.offset + len(tail.data)
             self._tails[name] = length, data
-            found |= {name: data.decode(errors="replace"), f"{name}_skipped": length - len(data)}
-        return found
+            answer |= {name: data.decode(errors="replace"), f"{name}_skipped": length - len(data)}
+        return answer
 
     def files(self, client: Client) -> JsonObject:
         """Return the first of the job's files, and their total number. A running job has none."""

@@ -32,7 +32,7 @@ def report_html(view: object, output: object, files: object) -> str:
 
     page = _STYLE_OR_SCRIPT.sub(inline, (PAGE / "index.html").read_text("utf-8"))
     page = page.replace('<link rel="icon" href="icon.svg">\n', "")
-    allowed = "; ".join(f"{tag}-src {' '.join(found)}" for tag, found in hashes.items())
+    allowed = "; ".join(f"{tag}-src {' '.join(tag_hashes)}" for tag, tag_hashes in hashes.items())
     policy = f"default-src 'none'; base-uri 'none'; form-action 'none'; {allowed}"
     # Without a "<", no text of a user can end the element or begin a comment in it.
     data = json.dumps({"view": view, "output": output, "files": files}, separators=(",", ":"))
