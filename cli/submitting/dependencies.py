@@ -1,4 +1,11 @@
-"""Turns `--after` and sbatch's `--dependency` into the list of the jobs that a job waits for."""
+"""Turns `--after` and sbatch's `--dependency` into the list of the jobs that a job waits for.
+
+A job starts with the output files of its dependencies, and of theirs. If B was submitted with
+`--after A`, then `--after B` therefore gives [A, B]. Each entry is a `Step`, which has the folder
+from which that job was submitted, relative to the current one.
+
+A job that works *in place* (`--in-place`) uses the user's folder itself, and is sent no files.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +24,10 @@ from grid.peer.home import Home
 from grid.protocol.job import DEPENDENCIES_MAX, FINAL, Step
 
 MUST_SUCCEED: Final = {"afterok": True, "aftercorr": True, "afterany": False, "after": False}
-"""The types of sbatch that the grid follows. It waits for the end of the whole job also where Slurm
-waits only for one run of an array (`aftercorr`), or for the start (`after`).
+"""Maps each supported dependency type of sbatch to whether the earlier job must succeed.
+
+The grid waits for the end of the whole job, even where Slurm waits only for one run of an array
+(`aftercorr`), or for the start (`after`).
 """
 TYPES: Final = (*MUST_SUCCEED, "afternotok", "afterburstbuffer", "singleton")
 SLURM_ID: Final = re.compile(r"[0-9]{1,7}")
@@ -39,8 +48,9 @@ def parse(text: str) -> Iterator[Wanted]:
     for part in re.split("[,?]", text):
         kind, *jobs = part.split(":")
         if kind not in TYPES and not jobs:
+            # As in Slurm, a bare job id means "afterany".
             kind, jobs = "afterany", [kind]
-        # An id may be followed by the index of one run, or by a delay.
+        # An id may be followed by the index of one run (_3), or by a delay (+10). Both are dropped.
         for job in jobs or [""]:
             yield Wanted(re.sub(r"(?<=[0-9a-f]{7})[_+][0-9*]+$", "", job), kind, "?" in text)
 
@@ -86,6 +96,7 @@ def resolve(home: Home, client: Client, wanted: Sequence[Wanted], in_place: bool
                 bytes.fromhex(indirect.id), indirect.name, must_succeed=False, folder=indirect_folder
             )
             dependencies.setdefault(indirect.id, dependency)
+        # If a job is named twice, the stricter type wins.
         must_succeed = MUST_SUCCEED[request.kind] or (
             direct.id in dependencies and dependencies[direct.id].must_succeed
         )

@@ -34,14 +34,17 @@ _REUSE_OPTIONS = ("--reuse", "--keep-results-of")
 
 
 class Offer(NamedTuple):
-    """The parts of the command that runs a job again. The option `--reuse` goes between them."""
+    """A saved command line, which is offered as `grid BEFORE --reuse JOB AFTER` in `folder`."""
 
     folder: str
     before: list[str]
+    """The words after "grid", up to and including "submit"."""
     after: list[str]
+    """The other options, the script and its arguments."""
     hidden: list[str]
     """The variables whose values were typed with `--env`, and are left out as possible secrets."""
     is_command: bool
+    """True for a batch job, whose tasks are commands instead of Python functions."""
 
 
 def remember(
@@ -130,7 +133,7 @@ def line_of(home: Home, job: str) -> str:
 
 
 def _other_options(options: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Return the options except for those that `offer` adds, and `Offer.hidden`."""
+    """Return the options without `_REUSE_OPTIONS` and possible secrets, and `Offer.hidden`."""
     words, others, hidden = iter(options), [], []
     for word in words:
         name, equals, value = word.partition("=")

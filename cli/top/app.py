@@ -53,7 +53,7 @@ class Top(App[None]):
         self.set_interval(1, self._end_without_terminal)
 
     def _end_without_terminal(self) -> None:
-        """If the terminal was closed and no SIGHUP came, Textual would keep a core busy."""
+        """Exit if the terminal has closed without a SIGHUP, or Textual would keep a core busy."""
         if not os.isatty(0) and not self.is_headless:
             os._exit(1)
 
@@ -70,7 +70,7 @@ def run() -> int:
     # Textual draws on stderr. Python would write UTF-8 there even with LC_ALL=C.
     sys.stderr.reconfigure(encoding=locale.getencoding(), errors="grid-top")  # type: ignore[union-attr]
     app = Top()
-    # A full search for garbage among the modules would delay a key now and then.
+    # A full garbage collection over the imported modules would delay a key now and then.
     gc.freeze()
     app.run()
     return app.return_code or 0

@@ -48,6 +48,7 @@ def growths(trace: JobTrace, share_min: float) -> Iterator[Growth]:
                 continue
             if growth.task is not None and growth.seconds < share_min * trace.seconds:
                 # Many functions build up their result and then free it, in each of their tasks.
+                # A rise that is short beside the job therefore needs an unusually high peak.
                 if growth.function not in usual_peaks:
                     usual_peaks[growth.function] = _usual_peak(trace, growth.function)
                 if growth.to_bytes < RATIO_MIN * usual_peaks[growth.function]:
@@ -56,6 +57,7 @@ def growths(trace: JobTrace, share_min: float) -> Iterator[Growth]:
 
 
 def _pieces(lane: PlacedLane) -> list[list[Span]]:
+    """Split the memory samples in a machine's timeline (its lane) wherever the memory falls."""
     pieces: list[list[Span]] = []
     for span in lane.lane.spans:
         if span.kind == MEMORY:

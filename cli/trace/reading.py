@@ -115,6 +115,7 @@ class JobTrace:
         last_runs = {row.key: row for row in rows}
         failed_keys = {row.key for row in rows if row.state == trace.FAILED}
         functions = {stage.index: stage.name for stage in self.job.stages}
+        # The errors of tasks are named "STAGE:INDEX".
         for name, error in (self.job.errors or {}).items():
             if (match := _TASK_NAME.fullmatch(name)) is None:
                 continue
@@ -177,6 +178,7 @@ class TraceReader:
             with suppress(codec.CodecError):
                 packed = codec.decode(body, PackedLane)
                 self._lanes[packed.key] = packed, trace.unpack(packed.data)
+        # Each pair is (packed lane, unpacked lane). A lane's key begins with its peer's id.
         oldest_first = sorted(self._lanes.values(), key=lambda pair: pair[0].began_s)
         lanes = [
             PlacedLane(packed_lane.key[0].hex(), packed_lane.began_s - oldest_first[0][0].began_s, lane)
@@ -213,6 +215,8 @@ def _joined(rows: list[TaskRun]) -> list[TaskRun]:
     and whether it ran again. Each later leader repeats the record of a final failure.
     """
     joined: dict[object, TaskRun] = {}
+    # The order is raised, retried, failed. A failure's first record supplies the measurements, and
+    # its last one the state and the error. Any other row gets a key of its own.
     for row in sorted(rows, key=lambda row: (row.state == trace.FAILED, row.state)):
         is_failure = row.state in (trace.RAISED, trace.RETRIED, trace.FAILED)
         key = (*row.key, row.peer) if is_failure else len(joined)

@@ -1,6 +1,8 @@
 """Finds the machines in a job's trace that took longer than the others for the same function.
 
-A higher mean does not show that, since a machine may just have drawn the long tasks. That happens
+A sample is a span of the trace (see `reading.py`), in which one machine ran one or more tasks.
+
+A higher mean alone proves nothing, since a machine may just have drawn the long tasks. That happens
 in two ways, and each has a check:
 
 - By chance. A rank test (Mann and Whitney's) must find the difference too consistent for that.
@@ -61,6 +63,7 @@ def slow_machines(trace: JobTrace) -> Iterator[SlowMachine]:
 
 
 def _sums(samples: list[PlacedSpan]) -> tuple[int, float]:
+    """Return the number of tasks in these spans, and their total time in seconds."""
     tasks = sum(span.count or 1 for _, span in samples)
     return tasks, sum(span.busy_us for _, span in samples) / 1e6
 

@@ -1,7 +1,8 @@
 """Turns a job's trace into the JSON from which the page draws that job.
 
-A trace may have 100,000 spans, and an open page asks for it every second. Spans are therefore
-passed on as they were recorded, and `page/trace.js` arranges them in the browser.
+A trace has a lane (a timeline) for each machine, which consists of spans (periods of activity).
+It may have 100,000 spans, and an open page asks for it every second. Spans are therefore passed on
+as they were recorded, and `page/trace.js` arranges them in the browser.
 """
 
 from __future__ import annotations

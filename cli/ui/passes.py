@@ -24,6 +24,7 @@ class Passes(Generic[T]):
         self._lifetime_s, self._single_use = lifetime_s, single_use
         self._lock = threading.Lock()
         self._issued: list[tuple[bytes, float, T]] = []
+        """The (secret, expiry time, value) of each issued secret, oldest first."""
 
     def issue(self, value: T) -> str:
         """Return a new secret for `value`, which can be part of a URL as it is."""

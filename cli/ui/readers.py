@@ -34,8 +34,8 @@ from grid.protocol.queueing import places
 
 STATUS_S: Final = 5.0
 STATUS_S_PER_MACHINE: Final = 0.5
-"""The request `status` crawls the DHT and asks every machine. Its answer is therefore used for the
-sum of these times, unless a machine comes or goes.
+"""The request `status` crawls the DHT and asks every machine. Its answer is therefore cached for
+`STATUS_S` plus this time for each machine, unless a machine comes or goes.
 """
 LIST_S_PER_JOB: Final = 0.1
 LIST_S_MAX: Final = 180.0
@@ -120,7 +120,8 @@ class GridReader:
         older = [row for _, batch, _ in stream for row in batch["jobs"]]
         rows = job_rows(stream.result + older)
         self._jobs = {row.id: row for row in rows}
-        # Another machine's list may lack the front of a queue of thousands.
+        # Another machine's list may lack the front of a queue of thousands. A position above the
+        # number of queued rows reveals such a gap, and `_renumber` must then not run.
         queue_positions = [row.place for row in rows if row.place]
         self._has_whole_queue = max(queue_positions, default=0) <= len(queue_positions)
 
@@ -150,6 +151,7 @@ class GridReader:
         A pulse leaves out the dormant jobs, which are far back in the queue and have closed their
         replicas. Their cached positions would otherwise go stale as the queue advances.
         """
+        # Each entry is (rank, owner, job id). Each owner's jobs are numbered separately.
         queued = [
             ((-(row.priority or 0), row.submitted_s), row.owner, job)
             for job, row in self._jobs.items()
