@@ -74,7 +74,7 @@ def _interfaces() -> Mapping[Interface, bool]:
 @functools.lru_cache(maxsize=1)
 def _read(period: float, default: tuple[str, ...]) -> Mapping[Interface, bool]:
     """Read the interfaces, unless the previous call had the same arguments."""
-    bridged: dict[Interface, bool] = {}
+    on_bridge: dict[Interface, bool] = {}
     for adapter in ifaddr.get_adapters():
         for ip in adapter.ips:
             each = (
@@ -83,12 +83,12 @@ def _read(period: float, default: tuple[str, ...]) -> Mapping[Interface, bool]:
                 else IPv6Interface((ip.ip[0], ip.network_prefix))
             )
             if each.version == 4 or each.is_link_local or can_bind_ipv6(str(each.ip)):
-                bridged[each] = adapter.nice_name.startswith(BRIDGES)
+                on_bridge[each] = adapter.nice_name.startswith(BRIDGES)
 
     def rank(each: Interface) -> tuple[bool, bool, int, str]:
-        return str(each.ip) not in default, bridged[each], each.version, str(each.ip)
+        return str(each.ip) not in default, on_bridge[each], each.version, str(each.ip)
 
-    return {each: bridged[each] for each in sorted(bridged, key=rank)}
+    return {each: on_bridge[each] for each in sorted(on_bridge, key=rank)}
 
 
 def can_bind_ipv6(host: str) -> bool:
@@ -107,9 +107,9 @@ def can_bind_ipv6(host: str) -> bool:
 def _default_hosts(period: float) -> tuple[str, ...]:
     """Return the source address of the default route of each IP version that has one."""
     hosts = []
-    for family, beyond in ROUTE_PROBES:
+    for family, remote_host in ROUTE_PROBES:
         with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             # Connecting a UDP socket sends nothing, but makes the kernel choose the interface.
-            probe.connect((beyond, 9))
+            probe.connect((remote_host, 9))
             hosts.append(probe.getsockname()[0])
     return tuple(hosts)

@@ -261,8 +261,8 @@ async def _bind(address: Address, kind: int, other_kind: int) -> socket.SocketTy
     host, port = address
     if host == "::" and not interfaces.can_bind_ipv6(host):
         host = "0.0.0.0"
-    found = await socket.getaddrinfo(host, port, type=kind, flags=socket.AI_PASSIVE)
-    family, name = found[0][0], found[0][4]
+    address_infos = await socket.getaddrinfo(host, port, type=kind, flags=socket.AI_PASSIVE)
+    family, sockaddr = address_infos[0][0], address_infos[0][4]
     for _ in range(PORT_TRIES_MAX):
         sock = socket.socket(family, kind)
         try:
@@ -270,7 +270,7 @@ async def _bind(address: Address, kind: int, other_kind: int) -> socket.SocketTy
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
             if kind == socket.SOCK_STREAM:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            await sock.bind(name)
+            await sock.bind(sockaddr)
             if port != 0 or _is_free(family, other_kind, sock.getsockname()):
                 return sock
         except BaseException:

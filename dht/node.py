@@ -156,11 +156,11 @@ class Node:
             upkeep = Upkeep(protocol, self._tuning, self.known, self.ready)
             self._running = protocol
             async with trio.open_nursery() as nursery:
-                parts = Supervisor(nursery)
-                parts.keep(protocol.rpc.serve)
-                parts.keep(upkeep.run)
-                parts.keep(upkeep.every, REPUBLISH_TICK_S, self._republish)
-                parts.keep(upkeep.every, self._tuning.save_s, self._save)
+                supervisor = Supervisor(nursery)
+                supervisor.keep(protocol.rpc.serve)
+                supervisor.keep(upkeep.run)
+                supervisor.keep(upkeep.every, REPUBLISH_TICK_S, self._republish)
+                supervisor.keep(upkeep.every, self._tuning.save_s, self._save)
                 task_status.started(socket.address)
         finally:
             if self._running is not None:
@@ -255,17 +255,17 @@ class Node:
         if len(peer) != ID_BYTES:
             return None
         protocol, target = self._protocol, Target(peer)
-        held = protocol.router.get(target)
-        if held is not None and not protocol.is_missing(held):
-            return held
+        table_entry = protocol.router.get(target)
+        if table_entry is not None and not protocol.is_missing(table_entry):
+            return table_entry
         crawl = ContactCrawl(protocol, target, 1)
-        found = await crawl.locate()
-        if found or peer in crawl.nearest.contacted or len(protocol.router) <= REPLICAS:
-            return found
+        contact = await crawl.locate()
+        if contact or peer in crawl.nearest.contacted or len(protocol.router) <= REPLICAS:
+            return contact
         # No peer reported the target. Its nearest neighbours may be hiding it, so ask more peers.
-        wider = min(len(protocol.router) // 3, WIDER_MAX)
-        nearest = protocol.router.find_neighbors(target, wider)
-        return await ContactCrawl(protocol, target, wider, nearest).locate()
+        search_width = min(len(protocol.router) // 3, WIDER_MAX)
+        nearest = protocol.router.find_neighbors(target, search_width)
+        return await ContactCrawl(protocol, target, search_width, nearest).locate()
 
     async def crawl(self) -> list[Contact]:
         """Contact every reachable member and return those that answer, excluding this peer."""
@@ -325,12 +325,12 @@ class Node:
         old = self._published.get((key, record_kind))
         if old is None and len(self._published) >= PUBLISHED_MAX:
             raise RecordError(f"this peer already publishes the maximum of {PUBLISHED_MAX} records")
-        held = [
+        own_records = [
             r
             for r in self._storage.records(key, record_kind)
             if r.issuer == self.membership.identity.public
         ]
-        seq = max([int(now_s * 1000), *(r.seq + 1 for r in held)])
+        seq = max([int(now_s * 1000), *(r.seq + 1 for r in own_records)])
         record = self._sign(key, record_kind, seq, value, now_s + lifetime_s)
         self._published[key, record_kind] = _Published(
             record,
@@ -358,8 +358,8 @@ class Node:
         async with trio.open_nursery() as nursery:
             for place in places(protocol, key):
                 nursery.start_soon(collect, place)
-        found = [record for crawl in crawls for record in crawl.records.values()]
-        return newest([*found, *self.held(key, kind)])
+        remote_records = [record for crawl in crawls for record in crawl.records.values()]
+        return newest([*remote_records, *self.held(key, kind)])
 
     def held(self, key: bytes, kind: str) -> list[Record]:
         """Return the records under `key` from this peer's own storage."""
@@ -400,10 +400,10 @@ class Node:
         If a contact does not answer, the next candidate is tried instead.
         """
         protocol = self._protocol
-        known = protocol.router.find_neighbors(target)
-        crawl = Crawl(protocol, target, REPLICAS, known)
+        table_neighbours = protocol.router.find_neighbors(target)
+        crawl = Crawl(protocol, target, REPLICAS, table_neighbours)
         await crawl.find()
-        candidates = iter({contact.id: contact for contact in (*crawl.in_order(), *known)}.values())
+        candidates = iter({contact.id: contact for contact in (*crawl.in_order(), *table_neighbours)}.values())
         acknowledged = 0
 
         async def store() -> None:
@@ -423,12 +423,12 @@ class Node:
         return acknowledged
 
     async def _republish(self) -> None:
-        now_s, done = self.clock(), 0
+        now_s, renewals = self.clock(), 0
         for name, published in list(self._published.items()):
             if published.until_s <= now_s:
                 del self._published[name]
-            elif published.due_s <= trio.current_time() and done < REPUBLISHED_PER_TICK:
-                done += 1
+            elif published.due_s <= trio.current_time() and renewals < REPUBLISHED_PER_TICK:
+                renewals += 1
                 await self._renew(published)
 
     async def _renew(self, published: _Published) -> None:

@@ -39,13 +39,13 @@ def contained(what: str) -> Iterator[list[Exception]]:
 
     The context manager yields a list, to which the exception is appended.
     """
-    found: list[Exception] = []
+    errors: list[Exception] = []
     try:
-        yield found
+        yield errors
     except* Exception as faults:
         error = faults.exceptions[0] if len(faults.exceptions) == 1 else faults
         log.error("%s failed, but the daemon's other activities continue", what, exc_info=error)
-        found.append(error)
+        errors.append(error)
 
 
 def log_fault(what: str, error: BaseException) -> None:

@@ -59,22 +59,22 @@ def machines(roster: Roster, met: Iterable[tuple[str, Chain]]) -> dict[bytes, Ma
 
     `met` gives each peer's name and chain, as presented in a handshake.
     """
-    found: dict[bytes, Machine] = {}
-    claims: set[Claim] = set()
+    by_key: dict[bytes, Machine] = {}
+    seen_claims: set[Claim] = set()
     for admitted in roster.all(Admitted):
-        machine = found.setdefault(admitted.claim.key, Machine(admitted.claim.name))
+        machine = by_key.setdefault(admitted.claim.key, Machine(admitted.claim.name))
         machine.chains.append(admitted.chain)
         machine.invited |= admitted.grant is not None
         # A claim is the join request that the machine signed. If it appears a second time, another
         # member has replayed it, which does not prove that this member invited the machine.
-        if admitted.claim not in claims:
-            claims.add(admitted.claim)
+        if admitted.claim not in seen_claims:
+            seen_claims.add(admitted.claim)
             machine.sponsors.append(admitted.sponsor)
     for name, chain in met:
-        machine = found.setdefault(chain[-1].key, Machine(name, sponsors=[chain]))
+        machine = by_key.setdefault(chain[-1].key, Machine(name, sponsors=[chain]))
         machine.name = name
         machine.chains.append(chain)
-    return found
+    return by_key
 
 
 def plan(
@@ -95,46 +95,46 @@ def plan(
     machine other than `target` is removed.
     """
     sponsors = {key: machine.sponsors for key, machine in known.items()}
-    valid = {
+    valid_chains = {
         key: [c for c in machine.chains if not roster.amendments.is_revoked(c)]
         for key, machine in known.items()
     }
-    below = _below([target], sponsors)
-    first = [target]
+    descendants = _descendants([target], sponsors)
+    removal_roots = [target]
     if not with_invited:
-        invited = {key for key in below if known[key].invited}
-        first = [
+        invited_keys = {key for key in descendants if known[key].invited}
+        removal_roots = [
             key
-            for key in sorted(below - invited - set(spared))
-            if known[target].invited and invited.isdisjoint(each.key for each in sponsors[key][0])
+            for key in sorted(descendants - invited_keys - set(spared))
+            if known[target].invited and invited_keys.isdisjoint(each.key for each in sponsors[key][0])
         ]
-    going = {*first, *_below(first, sponsors)} - {target, *spared}
-    concerned = _below(
-        [target, *sorted(going)], {key: each.sponsors + each.chains for key, each in known.items()}
+    removed_keys = {*removal_roots, *_descendants(removal_roots, sponsors)} - {target, *spared}
+    affected_keys = _descendants(
+        [target, *sorted(removed_keys)], {key: each.sponsors + each.chains for key, each in known.items()}
     )
-    kept = [
-        chain[-1].subject for key in (*spared, *sorted(concerned - going)) for chain in valid[key]
+    kept_subjects = [
+        chain[-1].subject for key in (*spared, *sorted(affected_keys - removed_keys)) for chain in valid_chains[key]
     ]
     return RevocationEffect(
-        [key for key in sorted(going) if valid[key]],
-        [key for key in sorted(below - going) if valid[key]],
-        list(dict.fromkeys(kept)),
+        [key for key in sorted(removed_keys) if valid_chains[key]],
+        [key for key in sorted(descendants - removed_keys) if valid_chains[key]],
+        list(dict.fromkeys(kept_subjects)),
     )
 
 
-def _below(keys: list[bytes], above: Mapping[bytes, list[Chain]]) -> set[bytes]:
+def _descendants(keys: list[bytes], chains_by_key: Mapping[bytes, list[Chain]]) -> set[bytes]:
     """Return the keys that depend on `keys`, directly or indirectly.
 
-    `above` maps each key to certificate chains. A key depends on every key in its chains.
+    `chains_by_key` maps each key to certificate chains. A key depends on every key in its chains.
     """
     children = defaultdict(list)
-    for key, chains in above.items():
+    for key, chains in chains_by_key.items():
         for chain in chains:
             for certificate in chain:
                 children[certificate.key].append(key)
-    found, left = set(), list(keys)
-    while left:
-        more = children.pop(left.pop(), [])
-        found.update(more)
-        left += more
-    return found.difference(keys)
+    descendants, unvisited = set(), list(keys)
+    while unvisited:
+        child_keys = children.pop(unvisited.pop(), [])
+        descendants.update(child_keys)
+        unvisited += child_keys
+    return descendants.difference(keys)

@@ -118,16 +118,16 @@ class Amendments:
     def is_revoked(self, chain: Chain) -> bool:
         """Return whether a revoked key or a void certificate invalidates the chain."""
         broken = False
-        for each in chain if self.revoked or self.void else ():
-            broken = broken or each.issuer in self.revoked or each.signature in self.void
-            broken = each.key in self.revoked or (broken and each.subject not in self.kept)
+        for certificate in chain if self.revoked or self.void else ():
+            broken = broken or certificate.issuer in self.revoked or certificate.signature in self.void
+            broken = certificate.key in self.revoked or (broken and certificate.subject not in self.kept)
         return broken
 
     def expiry_s(self, chain: Chain) -> float:
         """Return the Unix time at which the chain expires, taking extensions into account."""
         end_s = math.inf
-        for each in chain:
-            end_s = max(min(end_s, each.expires_s), self.extended.get(each.subject, 0))
+        for certificate in chain:
+            end_s = max(min(end_s, certificate.expires_s), self.extended.get(certificate.subject, 0))
         return end_s
 
     def holds(self, chain: Chain, now_s: float) -> bool:
@@ -177,23 +177,23 @@ def check_roles(given: int, held: Role, owner: bytes, key: bytes, issuer_owner: 
         raise MembershipError("the owner must be the new machine or the signer's owner")
 
 
-def verify_link(grid: bytes, above: Certificate | None, certificate: Certificate) -> None:
-    """Raise `MembershipError` unless `certificate` was validly issued by the holder of `above`.
+def verify_link(grid: bytes, parent: Certificate | None, certificate: Certificate) -> None:
+    """Raise `MembershipError` unless `certificate` was validly issued by the holder of `parent`.
 
-    `above` is the previous certificate in the chain, or None if the issuer must be the root.
+    `parent` is the previous certificate in the chain, or None if the issuer must be the root.
     """
-    issuer, held, owner = (
+    issuer, issuer_roles, issuer_owner = (
         (grid, ALL_ROLES, certificate.owner)
-        if above is None
-        else (above.key, Role(above.roles), above.owner)
+        if parent is None
+        else (parent.key, Role(parent.roles), parent.owner)
     )
     if certificate.issuer != issuer:
         raise MembershipError(
             "the certificate belongs to another grid"
-            if above is None
+            if parent is None
             else "a certificate in the chain is missing"
         )
-    check_roles(certificate.roles, held, certificate.owner, certificate.key, owner)
+    check_roles(certificate.roles, issuer_roles, certificate.owner, certificate.key, issuer_owner)
     payload = _signed(
         grid, certificate.key, issuer, certificate.roles, certificate.owner, certificate.expires_s
     )
@@ -214,10 +214,10 @@ def verify_chain(
         raise MembershipError("the chain has no certificate")
     if len(chain) > CHAIN_LENGTH_MAX:
         raise MembershipError(f"the chain has over {CHAIN_LENGTH_MAX} certificates")
-    above = None
+    parent = None
     for certificate in chain:
-        verify_link(grid, above, certificate)
-        above = certificate
+        verify_link(grid, parent, certificate)
+        parent = certificate
     (amendments or Amendments()).check(chain, now_s)
     return chain[-1]
 
@@ -266,12 +266,12 @@ class Membership:
 
     def check(self, chain: Chain, now_s: float) -> Certificate:
         """Verify a peer's chain and return its last certificate. Raises `MembershipError`."""
-        name = hashlib.blake2b(encode(chain), digest_size=32).digest()
-        if name in self._verified:
+        chain_hash = hashlib.blake2b(encode(chain), digest_size=32).digest()
+        if chain_hash in self._verified:
             self.amendments.check(chain, now_s)
         else:
             verify_chain(self.grid, chain, now_s, self.amendments)
-        self._verified.renew(name, None)
+        self._verified.renew(chain_hash, None)
         return chain[-1]
 
     def admit(

@@ -107,7 +107,7 @@ class Roster:
         """
         self._grid = grid
         self._me = me
-        self._bytes: Counter[object] = Counter()
+        self._bytes_by_quota: Counter[object] = Counter()
         self._uses: dict[tuple[bytes, bytes], list[Admitted]] = {}
         self._withdrawals: dict[bytes, list[Withdrawal]] = {}
 
@@ -129,15 +129,15 @@ class Roster:
           case applies only if the member and the signer have different owners (belong to different
           people).
         """
-        found: list[Certificate] = []
-        followed: set[bytes] = set()
+        lineage: list[Certificate] = []
+        visited_names: set[bytes] = set()
         while chain:
             name = digest(chain[-1:])
-            if name in followed:
+            if name in visited_names:
                 return ()
-            followed.add(name)
-            if not found or found[-1].subject != chain[-1].subject:
-                found.append(chain[-1])
+            visited_names.add(name)
+            if not lineage or lineage[-1].subject != chain[-1].subject:
+                lineage.append(chain[-1])
             admitted = self.statements.get(name)
             if not isinstance(admitted, Admitted):
                 if (
@@ -149,7 +149,7 @@ class Roster:
                 chain = chain[:-1]
                 continue
             chain = admitted.sponsor if admitted.sponsor[-1] != chain[-1] else chain[:-1]
-        return tuple(reversed(found))
+        return tuple(reversed(lineage))
 
     # ---- invites ----
 
@@ -165,9 +165,9 @@ class Roster:
 
     def withdrawals(self, invite: bytes, inviter: bytes) -> list[Withdrawal]:
         """Return the withdrawals of an invite that were signed by `inviter` or by an admin."""
-        found = self._withdrawals.get(invite, ())
+        candidates = self._withdrawals.get(invite, ())
         return [
-            each for each in found if signer(each) == inviter or each.chain[-1].roles & Role.ADMIN
+            each for each in candidates if signer(each) == inviter or each.chain[-1].roles & Role.ADMIN
         ]
 
     def _losers(self, invite: bytes, terms: bytes) -> list[Admitted]:
@@ -178,14 +178,14 @@ class Roster:
         assert uses[0].grant is not None
         inviter = uses[0].sponsor[-1].key
         # The inviter cannot retract an admission that it signed itself.
-        certain = {each.claim.key for each in uses if signer(each) == inviter}
-        winners = certain | {each.claim.key for each in uses[: uses[0].grant.uses]}
+        signed_by_inviter = {use.claim.key for use in uses if signer(use) == inviter}
+        winners = signed_by_inviter | {use.claim.key for use in uses[: uses[0].grant.uses]}
         for withdrawal in self.withdrawals(invite, inviter):
             spared = set(withdrawal.joined)
             if signer(withdrawal) == inviter:
-                spared |= certain
+                spared |= signed_by_inviter
             winners &= spared
-        return [each for each in self._uses[invite, terms] if each.claim.key not in winners]
+        return [use for use in self._uses[invite, terms] if use.claim.key not in winners]
 
     # ---- accepting statements ----
 
@@ -223,13 +223,13 @@ class Roster:
         non-empty result therefore means that this peer and the page's sender disagree about who is
         a member.
         """
-        known = self.amendments
+        amendments = self.amendments
         return [
-            signer(each)
-            for each in _page(decode(page, tuple[Statement, ...]))
-            if isinstance(each, Revocation)
-            and known.is_revoked(each.chain)
-            and not known.revoked.issuperset(each.keys)
+            signer(statement)
+            for statement in _page(decode(page, tuple[Statement, ...]))
+            if isinstance(statement, Revocation)
+            and amendments.is_revoked(statement.chain)
+            and not amendments.revoked.issuperset(statement.keys)
         ]
 
     def restore(self, saved: bytes) -> None:
@@ -251,49 +251,49 @@ class Roster:
             # whole time. An admin's extension may therefore reach as far as the expiry in the
             # admin's own certificate.
             recovery_s = leaf.expires_s if leaf.roles & Role.ADMIN else 0
-            most_s = max(now_s + CERTIFICATE_LIFETIME_S + CLOCK_SKEW_S, recovery_s)
-            if not self.amendments.extended.get(leaf.subject, 0) < statement.until_s <= most_s:
+            latest_expiry_s = max(now_s + CERTIFICATE_LIFETIME_S + CLOCK_SKEW_S, recovery_s)
+            if not self.amendments.extended.get(leaf.subject, 0) < statement.until_s <= latest_expiry_s:
                 raise MembershipError(
                     "the extension is outdated or reaches too far into the future"
                 )
             if (
                 leaf.subject in self.amendments.extended
-                and self._bytes[self._room(statement)] < 2 * ROOM_BYTES
+                and self._bytes_by_quota[self._room(statement)] < 2 * ROOM_BYTES
             ):
                 return  # It replaces an older extension, so it may exceed the quota.
         if any(
-            each.grant and each.grant.expires_s + DISPUTE_S < now_s
-            for each in self._displaced(statement)
+            admission.grant and admission.grant.expires_s + DISPUTE_S < now_s
+            for admission in self._displaced(statement)
         ):
             raise MembershipError("it is too late to dispute the uses of that invite")
-        if self._bytes[self._room(statement)] >= ROOM_BYTES:
+        if self._bytes_by_quota[self._room(statement)] >= ROOM_BYTES:
             raise MembershipError("the list of members is full: revoke the member that filled it")
 
     def _displaced(self, new: Statement) -> list[Admitted]:
         """Return the admissions that would become void if `new` were accepted."""
         if isinstance(new, Withdrawal):
             uses = [
-                each
-                for (invite, _), found in self._uses.items()
+                admission
+                for (invite, _), admissions in self._uses.items()
                 if invite == new.invite
-                for each in found
+                for admission in admissions
             ]
-            return [each for each in uses if each.claim.key not in new.joined]
+            return [admission for admission in uses if admission.claim.key not in new.joined]
         if isinstance(new, Admitted) and new.grant is not None:
-            last = self.uses(new.grant.key, new.claim.terms)[new.grant.uses - 1 : new.grant.uses]
-            return [each for each in last if _rank(new) < _rank(each)]
+            last_valid_use = self.uses(new.grant.key, new.claim.terms)[new.grant.uses - 1 : new.grant.uses]
+            return [admission for admission in last_valid_use if _rank(new) < _rank(admission)]
         return []
 
     def _room(self, statement: Statement) -> object:
         """Return the name of the quota that the statement counts against."""
-        own = signer(statement) == self._me
+        is_signed_here = signer(statement) == self._me
         if isinstance(statement, Admitted) and statement.grant is not None:
-            return "invited", own and statement.sponsor[-1].key == self._me
-        return type(statement), own
+            return "invited", is_signed_here and statement.sponsor[-1].key == self._me
+        return type(statement), is_signed_here
 
     def _keep(self, statement: Statement, name: bytes = b"") -> None:
         self.statements[name or name_of(statement)] = statement
-        self._bytes[self._room(statement)] += len(encode(statement))
+        self._bytes_by_quota[self._room(statement)] += len(encode(statement))
         match statement:
             case Revocation():
                 self.amendments.revoked.update(statement.keys)
@@ -313,19 +313,19 @@ class Roster:
         """Recompute the set of void certificates and the roster's digest."""
         self._prune(now_s)
         void = self.amendments.void = {
-            each.chain[-1].signature for use in self._uses for each in self._losers(*use)
+            loser.chain[-1].signature for invite_and_terms in self._uses for loser in self._losers(*invite_and_terms)
         }
-        doubtful = self.all(Admitted)
-        sponsored = defaultdict(list)
-        for admitted in doubtful:
+        unchecked = self.all(Admitted)
+        admissions_by_sponsor = defaultdict(list)
+        for admitted in unchecked:
             for certificate in admitted.sponsor:
-                sponsored[certificate.signature].append(admitted)
-        while doubtful:
-            admitted = doubtful.pop()
+                admissions_by_sponsor[certificate.signature].append(admitted)
+        while unchecked:
+            admitted = unchecked.pop()
             signature = admitted.chain[-1].signature
             if signature not in void and self.amendments.is_revoked(admitted.sponsor):
                 void.add(signature)
-                doubtful += sponsored[signature]
+                unchecked += admissions_by_sponsor[signature]
         self.digest = digest(sorted(self.statements)) if self.statements else b""
 
     def _prune(self, now_s: float) -> None:
@@ -334,27 +334,27 @@ class Roster:
         If a quota is at least half full, also drop its statements about expired or revoked
         machines. Revocations are never dropped.
         """
-        known = self.amendments
-        anyway = Amendments(revoked=known.revoked, kept=known.kept, extended=known.extended)
+        amendments = self.amendments
+        ignoring_void = Amendments(revoked=amendments.revoked, kept=amendments.kept, extended=amendments.extended)
 
         def is_needed(each: Statement) -> bool:
             if (
                 isinstance(each, Extension)
-                and each.until_s < known.extended[each.chain[-1].subject]
+                and each.until_s < amendments.extended[each.chain[-1].subject]
             ):
                 return False
-            if isinstance(each, Revocation) or self._bytes[self._room(each)] < ROOM_BYTES // 2:
+            if isinstance(each, Revocation) or self._bytes_by_quota[self._room(each)] < ROOM_BYTES // 2:
                 return True
-            return anyway.holds(each.chain, now_s)
+            return ignoring_void.holds(each.chain, now_s)
 
         needed = {name: each for name, each in self.statements.items() if is_needed(each)}
         if len(needed) < len(self.statements):
             for table in (
                 self.statements,
-                self._bytes,
+                self._bytes_by_quota,
                 self._uses,
                 self._withdrawals,
-                known.extended,
+                amendments.extended,
             ):
                 table.clear()
             for name, statement in needed.items():
@@ -377,10 +377,10 @@ class Roster:
         admissions and the admissions that competed with them.
         """
         void = [
-            each for each in self.all(Admitted) if each.chain[-1].signature in self.amendments.void
+            admission for admission in self.all(Admitted) if admission.chain[-1].signature in self.amendments.void
         ]
-        disputed = dict.fromkeys((each.grant.key, each.claim.terms) for each in void if each.grant)
-        admissions = dict.fromkeys([*void, *(each for use in disputed for each in self._uses[use])])
+        disputed_invites = dict.fromkeys((admission.grant.key, admission.claim.terms) for admission in void if admission.grant)
+        admissions = dict.fromkeys([*void, *(admission for invite in disputed_invites for admission in self._uses[invite])])
         return self._in_order([*self.all(Revocation), *self.all(Withdrawal), *admissions])
 
     def _in_order(self, statements: list[Statement]) -> bytes:
@@ -390,11 +390,11 @@ class Roster:
         and the void one is sent first. A new member could then reject the valid one, because the
         time for disputing the first admission may be over (see `DISPUTE_S`).
         """
-        endings = [each for each in statements if isinstance(each, Revocation | Withdrawal)]
+        removals = [each for each in statements if isinstance(each, Revocation | Withdrawal)]
         extensions = [each for each in statements if isinstance(each, Extension)]
         # This peer's own extension is sent first. When this peer admits a machine, this peer's
         # certificate becomes part of that machine's chain. Without the extension, the certificate
         # can look expired to the receiver.
         extensions.sort(key=lambda each: signer(each) != self._me)
         admissions = sorted((each for each in statements if isinstance(each, Admitted)), key=_rank)
-        return encode(list(_page([*extensions[:1], *endings, *extensions[1:], *admissions])))
+        return encode(list(_page([*extensions[:1], *removals, *extensions[1:], *admissions])))

@@ -73,27 +73,27 @@ class Trust:
         `MembershipError` at the first invalid certificate, and keeps the ones before it.
         """
         for certificate in certificates:
-            held = self.chain(certificate.key, now_s)
-            if held is not None and held[-1] == certificate:
+            cached_chain = self.chain(certificate.key, now_s)
+            if cached_chain is not None and cached_chain[-1] == certificate:
                 continue
-            above: Chain = ()
+            prefix: Chain = ()
             if certificate.issuer != self._membership.grid:
-                found = self.chain(certificate.issuer, now_s) or self._former.get(
+                issuer_chain = self.chain(certificate.issuer, now_s) or self._former.get(
                     certificate.issuer
                 )
-                if found is None:
+                if issuer_chain is None:
                     raise MembershipError("a certificate in the chain is missing")
-                above = found
-            if len(above) >= CHAIN_LENGTH_MAX:
+                prefix = issuer_chain
+            if len(prefix) >= CHAIN_LENGTH_MAX:
                 raise MembershipError(f"the chain has more than {CHAIN_LENGTH_MAX} certificates")
-            parent = above[-1] if above else None
+            parent = prefix[-1] if prefix else None
             verify_link(self._membership.grid, parent, certificate)
-            self._keep((*above, certificate), now_s)
+            self._keep((*prefix, certificate), now_s)
 
     def _keep(self, chain: Chain, now_s: float) -> None:
         key, amendments = chain[-1].key, self._membership.amendments
-        held = self.chain(key, now_s)
-        if held is not None and self._worth(held) >= self._worth(chain):
+        cached_chain = self.chain(key, now_s)
+        if cached_chain is not None and self._worth(cached_chain) >= self._worth(chain):
             return
         (self._chains if amendments.holds(chain, now_s) else self._former).renew(key, chain)
 

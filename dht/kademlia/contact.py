@@ -126,5 +126,5 @@ class PeerStates(BoundedTable[bytes, PeerState]):
         return max(0.0, self.usual_rtt_s + (0.0 if state is None else state.beyond_usual_s))
 
 
-def _smoothed(before: float, sample: float, gain: float) -> float:
-    return before + (gain if sample > before else FALL_FACTOR * gain) * (sample - before)
+def _smoothed(average: float, sample: float, gain: float) -> float:
+    return average + (gain if sample > average else FALL_FACTOR * gain) * (sample - average)

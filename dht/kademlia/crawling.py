@@ -102,14 +102,14 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
     def _candidates(self) -> list[Contact]:
         """Return the nearest contacts that have not failed and are not slow."""
         nodes = [node for _, node in sorted(self.nearest.heap, key=lambda entry: entry[0])]
-        silent = Counter(
-            by for id_ in (*self.failed, *self._slow) for by in self._named_by.get(id_, ())
+        false_leads = Counter(
+            reporter for id_ in (*self.failed, *self._slow) for reporter in self._named_by.get(id_, ())
         )
-        if doubted := {by for by, count in silent.items() if count >= FALSE_LEADS_MAX}:
+        if bad_reporters := {reporter for reporter, count in false_leads.items() if count >= FALSE_LEADS_MAX}:
             nodes.sort(
                 key=lambda n: (
                     n.id not in self.answered
-                    and doubted.issuperset(self._named_by.get(n.id, [b""]))
+                    and bad_reporters.issuperset(self._named_by.get(n.id, [b""]))
                 )
             )
         return [n for n in nodes if n.id not in self.failed and n.id not in self._slow][
@@ -140,15 +140,15 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
 
     async def _ask(self, contact: Contact, ask: Ask) -> None:
         try:
-            found = await ask(contact, self.node)
+            neighbours = await ask(contact, self.node)
         except Unanswered:
             self.failed[contact.id] = None
         else:
             self.answered[contact.id] = contact
-            for named in found:
-                if self.protocol.router.get(named) is None:
-                    self._named_by.setdefault(named.id, []).append(contact.id)
-            self.nearest.push([c for c in found if c.id not in self.failed])
+            for neighbour in neighbours:
+                if self.protocol.router.get(neighbour) is None:
+                    self._named_by.setdefault(neighbour.id, []).append(contact.id)
+            self.nearest.push([c for c in neighbours if c.id not in self.failed])
         finally:
             self._slow_at_s.pop(contact.id, None)
             if contact.id in self.answered or contact.id in self.failed:
@@ -212,13 +212,13 @@ class ValueCrawl(Crawl):
         for _ in range(PAGES_MAX):
             if not page:
                 break
-            _, records, following = await self.protocol.call_find_value(
+            _, records, next_page = await self.protocol.call_find_value(
                 contact, key, self.kind, page
             )
             await self._take(contact, records)
-            page = following if following > page else 0
-        found: list[Contact] = contacts
-        return found
+            page = next_page if next_page > page else 0
+        neighbours: list[Contact] = contacts
+        return neighbours
 
     async def _take(self, contact: Contact, records: Iterable[Record]) -> None:
         for record in records:
@@ -240,7 +240,7 @@ class Census:
         self._waiting: deque[Contact] = deque()
         self._named: dict[bytes, None] = {protocol.source_node.id: None}
         self._members: list[Contact] = []
-        self._visits = 0
+        self._visits_in_flight = 0
 
     async def count(self) -> list[Contact]:
         """Return the members that answered, excluding this peer."""
@@ -254,15 +254,15 @@ class Census:
             if contact.id not in self._named and len(self._named) < MEMBERS_MAX:
                 self._named[contact.id] = None
                 self._waiting.append(contact)
-        while self._waiting and self._visits < CENSUS_ALPHA:
-            self._visits += 1
+        while self._waiting and self._visits_in_flight < CENSUS_ALPHA:
+            self._visits_in_flight += 1
             nursery.start_soon(self._visit, self._waiting.popleft(), nursery)
 
     async def _visit(self, contact: Contact, nursery: trio.Nursery) -> None:
         try:
-            found = await self._protocol.call_find_node(contact, contact)
+            neighbours = await self._protocol.call_find_node(contact, contact)
             self._members.append(contact)
         except Unanswered:
-            found = []
-        self._visits -= 1
-        self._take(found, nursery)
+            neighbours = []
+        self._visits_in_flight -= 1
+        self._take(neighbours, nursery)

@@ -35,18 +35,18 @@ class IndirectReports:
     def __init__(self) -> None:
         self.reports: dict[PeerId, Report] = {}
         """The last report of each member that was reported long after it had fallen silent."""
-        self._silent_s = BoundedTable[PeerId, float](SILENT_MAX, lambda peer, _: self.forget(peer))
+        self._silent_since_s = BoundedTable[PeerId, float](SILENT_MAX, lambda peer, _: self.forget(peer))
 
     def missed(self, peer: PeerId, now_s: float) -> None:
         """Record that `peer` has not answered, and is not in the routing table."""
-        self._silent_s.renew(peer, self._silent_s.get(peer, now_s))
+        self._silent_since_s.renew(peer, self._silent_since_s.get(peer, now_s))
 
     def forget(self, peer: PeerId) -> None:
-        self._silent_s.pop(peer, None)
+        self._silent_since_s.pop(peer, None)
         self.reports.pop(peer, None)
 
     def reported(self, peer: PeerId, report: Report, contacts: int) -> None:
         """Record a report of `peer`. `contacts` is the size of this peer's routing table."""
-        silent_s = report.at_s - self._silent_s.get(peer, report.at_s)
+        silent_s = report.at_s - self._silent_since_s.get(peer, report.at_s)
         if silent_s > DROPPED_S + DROPPED_S_PER_CONTACT * contacts:
             self.reports[peer] = report

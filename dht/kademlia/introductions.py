@@ -71,9 +71,9 @@ class Introductions:
 
         Raises `Unanswered` unless each side accepts the other as a member.
         """
-        while (going_on := self._going_on.get(contact.id)) is not None:
-            await going_on.over.wait()
-            if going_on.failed:
+        while (concurrent := self._going_on.get(contact.id)) is not None:
+            await concurrent.over.wait()
+            if concurrent.failed:
                 raise Unanswered("a concurrent introduction to the same peer has just failed")
             if self.is_member(contact.key):
                 return

@@ -161,19 +161,19 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self.indirect_reports.forget(contact.id)
         if state.advertised is not None:
             contact = Contact(contact.key, state.advertised)
-        head = self.router.add_contact(contact)
-        if head is not None:
-            self.suspect(head)
+        oldest_in_bucket = self.router.add_contact(contact)
+        if oldest_in_bucket is not None:
+            self.suspect(oldest_in_bucket)
 
     def missed(self, contact: Contact, asked_s: float) -> None:
         """Record that a request sent at `asked_s` got no answer.
 
         If several requests to a contact were in flight together, they count as only one miss.
         """
-        held = self.router.get(contact)
-        if held is None:
+        table_entry = self.router.get(contact)
+        if table_entry is None:
             self._remember_gone(contact)
-        if held is None or held.address != contact.address:
+        if table_entry is None or table_entry.address != contact.address:
             return
         state = self.rpc.states.of(contact.id)
         if asked_s <= state.missed_s or asked_s < state.heard_s:
@@ -181,9 +181,9 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         state.misses, state.missed_s = state.misses + 1, trio.current_time()
         if state.misses >= MISSES_MAX:
             self.lost_s = trio.current_time()
-            self.let_go(held)
+            self.let_go(table_entry)
         else:
-            self.suspect(held)
+            self.suspect(table_entry)
 
     def suspect(self, contact: Contact) -> None:
         """Schedule a ping that checks whether the contact is still alive."""
@@ -193,20 +193,20 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
 
     def suspect_if_known(self, contact: Contact) -> None:
         """Schedule a ping for `contact` if it is in the routing table with the same address."""
-        held = self.router.get(contact)
-        if held is not None and held.address == contact.address:
-            self.suspect(held)
+        table_entry = self.router.get(contact)
+        if table_entry is not None and table_entry.address == contact.address:
+            self.suspect(table_entry)
 
     def let_go(self, contact: Contact) -> None:
         """Remove a contact from the routing table, and schedule a ping for its replacement."""
         self.suspects.pop(contact.id, None)
         self._remember_gone(contact)
         bucket = self.router.bucket_of(contact)
-        before = set(bucket.nodes)
+        previous_ids = set(bucket.nodes)
         self.router.remove_contact(contact)
         self.rpc.states.pop(contact.id, None)
         for id_, node in bucket.nodes.items():
-            if id_ not in before:
+            if id_ not in previous_ids:
                 self.suspect(node)
 
     def _remember_gone(self, contact: Contact) -> None:
@@ -308,11 +308,11 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         contacts = self._infos(place, sender, VALUE_CONTACTS_MAX) if value.page == 0 else ()
         records = self.storage.records(value.key, value.kind)
         start = max(0, value.page - 1)
-        room = BODY_BYTES_MAX - len(encode(contacts)) - PAGE_OVERHEAD_BYTES
+        free_bytes = BODY_BYTES_MAX - len(encode(contacts)) - PAGE_OVERHEAD_BYTES
         page: list[Record] = []
         for record in records[start : start + RECORDS_MAX]:
-            room -= len(encode(record))
-            if room < 0:
+            free_bytes -= len(encode(record))
+            if free_bytes < 0:
                 break
             page.append(record)
         end = start + len(page)
@@ -362,8 +362,8 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             self.missed(contact, asked_s)
             raise
         # An answer through the tunnel says nothing about the address that was tried.
-        held = self.router.get(contact) if self.rpc.is_tunnelled(contact.id) else None
-        self.heard(held or contact)
+        table_entry = self.router.get(contact) if self.rpc.is_tunnelled(contact.id) else None
+        self.heard(table_entry or contact)
         return answer
 
     async def _call(self, contact: Contact, kind: Kind, body: bytes) -> bytes:
@@ -438,15 +438,15 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
 
     def _contacts(self, infos: Sequence[ContactInfo], source: Contact) -> list[Contact]:
         """Convert another peer's report into contacts, preferring addresses from our own table."""
-        contacts, report, size = [], Report(source.id, trio.current_time()), len(self.router)
-        for named in (Contact(key, (host, port)) for key, host, port in infos):
-            if named.id == self.source_node.id:
+        contacts, report, table_size = [], Report(source.id, trio.current_time()), len(self.router)
+        for contact in (Contact(key, (host, port)) for key, host, port in infos):
+            if contact.id == self.source_node.id:
                 continue
-            held = self.router.get(named)
-            if held is None:
-                self.meet(named)
-                self.indirect_reports.reported(named.id, report, size)
-            contacts.append(held or named)
+            table_entry = self.router.get(contact)
+            if table_entry is None:
+                self.meet(contact)
+                self.indirect_reports.reported(contact.id, report, table_size)
+            contacts.append(table_entry or contact)
         return contacts
 
 

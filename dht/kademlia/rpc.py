@@ -125,7 +125,7 @@ class Rpc:
         self._handler = handler
         self._tokens = Tokens(rng)
         self._pending: dict[bytes, _Pending] = {}
-        self._given_up = BoundedTable[bytes, _Pending](GIVEN_UP_MAX)
+        self._failed_requests = BoundedTable[bytes, _Pending](GIVEN_UP_MAX)
         self._seen = BoundedTable[tuple[bytes, bytes], None](SEEN_MAX)
         self._slots = trio.Semaphore(REQUESTS_MAX)
         self._throttle = Throttle()
@@ -186,15 +186,15 @@ class Rpc:
         token, now_s = envelope.packet.token, trio.current_time()
         has_token = token != NO_TOKEN and self._tokens.check(token, envelope.key, address, now_s)
         # In the tunnel, each member that hands us datagrams has its own allowance for strangers.
-        source = address if tunnelled is None else (tunnelled.carrier.hex(), 0)
-        if not self._is_within_share(envelope.key, source, has_token, now_s):
+        throttled_address = address if tunnelled is None else (tunnelled.carrier.hex(), 0)
+        if not self._is_within_rate_limit(envelope.key, throttled_address, has_token, now_s):
             raise Dropped("throttled")
         try:
             check_signature(self._membership.grid, envelope)
         except BadSignature:
             raise Dropped("bad_signature") from None
-        at = address if tunnelled is None else self._address_of(tunnelled)
-        answer = self._answer(kind, envelope, at, has_token)
+        sender_address = address if tunnelled is None else self._address_of(tunnelled)
+        answer = self._answer(kind, envelope, sender_address, has_token)
         if answer is None:
             return None
         datagram = self._signed(
@@ -213,13 +213,13 @@ class Rpc:
             return tunnelled.address
         return state.heard_at
 
-    def _is_within_share(self, key: bytes, address: Address, has_token: bool, now_s: float) -> bool:
+    def _is_within_rate_limit(self, key: bytes, address: Address, has_token: bool, now_s: float) -> bool:
         """Count a request against its sender's rate limit, and return whether it is allowed."""
         if key in self._trust:
             state = self.states.get(peer_id(key))
             is_tunnelled = address[1] == TUNNEL[1]
-            is_there = has_token if is_tunnelled else state and state.heard_at == address
-            if (self._throttle.allows_member if is_there else self._throttle.allows_newcomer)(
+            is_at_known_address = has_token if is_tunnelled else state and state.heard_at == address
+            if (self._throttle.allows_member if is_at_known_address else self._throttle.allows_newcomer)(
                 key, has_token, now_s
             ):
                 return True
@@ -252,7 +252,7 @@ class Rpc:
         id_, sender = envelope.packet.id, Contact(envelope.key, address)
         pending, is_late = self._pending.get(id_), False
         if pending is None:
-            pending, is_late = self._given_up.get(id_), True
+            pending, is_late = self._failed_requests.get(id_), True
         if pending is None or pending.answer is not None:
             raise Dropped("unasked")
         if pending.key is not None and pending.key != envelope.key:
@@ -263,12 +263,12 @@ class Rpc:
             # If the request has already timed out, stop watching for a late answer to it. Otherwise
             # an eavesdropper that knows its id could make this peer verify forged answers
             # indefinitely.
-            self._given_up.pop(id_, None)
+            self._failed_requests.pop(id_, None)
             raise Dropped("bad_signature") from None
         pending.answer, pending.tunnelled = (sender, envelope.packet), address == TUNNEL
         pending.answered.set()
         if is_late:
-            del self._given_up[id_]
+            del self._failed_requests[id_]
             self.counters["late"] += 1
             self._sample(sender, pending)
 
@@ -406,7 +406,7 @@ class Rpc:
             # The new token is valid only on the way that it came.
             by_udp, by_tunnel = not pending.tunnelled, pending.tunnelled
             pending.answer, pending.answered, pending.sendings = None, trio.Event(), 0
-        self._given_up[id_] = pending
+        self._failed_requests[id_] = pending
         if contact is not None:
             self.tunnel.open(contact.id, address)
         raise Unanswered(f"no answer from {format_address(address)}")

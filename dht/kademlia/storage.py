@@ -82,7 +82,7 @@ class Storage:
         old = slots.get(record.slot)
         if old is not None and not supersedes(record, old):
             return old == record
-        self._check_room(record, slots, old)
+        self._make_room(record, slots, old)
         # Look the old record up again, because making room may have evicted it.
         old = self._keys.get(record.key, {}).get(record.slot)
         if old is not None:
@@ -96,13 +96,13 @@ class Storage:
         self.bytes_held += size
         return True
 
-    def _check_room(
+    def _make_room(
         self, record: Record, slots: dict[tuple[bytes, str], Record], old: Record | None
     ) -> None:
-        size = len(encode(record)) - (len(encode(old)) if old is not None else 0)
+        added_bytes = len(encode(record)) - (len(encode(old)) if old is not None else 0)
         share = self._shares.get(record.issuer)
         if share is not None and (
-            share.bytes + size > ISSUER_BYTES_MAX
+            share.bytes + added_bytes > ISSUER_BYTES_MAX
             or (old is None and share.records >= ISSUER_RECORDS_MAX)
         ):
             raise RecordError("the record would exceed the issuer's share of the storage")
@@ -113,14 +113,14 @@ class Storage:
                 raise RecordError("too many records under this key")
             if sum(issuer == record.issuer for issuer, _ in slots) >= ISSUER_KINDS_PER_KEY_MAX:
                 raise RecordError("the issuer has too many kinds of records under this key")
-        if self._is_full(record.key, size):
+        if self._is_full(record.key, added_bytes):
             self.cull()
-        while self._is_full(record.key, size):
+        while self._is_full(record.key, added_bytes):
             farthest = max(self._keys, key=self._distance)
             if self._distance(record.key) >= self._distance(farthest):
                 raise RecordError("there is no room for a key so far away from this peer's id")
-            for held in list(self._keys[farthest].values()):
-                self._drop(held)
+            for victim in list(self._keys[farthest].values()):
+                self._drop(victim)
 
     def _is_full(self, key: bytes, size: int) -> bool:
         return self.bytes_held + size > BYTES_MAX or (

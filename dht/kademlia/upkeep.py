@@ -91,7 +91,7 @@ def places(protocol: Protocol, key: bytes) -> list[Target]:
 
 
 @dataclass
-class _Placed:
+class _Placement:
     """The peers that should store a key's records, and when the records last went to them all."""
 
     holders: dict[bytes, None]
@@ -107,20 +107,20 @@ class Upkeep:
         self._protocol = protocol
         self._tuning = tuning
         self._addresses = list(dict.fromkeys(addresses))
-        self._placed: dict[bytes, _Placed] = {}
+        self._placements: dict[bytes, _Placement] = {}
         self._pinging: dict[bytes, None] = {}
         self._keys: list[bytes] = []
         self.ready = ready
         self._found_somebody = trio.Event()
         protocol.on_kept = self._note_kept
 
-    def _varied(self, seconds: float) -> float:
+    def _jittered(self, seconds: float) -> float:
         return seconds * self._protocol.rng.uniform(0.75, 1.25)
 
     async def every(self, seconds: float, work: Callable[[], Awaitable[None]]) -> None:
         """Call `work` about every `seconds`, until cancelled."""
         while True:
-            await trio.sleep(self._varied(seconds))
+            await trio.sleep(self._jittered(seconds))
             await work()
 
     async def run(self) -> None:
@@ -144,7 +144,7 @@ class Upkeep:
                         self._pinging[contact.id] = None
                         nursery.start_soon(self._ping, contact)
                 while protocol.claims:
-                    nursery.start_soon(self._prove, protocol.claims.popitem(last=False)[1])
+                    nursery.start_soon(self._verify_address, protocol.claims.popitem(last=False)[1])
                 with trio.move_on_at(next_tick_s(TICK_S)):
                     await protocol.attention.wait()
 
@@ -165,8 +165,8 @@ class Upkeep:
             if now_s >= state.missed_s + pause_s:
                 del protocol.suspects[contact.id]
                 due.append(contact)
-        heard = [(protocol.rpc.states.of(c.id).heard_s, c) for c in protocol.router]
-        is_small = len(heard) <= SMALL_GRID
+        last_heard = [(protocol.rpc.states.of(c.id).heard_s, c) for c in protocol.router]
+        is_small = len(last_heard) <= SMALL_GRID
         rate = self._tuning.pings_per_s if is_small else self._tuning.pings_per_s_large
         if now_s - protocol.lost_s < ALARM_S:
             rate *= ALARM_FACTOR
@@ -174,9 +174,9 @@ class Upkeep:
             protocol.named.popitem(last=False)[1]
             for _ in range(min(NAMED_PER_TICK, len(protocol.named)))
         ]
-        old = [(at_s, c) for at_s, c in heard if now_s - at_s >= self._tuning.alive_for_s]
-        old.sort(key=lambda entry: entry[0])
-        return due + [contact for _, contact in old[: ceil(rate * TICK_S)]]
+        overdue = [(heard_s, c) for heard_s, c in last_heard if now_s - heard_s >= self._tuning.alive_for_s]
+        overdue.sort(key=lambda entry: entry[0])
+        return due + [contact for _, contact in overdue[: ceil(rate * TICK_S)]]
 
     async def _ping(self, contact: Contact) -> None:
         try:
@@ -186,7 +186,7 @@ class Upkeep:
         finally:
             del self._pinging[contact.id]
 
-    async def _prove(self, contact: Contact) -> None:
+    async def _verify_address(self, contact: Contact) -> None:
         """Ping a peer at the address that it advertises, and use that address if it answers."""
         try:
             await self._protocol.call_ping(contact)
@@ -205,22 +205,22 @@ class Upkeep:
         if not self._addresses:
             self.ready.set()
         while True:
-            here = {contact.address for contact in protocol.router}
-            missing = [address for address in self._addresses if address not in here]
+            contact_addresses = {contact.address for contact in protocol.router}
+            missing = [address for address in self._addresses if address not in contact_addresses]
             limiter = trio.CapacityLimiter(BOOTSTRAPS_AT_ONCE_MAX)
             async with trio.open_nursery() as nursery:
                 for address in missing:
-                    nursery.start_soon(self._try, address, limiter)
+                    nursery.start_soon(self._bootstrap_from, address, limiter)
             self.ready.set()
             if len(protocol.router):
-                await trio.sleep(self._varied(self._tuning.rebootstrap_s))
+                await trio.sleep(self._jittered(self._tuning.rebootstrap_s))
                 backoff.reset()
             else:
                 self._found_somebody = trio.Event()
-                with trio.move_on_after(self._varied(backoff.take())):
+                with trio.move_on_after(self._jittered(backoff.take())):
                     await self._found_somebody.wait()
 
-    async def _try(self, address: Address, limiter: trio.CapacityLimiter) -> None:
+    async def _bootstrap_from(self, address: Address, limiter: trio.CapacityLimiter) -> None:
         async with limiter:
             try:
                 contact = await self._protocol.rpc.identify(address)
@@ -258,12 +258,12 @@ class Upkeep:
 
         Subtree n consists of the ids that share exactly their first n bits with this peer's id.
         """
-        own = self._protocol.source_node.long_id
+        own_id = self._protocol.source_node.long_id
         async with trio.open_nursery() as nursery:
             for depth in range(SUBTREES_ASKED):
                 free_bits = ID_BITS - 1 - depth
-                rest = self._protocol.rng.getrandbits(free_bits)
-                target = ((own >> free_bits) ^ 1) << free_bits | rest
+                random_suffix = self._protocol.rng.getrandbits(free_bits)
+                target = ((own_id >> free_bits) ^ 1) << free_bits | random_suffix
                 nursery.start_soon(self._ask_about, contact, target)
 
     async def _ask_about(self, contact: Contact, target: int) -> None:
@@ -277,12 +277,12 @@ class Upkeep:
     async def _discover(self) -> None:
         backoff = Backoff(1.0, self._tuning.discover_s_max)
         while True:
-            await trio.sleep(self._varied(backoff.take()))
-            before = len(self._protocol.router)
-            if before:
+            await trio.sleep(self._jittered(backoff.take()))
+            old_count = len(self._protocol.router)
+            if old_count:
                 await self.look_around()
                 await self._explore()
-            if not before or len(self._protocol.router) > before:
+            if not old_count or len(self._protocol.router) > old_count:
                 backoff.reset()
 
     async def _refresh(self) -> None:
@@ -300,17 +300,17 @@ class Upkeep:
         if not self._keys:
             storage.cull()
             self._keys = storage.held_keys()
-            held = set(self._keys)
-            self._placed = {key: placed for key, placed in self._placed.items() if key in held}
+            stored_keys = set(self._keys)
+            self._placements = {key: placed for key, placed in self._placements.items() if key in stored_keys}
         for _ in range(min(KEYS_PER_ROUND, len(self._keys))):
             if budget <= 0:
                 return
             key = self._keys.pop()
             records = storage.records(key)
-            new = self._newcomers(key) if records else []
-            budget -= len(new) * len(records)
+            new_holders = self._new_holders(key) if records else []
+            budget -= len(new_holders) * len(records)
             async with trio.open_nursery() as nursery:
-                for contact in new:
+                for contact in new_holders:
                     nursery.start_soon(self._hand_over, key, records, contact)
 
     def _place(self, key: bytes) -> Target:
@@ -323,12 +323,12 @@ class Upkeep:
         The sender of a record stores it on all current holders, so this peer needs to copy it only
         to peers that become holders later.
         """
-        if key not in self._placed:
+        if key not in self._placements:
             nearest = self._protocol.router.find_neighbors(self._place(key), REPLICAS)
-            offered_s = trio.current_time() + self._varied(0.5 * self._tuning.reoffer_s)
-            self._placed[key] = _Placed({c.id: None for c in nearest}, offered_s)
+            offered_s = trio.current_time() + self._jittered(0.5 * self._tuning.reoffer_s)
+            self._placements[key] = _Placement({c.id: None for c in nearest}, offered_s)
 
-    def _newcomers(self, key: bytes) -> list[Contact]:
+    def _new_holders(self, key: bytes) -> list[Contact]:
         """Return the holders of `key` to which this peer should copy the key's records.
 
         The list is empty if peers that are nearer to the key are responsible for the copying.
@@ -336,22 +336,22 @@ class Upkeep:
         protocol, now_s, target = self._protocol, trio.current_time(), self._place(key)
         me = protocol.source_node
         nearest = protocol.router.find_neighbors(target, REPLICAS)
-        closer = [c for c in nearest if target.distance_to(c) < target.distance_to(me)]
+        nearer_contacts = [c for c in nearest if target.distance_to(c) < target.distance_to(me)]
         holders: dict[bytes, None] = {c.id: None for c in nearest}
-        placed = self._placed.setdefault(key, _Placed(holders, now_s))
-        before, placed.holders = placed.holders, holders
-        if len(closer) >= REPLICAS:
+        placement = self._placements.setdefault(key, _Placement(holders, now_s))
+        old_holders, placement.holders = placement.holders, holders
+        if len(nearer_contacts) >= REPLICAS:
             return []
-        if now_s - placed.offered_s > self._tuning.reoffer_s:
-            before, placed.offered_s = {}, now_s
-        nearer = sum(c.id in before for c in closer)
-        new = [c for c in nearest if c.id not in before]
-        return new if nearer < RESPONSIBLE else []
+        if now_s - placement.offered_s > self._tuning.reoffer_s:
+            old_holders, placement.offered_s = {}, now_s
+        nearer_copies = sum(c.id in old_holders for c in nearer_contacts)
+        new_holders = [c for c in nearest if c.id not in old_holders]
+        return new_holders if nearer_copies < RESPONSIBLE else []
 
     async def _hand_over(self, key: bytes, records: Sequence[Record], contact: Contact) -> None:
         try:
             for record in records:
                 await self._protocol.call_store(contact, record)
         except Unanswered:
-            if key in self._placed:
-                self._placed[key].holders.pop(contact.id, None)
+            if key in self._placements:
+                self._placements[key].holders.pop(contact.id, None)
