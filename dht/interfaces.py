@@ -73,7 +73,10 @@ def _interfaces() -> Mapping[Interface, bool]:
 
 @functools.lru_cache(maxsize=1)
 def _read(period: float, default: tuple[str, ...]) -> Mapping[Interface, bool]:
-    """Read the interfaces, unless the previous call had the same arguments."""
+    """Read the interfaces, unless the previous call had the same arguments.
+
+    `period` numbers the current time slot, and serves only to expire the cache.
+    """
     on_bridge: dict[Interface, bool] = {}
     for adapter in ifaddr.get_adapters():
         for ip in adapter.ips:

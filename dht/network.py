@@ -249,6 +249,7 @@ class RealNetwork(Network):
 
 
 def _address(name: tuple[object, ...]) -> Address:
+    """Convert a socket's (host, port), or IPv6's (host, port, flow info, interface number)."""
     host = str(name[0])
     # A link-local IPv6 address can be answered only together with the number of its interface.
     if name[3:] and name[3] and "%" not in host:

@@ -330,6 +330,7 @@ class Node:
             for r in self._storage.records(key, record_kind)
             if r.issuer == self.membership.identity.public
         ]
+        # A version that follows the clock also supersedes the records from before a restart.
         seq = max([int(now_s * 1000), *(r.seq + 1 for r in own_records)])
         record = self._sign(key, record_kind, seq, value, now_s + lifetime_s)
         self._published[key, record_kind] = _Published(
@@ -403,6 +404,7 @@ class Node:
         table_neighbours = protocol.router.find_neighbors(target)
         crawl = Crawl(protocol, target, REPLICAS, table_neighbours)
         await crawl.find()
+        # The tasks below share this iterator, so that no two of them ask the same contact.
         candidates = iter({contact.id: contact for contact in (*crawl.in_order(), *table_neighbours)}.values())
         acknowledged = 0
 
@@ -432,6 +434,7 @@ class Node:
                 await self._renew(published)
 
     async def _renew(self, published: _Published) -> None:
+        """Store a record again. Sign a new version first if it would expire too soon."""
         record = published.record
         if record.expires_s < min(published.until_s, self.clock() + LIFETIME_S_MAX / 2):
             record = self._sign(

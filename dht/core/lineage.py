@@ -103,12 +103,16 @@ def plan(
     removal_roots = [target]
     if not with_invited:
         invited_keys = {key for key in descendants if known[key].invited}
+        # These got their certificates without an invite, and not through an invited descendant.
+        # `sponsors[key][0]` is the chain that first authorised the machine.
         removal_roots = [
             key
             for key in sorted(descendants - invited_keys - set(spared))
             if known[target].invited and invited_keys.isdisjoint(each.key for each in sponsors[key][0])
         ]
     removed_keys = {*removal_roots, *_descendants(removal_roots, sponsors)} - {target, *spared}
+    # A machine is also affected if a removed member merely signed one of its certificates. Every
+    # affected machine that stays must be listed as kept.
     affected_keys = _descendants(
         [target, *sorted(removed_keys)], {key: each.sponsors + each.chains for key, each in known.items()}
     )

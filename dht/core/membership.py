@@ -117,6 +117,7 @@ class Amendments:
 
     def is_revoked(self, chain: Chain) -> bool:
         """Return whether a revoked key or a void certificate invalidates the chain."""
+        # A break passes down the chain until a kept certificate, whose own key must not be revoked.
         broken = False
         for certificate in chain if self.revoked or self.void else ():
             broken = broken or certificate.issuer in self.revoked or certificate.signature in self.void

@@ -108,8 +108,11 @@ class Roster:
         self._grid = grid
         self._me = me
         self._bytes_by_quota: Counter[object] = Counter()
+        """The bytes in use of each quota."""
         self._uses: dict[tuple[bytes, bytes], list[Admitted]] = {}
+        """The admissions by (the invite's public key, the hash of its terms)."""
         self._withdrawals: dict[bytes, list[Withdrawal]] = {}
+        """The withdrawals by the invite's public key."""
 
     def all(self, kind: type[T]) -> list[T]:
         """Return the statements of one kind, in the order in which they were accepted."""
@@ -148,6 +151,7 @@ class Roster:
                     return ()
                 chain = chain[:-1]
                 continue
+            # The founder and recovery keys are their own sponsors, so their signer comes next.
             chain = admitted.sponsor if admitted.sponsor[-1] != chain[-1] else chain[:-1]
         return tuple(reversed(lineage))
 
@@ -239,6 +243,7 @@ class Roster:
         self._settle(ANY_TIME)
 
     def _check(self, statement: Statement, now_s: float, vouched: bool) -> None:
+        """Raise `MembershipError` if a statement is invalid, too late, or over its quota."""
         verify_statement(self._grid, statement)
         if not isinstance(statement, Admitted):
             self.amendments.check(statement.chain, ANY_TIME if vouched else now_s)
@@ -280,12 +285,13 @@ class Roster:
             ]
             return [admission for admission in uses if admission.claim.key not in new.joined]
         if isinstance(new, Admitted) and new.grant is not None:
+            # The slice is empty while the invite has uses left.
             last_valid_use = self.uses(new.grant.key, new.claim.terms)[new.grant.uses - 1 : new.grant.uses]
             return [admission for admission in last_valid_use if _rank(new) < _rank(admission)]
         return []
 
     def _room(self, statement: Statement) -> object:
-        """Return the name of the quota that the statement counts against."""
+        """Return the statement's quota, as (kind, whether the statement is this peer's own)."""
         is_signed_here = signer(statement) == self._me
         if isinstance(statement, Admitted) and statement.grant is not None:
             return "invited", is_signed_here and statement.sponsor[-1].key == self._me
@@ -315,6 +321,7 @@ class Roster:
         void = self.amendments.void = {
             loser.chain[-1].signature for invite_and_terms in self._uses for loser in self._losers(*invite_and_terms)
         }
+        # Voiding a certificate can void those that it sponsored, so they are checked again.
         unchecked = self.all(Admitted)
         admissions_by_sponsor = defaultdict(list)
         for admitted in unchecked:
@@ -335,6 +342,7 @@ class Roster:
         machines. Revocations are never dropped.
         """
         amendments = self.amendments
+        # A void admission must stay, because its certificate would be valid again without it.
         ignoring_void = Amendments(revoked=amendments.revoked, kept=amendments.kept, extended=amendments.extended)
 
         def is_needed(each: Statement) -> bool:

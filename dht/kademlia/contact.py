@@ -80,8 +80,11 @@ class PeerState:
     beyond_usual_s: float = 0.0
     """A moving average of this peer's round-trip time minus `PeerStates.usual_rtt_s`."""
     heard_s: float = float("-inf")
+    """The time at which the peer last proved to be alive."""
     misses: int = 0
+    """The number of requests that it has left unanswered since then."""
     missed_s: float = float("-inf")
+    """The time of the last miss."""
     heard_at: Address | None = None
     """The source address of the peer's last verified datagram."""
     advertised: Address | None = None

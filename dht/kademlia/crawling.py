@@ -101,11 +101,14 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
 
     def _candidates(self) -> list[Contact]:
         """Return the nearest contacts that have not failed and are not slow."""
+        # The heap holds (distance, contact).
         nodes = [node for _, node in sorted(self.nearest.heap, key=lambda entry: entry[0])]
         false_leads = Counter(
             reporter for id_ in (*self.failed, *self._slow) for reporter in self._named_by.get(id_, ())
         )
         if bad_reporters := {reporter for reporter, count in false_leads.items() if count >= FALSE_LEADS_MAX}:
+            # Contacts that only bad reporters vouch for go last. The default [b""] exempts those
+            # from our own routing table, which have no reporter.
             nodes.sort(
                 key=lambda n: (
                     n.id not in self.answered
@@ -129,6 +132,7 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
             if contact.id in self.nearest.contacted:
                 continue
             self.nearest.mark_contacted(contact)
+            # A contact that left its last request unanswered counts as slow from the start.
             if self.protocol.is_missing(contact):
                 self._slow[contact.id] = contact
             else:
@@ -216,6 +220,7 @@ class ValueCrawl(Crawl):
                 contact, key, self.kind, page
             )
             await self._take(contact, records)
+            # Pages must advance, or a hostile peer could make us read in circles.
             page = next_page if next_page > page else 0
         neighbours: list[Contact] = contacts
         return neighbours

@@ -140,7 +140,8 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self.attention = trio.Event()
         # The time at which a contact was last removed for not answering.
         self.lost_s = float("-inf")
-        # `upkeep.py` assigns this, because the upkeep is built on the protocol.
+        # `keep` calls this with each record's key. `upkeep.py` assigns it, because the upkeep is
+        # built on the protocol.
         self.on_kept: Callable[[bytes], None] = lambda key: None
 
     def __getattr__(self, name: str) -> NoReturn:
@@ -176,6 +177,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         if table_entry is None or table_entry.address != contact.address:
             return
         state = self.rpc.states.of(contact.id)
+        # Ignore a request that was sent before the last counted miss or the last sign of life.
         if asked_s <= state.missed_s or asked_s < state.heard_s:
             return
         state.misses, state.missed_s = state.misses + 1, trio.current_time()
@@ -221,6 +223,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         """
         bucket = self.router.bucket_of(contact)
         gone_s = float("-inf") if is_fresh else self._gone_s.get(contact.id, float("-inf"))
+        # A full bucket that covers our own id has room too, because it can be split.
         if (len(bucket) < self.router.ksize or bucket.has_in_range(self.source_node)) and (
             len(self.named) < NAMED_MAX and trio.current_time() > gone_s + GONE_S
         ):

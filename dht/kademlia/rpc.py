@@ -93,7 +93,9 @@ class Dropped(Exception):
 
 @dataclass
 class _Pending:
-    key: bytes | None
+    """An outgoing request that waits for its answer."""
+
+    key: bytes | None  # The public key that must sign the answer, or None if any may.
     answered: trio.Event = field(default_factory=trio.Event)
     answer: tuple[Contact, Packet] | None = None
     tunnelled: bool = False  # True if the answer came through the tunnel.
@@ -200,6 +202,8 @@ class Rpc:
         datagram = self._signed(
             answer[0], envelope.packet.id, Contact(envelope.key, address), answer[1], address
         )
+        # `answer` is (kind, body). `RETRY` and `WHO` go to unproven addresses and to non-members,
+        # so they must not amplify traffic.
         if answer[0] is not Kind.ANSWER and len(datagram) > len(data):
             raise Dropped("short_request")
         return datagram
@@ -217,6 +221,7 @@ class Rpc:
         """Count a request against its sender's rate limit, and return whether it is allowed."""
         if key in self._trust:
             state = self.states.get(peer_id(key))
+            # Port 0 marks the tunnel. It has no source address to compare, so the token decides.
             is_tunnelled = address[1] == TUNNEL[1]
             is_at_known_address = has_token if is_tunnelled else state and state.heard_at == address
             if (self._throttle.allows_member if is_at_known_address else self._throttle.allows_newcomer)(
@@ -275,6 +280,11 @@ class Rpc:
     def _signed(
         self, kind: Kind, id_: bytes, to: Contact | None, body: bytes, address: Address
     ) -> bytes:
+        """Return a signed datagram for `to`.
+
+        An answer carries a fresh address token. A request echoes the token that `to` gave us on the
+        same path, if there is one.
+        """
         if to is None or kind is Kind.PROBE:
             receiver, token = ANYBODY, NO_TOKEN
         elif kind >= Kind.ANSWER:

@@ -37,6 +37,8 @@ ISSUER_KINDS_PER_KEY_MAX = 8
 
 @dataclass
 class _Share:
+    """The number and the total size of one issuer's stored records, and the issuer's chain."""
+
     records: int
     bytes: int
     chain: Chain
@@ -99,6 +101,10 @@ class Storage:
     def _make_room(
         self, record: Record, slots: dict[tuple[bytes, str], Record], old: Record | None
     ) -> None:
+        """Evict expired and distant records until `record` fits, or raise `RecordError`.
+
+        `slots` has the records under the same key, and `old` is the one that `record` replaces.
+        """
         added_bytes = len(encode(record)) - (len(encode(old)) if old is not None else 0)
         share = self._shares.get(record.issuer)
         if share is not None and (

@@ -143,6 +143,7 @@ class Upkeep:
                     if contact.id not in self._pinging and len(self._pinging) < PINGS_AT_ONCE_MAX:
                         self._pinging[contact.id] = None
                         nursery.start_soon(self._ping, contact)
+                # A claim is an address that a peer has advertised as its own.
                 while protocol.claims:
                     nursery.start_soon(self._verify_address, protocol.claims.popitem(last=False)[1])
                 with trio.move_on_at(next_tick_s(TICK_S)):
@@ -263,6 +264,7 @@ class Upkeep:
             for depth in range(SUBTREES_ASKED):
                 free_bits = ID_BITS - 1 - depth
                 random_suffix = self._protocol.rng.getrandbits(free_bits)
+                # Keep the first `depth` bits of our id, and flip the next one.
                 target = ((own_id >> free_bits) ^ 1) << free_bits | random_suffix
                 nursery.start_soon(self._ask_about, contact, target)
 
@@ -275,6 +277,7 @@ class Upkeep:
         await Crawl(self._protocol, Target(target), self._protocol.router.ksize).find()
 
     async def _discover(self) -> None:
+        """Keep searching for new contacts, less and less often while the table doesn't grow."""
         backoff = Backoff(1.0, self._tuning.discover_s_max)
         while True:
             await trio.sleep(self._jittered(backoff.take()))
@@ -286,6 +289,7 @@ class Upkeep:
                 backoff.reset()
 
     async def _refresh(self) -> None:
+        """Look up a random id in a few of the buckets that have long been inactive."""
         rng = self._protocol.rng
         lonely = self._protocol.router.lonely_buckets()
         for bucket in lonely[:REFRESHES_PER_ROUND]:
@@ -341,9 +345,10 @@ class Upkeep:
         placement = self._placements.setdefault(key, _Placement(holders, now_s))
         old_holders, placement.holders = placement.holders, holders
         if len(nearer_contacts) >= REPLICAS:
-            return []
+            return []  # This peer is no longer among the key's holders.
         if now_s - placement.offered_s > self._tuning.reoffer_s:
             old_holders, placement.offered_s = {}, now_s
+        # A nearer peer that is new has no records yet, so the copying can't be left to it.
         nearer_copies = sum(c.id in old_holders for c in nearer_contacts)
         new_holders = [c for c in nearest if c.id not in old_holders]
         return new_holders if nearer_copies < RESPONSIBLE else []
