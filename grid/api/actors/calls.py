@@ -135,9 +135,9 @@ class ActorCalls(open_stages.Stage):
         digest, session = parcels.scalar_digest(actor, args), self._session
         with self._lock:
             position, batch = session.caller.calls, self._batch
-            known, answer = self._ahead.get(position, _UNKNOWN)
+            recorded_digest, answer = self._ahead.get(position, _UNKNOWN)
             if (
-                known != digest
+                recorded_digest != digest
                 or not (batch and position == self._first + len(batch))
                 or position + 1 not in self._ahead
                 or (answer.blobs or answer.error or answer.printed)
@@ -170,8 +170,8 @@ class ActorCalls(open_stages.Stage):
             # If sending fails, the session sets the error on the futures.
             with contextlib.suppress(GridError):
                 if batch:
-                    caller, spare = self._session.begin_call(), self._spare(first)
-                    self._session.send(wire.ActorCalls(caller, self._actor, first, batch, spare))
+                    caller, droppable_range = self._session.begin_call(), self._spare(first)
+                    self._session.send(wire.ActorCalls(caller, self._actor, first, batch, droppable_range))
 
     def _spare(self, first: int) -> tuple[int, int]:
         """Return the range of positions whose recorded answers the peer may drop if it must.
@@ -179,14 +179,14 @@ class ActorCalls(open_stages.Stage):
         The range begins at the caller's last `grid.resume`. It ends at `first`, or earlier at a
         call that is unanswered or whose answer has blobs that may still be read.
         """
-        at = min(self._read_until, first)
+        position = min(self._read_until, first)
         # The reader thread adds an answer to `_unread` before it removes the answer's future.
-        while at < first and at not in self._futures:
-            if (answer := self._unread.get(at)) is not None and not answer.was_read:
+        while position < first and position not in self._futures:
+            if (answer := self._unread.get(position)) is not None and not answer.was_read:
                 break
-            at += 1
-        self._read_until = at
-        return self._session.caller.loop_start, at
+            position += 1
+        self._read_until = position
+        return self._session.caller.loop_start, position
 
     def on_actor(self, message: wire.ActorAnswers | wire.ActorAhead | wire.ActorStalled) -> None:
         if isinstance(message, wire.ActorStalled):

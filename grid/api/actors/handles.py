@@ -115,20 +115,20 @@ def create(
         session.need("gpus")
     task = functools.partial(serving.serve, factory)
     vars(task)["__qualname__"] = name
-    defined = session.functions.define(task, inline_bytes_max=parcels.ARGUMENT_BYTES_MAX)
+    definition = session.functions.define(task, inline_bytes_max=parcels.ARGUMENT_BYTES_MAX)
     item = parcel.data, parcel.blobs, stateless, options.cpus is not None
     arguments = b"".join(serialize.dump_segment([item], segment_format.MANY)[0])
     calls = calls_of(session)
     calls.flush()
     session.enlist(calls)
     caller, position = session.begin_call(), session.caller.next_call()
-    blobs = (*defined.blobs, *parcel.blobs)
+    blobs = (*definition.blobs, *parcel.blobs)
     reply = session.requests.ask(
         lambda number: wire.ActorCreate(
             number,
             caller,
             position,
-            defined.lease.number,
+            definition.lease.number,
             options,
             stateless,
             digest,

@@ -29,9 +29,9 @@ _lock = threading.RLock()
 def create(factory: Function, arguments: wire.Parcel) -> bytes:
     """Make an actor, and return its identity."""
     _, args, kwargs = parcels.unpack_call(arguments)()
-    made = _outcome(lambda: factory(*args, **kwargs))
+    construction = _outcome(lambda: factory(*args, **kwargs))
     with _lock:
-        _objects.append(made)
+        _objects.append(construction)
         return (len(_objects) - 1).to_bytes(4)
 
 

@@ -100,7 +100,7 @@ def scalar_digest(actor: bytes, args: Args) -> bytes:
 def _with_results(item: Pickled, futures: list[Future[Any]]) -> Pickled:
     """Wait for `futures`, and return `item` with their values in place of their placeholders."""
     segments: list[bytes] = []
-    names: list[str] = []
+    blob_names: list[str] = []
     for future in futures:
         try:
             error = future.exception()
@@ -111,8 +111,8 @@ def _with_results(item: Pickled, futures: list[Future[Any]]) -> Pickled:
         value = future.result()
         segments.append(placeholders.segment_of(value))
         if isinstance(value, refs.Ref):
-            names += pickle_value(value, ClassTable()).refs  # type: ignore[union-attr]
-    return placeholders.filled(item, segments, tuple(names))
+            blob_names += pickle_value(value, ClassTable()).refs  # type: ignore[union-attr]
+    return placeholders.filled(item, segments, tuple(blob_names))
 
 
 def _without_identities(value: Any) -> bytes:

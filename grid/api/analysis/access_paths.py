@@ -70,26 +70,26 @@ class AccessPaths:
             return {(VALUE if isinstance(parent, ast.AugAssign) else STORED,)}
         if not room:
             return {(VALUE,)}
-        if found := self._loop_over(node):
-            return {(ITEMS, *path) for path in self._of_target(*found, room - 1)}
-        outer = self.parents.get(parent)
-        match parent, outer:
+        if target_and_loop := self._loop_over(node):
+            return {(ITEMS, *path) for path in self._of_target(*target_and_loop, room - 1)}
+        grandparent = self.parents.get(parent)
+        match parent, grandparent:
             case ast.Attribute(_, "get"), ast.Call(_, [ast.Constant(str(key)), *_]):
-                return after(f"[{key}", outer)
+                return after(f"[{key}", grandparent)
             case ast.Attribute(_, "items" | "keys" | "values" as name), ast.Call(called, []) if (
                 called is parent
             ):
-                return after(f".{name}", outer) | after(f".{name}", parent)
+                return after(f".{name}", grandparent) | after(f".{name}", parent)
             case ast.Attribute(_, name), _:
                 return after(f".{name}", parent)
             case ast.Subscript(value, index), _ if value is node:
                 return after(_step_of(index), parent)
             case ast.Call(called, args, keywords), _ if called is node:
-                ways = {CALLED: True, COMMAND: type(outer) is ast.Expr}
+                ways = {CALLED: True, COMMAND: type(grandparent) is ast.Expr}
                 ways[WITH_ARGUMENTS] = bool(args or keywords)
                 return {(way,) for way, applies in ways.items() if applies}
             case ast.Assign([ast.Name() as target], ast.Subscript()), _:
-                return self._of_target(target, outer, room - 1)
+                return self._of_target(target, grandparent, room - 1)
             case ast.Call(ast.Name(name), args), _ if function := self._functions.get(name):
                 for argument, parameter in zip(args, function.args.args, strict=False):
                     if argument is node:

@@ -99,15 +99,15 @@ class Captures:
         """
         self._set_up: list[tuple[Any, str, Any]] = []
         """The globals that are not sent, because `grid.setup` assigns them in every process."""
-        data: dict[int, tuple[str, Any]] = {}
+        mutable_values: dict[int, tuple[str, Any]] = {}
         for part in pickler.by_value:
             for name, value in self._watch(part):
                 if _is_mutable(value):
-                    data.setdefault(
+                    mutable_values.setdefault(
                         id(value),
                         (f"{part.__qualname__.replace('<locals>.', '')} -> {name}", value),
                     )
-        self._namespaces = [noted for noted in self._bound.values() if noted[1]]
+        self._namespaces = [pair for pair in self._bound.values() if pair[1]]
         self._functions = [
             (part, _parts(part))
             for part in pickler.by_value
@@ -119,7 +119,7 @@ class Captures:
         assumes that the arguments are scalars. Such a callable can't open files, for example. See
         `purity.py`.
         """
-        self._data = list(data.values())
+        self._data = list(mutable_values.values())
         """The captured values that can change in place, each with a description for the warning."""
         self._is_callable_object = not isinstance(thing, _DEFINITIONS)
         self._before = [bytes(part) for part in self._dump(thing)]
@@ -142,9 +142,9 @@ class Captures:
                     continue
                 yield f"global {name!r}", value
                 if isinstance(value, types.ModuleType):
-                    for attribute, large in MODULES.large_in(value).items():
+                    for attribute, large_value in MODULES.large_in(value).items():
                         if attribute in part.__code__.co_names:
-                            yield f"{name}.{attribute}", large
+                            yield f"{name}.{attribute}", large_value
             is_stdlib = part.__globals__.get("__name__") in sys.stdlib_module_names
             for name, cell in zip(part.__code__.co_freevars, part.__closure__ or (), strict=True):
                 value = cloudpickle._get_cell_contents(cell)
@@ -202,13 +202,13 @@ class Captures:
 
     def _data_changed(self, thing: Any) -> bool:
         try:
-            now = self._dump(thing)
+            new_dump = self._dump(thing)
         except Exception:
             # Pickling succeeded when the snapshot was taken, so the data must have changed. The
             # caller will send the function again, which raises an error that names the offending
             # part.
             return True
-        if len(now) != len(self._before) or not all(map(_same_bytes, now, self._before)):
+        if len(new_dump) != len(self._before) or not all(map(_same_bytes, new_dump, self._before)):
             return True
         if self._is_warning_due(sum(map(len, self._before))):
             self._warn()
@@ -216,8 +216,8 @@ class Captures:
 
     def _is_warning_due(self, size: int) -> bool:
         """Count the bytes of one comparison. Return True once, when they exceed the limit."""
-        before, self._compared = self._compared, self._compared + size
-        return before <= COMPARED_BYTES_WARN < self._compared
+        old_total, self._compared = self._compared, self._compared + size
+        return old_total <= COMPARED_BYTES_WARN < self._compared
 
     def _warn(self) -> None:
         sizes = [
@@ -254,21 +254,21 @@ def dump_data(value: Any) -> list[Any]:
     return [out.getvalue(), *(buffer.raw() for buffer in buffers)]
 
 
-def _same_bytes(now: bytes | memoryview, before: bytes) -> bool:
-    if isinstance(now, bytes):
-        return now == before
-    return len(now) == len(before) and all(
-        now[at : at + CHUNK_BYTES].tobytes() == before[at : at + CHUNK_BYTES]
-        for at in range(0, len(before), CHUNK_BYTES)
+def _same_bytes(new_bytes: bytes | memoryview, old_bytes: bytes) -> bool:
+    if isinstance(new_bytes, bytes):
+        return new_bytes == old_bytes
+    return len(new_bytes) == len(old_bytes) and all(
+        new_bytes[offset : offset + CHUNK_BYTES].tobytes() == old_bytes[offset : offset + CHUNK_BYTES]
+        for offset in range(0, len(old_bytes), CHUNK_BYTES)
     )
 
 
 def _replaced(function: types.FunctionType, parts: tuple[Any, Any, Any]) -> bool:
-    code, defaults, named = parts
+    code, defaults, keyword_defaults = parts
     return (
         function.__code__ is not code
         or function.__defaults__ is not defaults
-        or function.__kwdefaults__ is not named
+        or function.__kwdefaults__ is not keyword_defaults
     )
 
 

@@ -53,8 +53,8 @@ def _may_look(uses: Uses) -> bool:
     """Return True if the calls may use one of `_C_MODULES`, or if that is unknown."""
     with contextlib.suppress(Exception):
         values = [get() for get in uses.values.values()]
-        homes = [getattr(each, key, "") for each in values for key in ("__module__", "__name__")]
-        return not _C_MODULES.isdisjoint([*homes, *mentioned(uses.codes)])
+        module_names = [getattr(value, key, "") for value in values for key in ("__module__", "__name__")]
+        return not _C_MODULES.isdisjoint([*module_names, *mentioned(uses.codes)])
     return True
 
 

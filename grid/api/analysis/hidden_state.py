@@ -89,9 +89,9 @@ MAPPED: Final = Kind(
 
 
 @functools.lru_cache(1024)
-def _kind_of(kind: Any) -> Kind | None:
+def _kind_of(cls: Any) -> Kind | None:
     def has(*names: str) -> bool:
-        return any(hasattr(kind, name) for name in names)
+        return any(hasattr(cls, name) for name in names)
 
     if has("bit_generator") or (has("state", "get_state", "getstate") and has("spawn", *SEEDING)):
         return GENERATOR
@@ -112,8 +112,8 @@ def _holders(parts: list[Any]) -> _Holders:
 def _writes_through(array: Any) -> bool:
     """Return True if a write to an array reaches a file or another process."""
     base = array
-    while (below := getattr(base, "obj" if type(base) is memoryview else "base", None)) is not None:
-        base = below
+    while (next_base := getattr(base, "obj" if type(base) is memoryview else "base", None)) is not None:
+        base = next_base
     # A mapping reveals its mode only in its text.
     return type(base) is mmap.mmap and any(mode in repr(base) for mode in ("WRITE", "DEFAULT"))
 
@@ -136,28 +136,28 @@ def marks(
     script may use it later. A generator counts if several tasks share it, or if the script may draw
     from it or send it again. `read_later` returns the script's later reads (see `liveness.py`).
     """
-    common = [pair for value in held for pair in holders_in(value) if id(pair[1]) not in reseeded]
-    repeated = [pair for part in passed for value in _repeats(part) for pair in holders_in(value)]
+    in_variables = [pair for value in held for pair in holders_in(value) if id(pair[1]) not in reseeded]
+    in_repeated_items = [pair for part in passed for value in _repeats(part) for pair in holders_in(value)]
     has_library = any(map(is_from_library, map(type, passed)))
-    own = holders_in(given) if has_library else _holders(passed)
-    found = [
+    in_arguments = holders_in(given) if has_library else _holders(passed)
+    candidates = [
         (kind, part)
-        for kind, part in common + repeated + own
+        for kind, part in in_variables + in_repeated_items + in_arguments
         if kind is not MAPPED or _writes_through(part)
     ]
-    if not found:
+    if not candidates:
         return []
-    observed = {id(part) for kind, part in found if kind is MAPPED}
-    if any(kind is GRADIENT for kind, _ in found):
-        observed |= _observed_gradients(found, read_later())
-    if any(kind is GENERATOR for kind, _ in found):
+    observed_ids = {id(part) for kind, part in candidates if kind is MAPPED}
+    if any(kind is GRADIENT for kind, _ in candidates):
+        observed_ids |= _observed_gradients(candidates, read_later())
+    if any(kind is GENERATOR for kind, _ in candidates):
         if any(type(source) is not list or len(source) > 1 for source in given):
-            observed |= _generators(common + repeated) | _in_several_items(passed, given)
-        observed |= _observed_generators(named(), read_later())
+            observed_ids |= _generators(in_variables + in_repeated_items) | _in_several_items(passed, given)
+        observed_ids |= _observed_generators(named(), read_later())
         if not SEEDING.isdisjoint(named()):
             # Seeding by the task doesn't reach a generator inside a library's object.
-            observed -= _generators(holders_in((*held, given), libraries=False))
-    return sorted({kind.mark(part) for kind, part in found if id(part) in observed}, key=str)
+            observed_ids -= _generators(holders_in((*held, given), libraries=False))
+    return sorted({kind.mark(part) for kind, part in candidates if id(part) in observed_ids}, key=str)
 
 
 def _generators(holders: _Holders) -> set[int]:
@@ -176,48 +176,48 @@ def _repeats(source: Any) -> list[Any]:
     return [value for value in values if not isinstance(value, list | tuple | dict)]
 
 
-def _in_several_items(passed: list[Any], given: Args) -> set[int]:
+def _in_several_items(argument_parts: list[Any], inputs: Args) -> set[int]:
     """Return the ids of the generators that occur in more than one item of a map's input."""
-    seen: set[int] = set()
-    twice: set[int] = set()
+    seen_ids: set[int] = set()
+    shared_ids: set[int] = set()
     # An input is given directly, or is behind an iterator such as `zip`.
-    behind = (gc.get_referents(part) for part in passed if hasattr(type(part), "__length_hint__"))
-    for source in (*given, *itertools.chain(*behind)):
-        seen.clear()
+    iterator_sources = (gc.get_referents(part) for part in argument_parts if hasattr(type(part), "__length_hint__"))
+    for source in (*inputs, *itertools.chain(*iterator_sources)):
+        seen_ids.clear()
         for item in source[:ITEMS_MAX] if isinstance(source, list | tuple) else ():
-            found = _generators(holders_in(item))
-            twice |= seen & found
-            seen |= found
-    return twice
+            ids_in_item = _generators(holders_in(item))
+            shared_ids |= seen_ids & ids_in_item
+            seen_ids |= ids_in_item
+    return shared_ids
 
 
-def _observed_generators(named: set[str], later: Later) -> set[int]:
+def _observed_generators(task_names: set[str], later: Later) -> set[int]:
     """Return the ids of the generators that the script may draw from or send again."""
-    called = {name for name, ways in later.names.items() if CALLED in ways}
-    found: set[int] = set()
+    script_calls = {name for name, ways in later.names.items() if CALLED in ways}
+    observed_ids: set[int] = set()
     for value, ways in later.values:
-        if METHOD in ways and any(hasattr(type(value), name) for name in called & SEEDING):
+        if METHOD in ways and any(hasattr(type(value), name) for name in script_calls & SEEDING):
             continue
         # An object draws for the script if the script calls a method that the task calls too.
-        draws = METHOD in ways and any(hasattr(type(value), name) for name in called & named)
+        draws = METHOD in ways and any(hasattr(type(value), name) for name in script_calls & task_names)
         if SENT in ways or draws:
-            found |= _generators(holders_in(value))
+            observed_ids |= _generators(holders_in(value))
         elif ways - {LENGTH}:
-            found |= _generators(_holders(parts_of(value, attributes=False)))
-    return found
+            observed_ids |= _generators(_holders(parts_of(value, attributes=False)))
+    return observed_ids
 
 
-def _observed_gradients(found: _Holders, later: Later) -> set[int]:
+def _observed_gradients(candidates: _Holders, later: Later) -> set[int]:
     """Return the ids of the tensors whose gradients the script uses without supplying them."""
     if STORED in later.names.get(".grad", ()) or "backward" in later.names:
         return set()
     if "grad" not in later.names:
         # A model is callable and uses only the weights. Any other holder is taken for an optimiser.
-        holders = [
+        optimisers = [
             value
             for value, ways in later.values
             if METHOD in ways and not callable(value) and is_from_library(kind := type(value))  # type: ignore[arg-type]
             if _kind_of(kind) is None  # type: ignore[arg-type]
         ]
-        found = holders_in(holders)
-    return {id(part) for kind, part in found if kind is GRADIENT}
+        candidates = holders_in(optimisers)
+    return {id(part) for kind, part in candidates if kind is GRADIENT}

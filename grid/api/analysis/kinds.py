@@ -67,28 +67,28 @@ def parts_of(value: Any, attributes: bool = True, libraries: bool = False) -> li
     The search looks behind built-in iterators without advancing them. If `attributes` is true, it
     enters the script's own objects, and if `libraries` is true, those of libraries.
     """
-    found, pending, limit = {}, [value], SEARCHED_MAX
+    parts_by_id, pending, limit = {}, [value], SEARCHED_MAX
     for part in pending:
         kind: Any = type(part)
-        if kind in SCALARS or id(part) in found:
+        if kind in SCALARS or id(part) in parts_by_id:
             continue
-        found[id(part)] = part
-        inside: Iterable[Any] = ()
+        parts_by_id[id(part)] = part
+        children: Iterable[Any] = ()
         if is_from_library(kind):
             if libraries and kind.__dictoffset__ and not is_service(kind):
                 limit = LIBRARY_SEARCHED_MAX
                 pending += vars(part).values() if len(pending) < limit else ()
         elif issubclass(kind, dict):
-            inside = dict.values(part)
+            children = dict.values(part)
         elif issubclass(kind, tuple) or kind in (list, deque):
-            inside = part
+            children = part
         elif kind.__module__ in ("builtins", "itertools") and hasattr(kind, "__next__"):
-            inside = gc.get_referents(part)
+            children = gc.get_referents(part)
         elif attributes and kind.__dictoffset__ and (kind is SimpleNamespace or is_own(kind)):
-            inside = vars(part).values()
+            children = vars(part).values()
         if len(pending) < limit:
-            pending += itertools.islice(inside, ITEMS_MAX)
-    return list(found.values())
+            pending += itertools.islice(children, ITEMS_MAX)
+    return list(parts_by_id.values())
 
 
 def is_compared_by_content(kind: type) -> bool:

@@ -75,15 +75,15 @@ def plan(
 
     `values` holds the values of `Uses.values`, and `parts` the `parts_of` the tasks' arguments.
     """
-    held = {
-        name: found
+    objects_by_variable = {
+        name: objects
         for name, value in values.items()
-        if (found := objects_in(value, attributes=False))
+        if (objects := objects_in(value, attributes=False))
     }
-    passed = [part for part in parts if is_from_library(type(part))]  # type: ignore[arg-type]
-    if not held and not passed:
+    argument_objects = [part for part in parts if is_from_library(type(part))]  # type: ignore[arg-type]
+    if not objects_by_variable and not argument_objects:
         return {}
-    read = read_later().names
+    ways_by_name = read_later().names
 
     def of_objects(value: Any, ways: set[str]) -> set[str]:
         """Convert the ways in which `value` is read to those of the library objects in it."""
@@ -92,24 +92,24 @@ def plan(
             return ways - {SENT}
         return {MEMBER, METHOD} if ways - {SENT, LENGTH} else set()
 
-    by_object: dict[int, set[str]] = {}
+    ways_by_object: dict[int, set[str]] = {}
     for value, ways in read_later().values:
         for thing in objects_in(value, attributes=False):
-            by_object.setdefault(id(thing), set()).update(of_objects(value, ways))
+            ways_by_object.setdefault(id(thing), set()).update(of_objects(value, ways))
     variables, arguments = {}, _Ways()
-    for name, things in held.items():
-        ways = read.get(name.rstrip("'"), set()) - {ATTRIBUTE, CALLED}
+    for name, things in objects_by_variable.items():
+        ways = ways_by_name.get(name.rstrip("'"), set()) - {ATTRIBUTE, CALLED}
         ways = of_objects(values[name], ways)
-        if ways := ways.union(*(by_object.get(id(thing), ()) for thing in things)):
+        if ways := ways.union(*(ways_by_object.get(id(thing), ()) for thing in things)):
             variables[name] = sorted(ways)
     # An argument may hold another object that the script reads, as a trial holds its study.
-    for thing in (*passed, *objects_in(passed[:1], libraries=True)):
-        if ways := by_object.get(id(thing), set()):
+    for thing in (*argument_objects, *objects_in(argument_objects[:1], libraries=True)):
+        if ways := ways_by_object.get(id(thing), set()):
             name = type_name(type(thing))
             arguments[name] = sorted(ways.union(arguments.get(name, ())))
     members = {
-        name: sorted(ways | read.get(f".{name}", set()))
-        for name, ways in sorted(read.items())
+        name: sorted(ways | ways_by_name.get(f".{name}", set()))
+        for name, ways in sorted(ways_by_name.items())
         if ways & {ATTRIBUTE, CALLED}
     }
     return {NAME: (variables, arguments, members)} if variables or arguments else {}
@@ -130,20 +130,20 @@ def view_of(thing: Any, ways: list[str], members: _Ways, named: set[str]) -> Vie
         needed = MEMBER if way == ATTRIBUTE else METHOD
         return {name for name in members if way in members[name] and needed in ways}
 
-    called = used(CALLED).intersection(object.__dir__(thing))
-    commands = called & used(COMMAND)
-    by_task = {name for name in named if callable(getattr(type(thing), name, None))}
-    if any(name.startswith(_OVERWRITING) for name in called):
+    script_methods = used(CALLED).intersection(object.__dir__(thing))
+    commands = script_methods & used(COMMAND)
+    task_methods = {name for name in named if callable(getattr(type(thing), name, None))}
+    if any(name.startswith(_OVERWRITING) for name in script_methods):
         return View()
     # The script repeats what the task does. That restores a fitted model or a lazy attribute, but
     # not the items that tasks have added.
-    if by_task & commands or (by_task and by_task <= called):
+    if task_methods & commands or (task_methods and task_methods <= script_methods):
         return View(lengths=True)
     is_whole = not {WHOLE, APPLIED}.isdisjoint(ways)
     return View(
         attributes=frozenset(used(ATTRIBUTE)),
         text=TEXT in ways,
         lengths=not {VALUE, LENGTH, ITEMS}.isdisjoint(ways),
-        values=is_whole or bool(called),
-        additions=is_whole or bool(called & used(WITH_ARGUMENTS)),
+        values=is_whole or bool(script_methods),
+        additions=is_whole or bool(script_methods & used(WITH_ARGUMENTS)),
     )

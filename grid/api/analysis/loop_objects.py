@@ -100,16 +100,16 @@ class Walker:
 
     def walk(self, value: Any, enters: Callable[[Any], bool]) -> _Walked:
         """Return `value` and its parts, each with its contents, or with None if not entered."""
-        found: _Walked = []
-        pending, seen = [value], {id(value)}
+        parts: _Walked = []
+        pending, seen_ids = [value], {id(value)}
         for part in pending:
-            contents = self._contents(part) if enters(part) and len(seen) < PARTS_MAX else None
-            found.append((part, contents))
-            for inner in contents or ():
-                if id(inner) not in seen and not _is_small_scalar(inner):
-                    seen.add(id(inner))
-                    pending.append(inner)
-        return found
+            contents = self._contents(part) if enters(part) and len(seen_ids) < PARTS_MAX else None
+            parts.append((part, contents))
+            for child in contents or ():
+                if id(child) not in seen_ids and not _is_small_scalar(child):
+                    seen_ids.add(id(child))
+                    pending.append(child)
+        return parts
 
     def parts(self, value: Any, enters: Callable[[Any], bool] = lambda _: True) -> list[Any]:
         return [part for part, _ in self.walk(value, enters)]
@@ -119,13 +119,13 @@ class Walker:
         kind: Any = type(part)
         if not (is_plain(kind) or is_library(kind)):
             return []
-        named = self._captured(part) if kind is types.FunctionType else attributes_of(part)
-        found = gc.get_referents(part) if _hides_contents(kind) else _items(part)
-        for name, value in named.items():
+        members = self._captured(part) if kind is types.FunctionType else attributes_of(part)
+        contents = gc.get_referents(part) if _hides_contents(kind) else _items(part)
+        for name, value in members.items():
             is_cached = isinstance(getattr(kind, name, None), functools.cached_property)
             if not (is_cached or kinds.is_cache(name, value) or (id(part), name) in self.skipped):
-                found += name, value
-        return found
+                contents += name, value
+        return contents
 
     def _captured(self, function: types.FunctionType) -> dict[str, Any]:
         """Return a function's closure variables, defaults and attributes, but not its globals."""
@@ -202,8 +202,8 @@ def keys_of(parts: Iterable[Any]) -> set[int]:
     """
     keys = set()
     for part in parts:
-        key, whole = memory_of(part)
-        keys.add(key if whole else id(part))
+        key, covers_all_memory = memory_of(part)
+        keys.add(key if covers_all_memory else id(part))
     return keys
 
 
@@ -226,22 +226,22 @@ class Watch:
         # A library's object may replace its caches at any time, so its parts can't be compared by
         # position. Its generators and arrays are compared in place, which also lifts the limit
         # that `Original` has on the object's size.
-        outer = {id(part): part for part in walker.parts(value, self._enters)}
-        self._inner = [part for part in parts if id(part) not in outer and _holds_numbers(part)]
-        libraries = [part for part in outer.values() if is_library(type(part))]  # type: ignore[arg-type]
+        outer_parts = {id(part): part for part in walker.parts(value, self._enters)}
+        self._inner = [part for part in parts if id(part) not in outer_parts and _holds_numbers(part)]
+        libraries = [part for part in outer_parts.values() if is_library(type(part))]  # type: ignore[arg-type]
         opaque = [*self._restored.values(), *self._inner]
         originals = [
             Original(part, View(values=True, additions=True), opaque)
             for part in libraries[:LIBRARY_OBJECTS_MAX]
             if id(part) not in self._restored
         ]
-        sampled, whole = self._sampled(value), self._whole(value)
+        first_summaries, first_checksums = self._sampled(value), self._whole(value)
         self._comparisons = [
-            _Budgeted(lambda value: self._sampled(value) != sampled),
+            _Budgeted(lambda value: self._sampled(value) != first_summaries),
             _Budgeted(lambda value: any(original.changed() for original in originals)),
         ]
-        if whole:
-            self._comparisons.append(_Budgeted(lambda value: self._whole(value) != whole))
+        if first_checksums:
+            self._comparisons.append(_Budgeted(lambda value: self._whole(value) != first_checksums))
 
     def changed(self, value: Any) -> bool:
         """Return True if `value`, the variable's present value, differs from its first one."""
@@ -251,8 +251,8 @@ class Watch:
         return id(part) not in self._restored and not is_library(type(part))  # type: ignore[arg-type]
 
     def _walk(self, value: Any) -> _Walked:
-        found = self._walker.walk(value, self._enters) + [(part, []) for part in self._inner]
-        return [(part, contents) for part, contents in found if id(part) not in self._restored]
+        parts = self._walker.walk(value, self._enters) + [(part, []) for part in self._inner]
+        return [(part, contents) for part, contents in parts if id(part) not in self._restored]
 
     def _sampled(self, value: Any) -> list[Any]:
         """Return a summary of each part, for which large parts are only sampled."""
@@ -308,10 +308,10 @@ def _summary(part: Any, contents: list[Any]) -> Any:
     # The classes of scripts and libraries may raise anything when they are hashed or pickled.
     with contextlib.suppress(Exception):
         if is_plain(kind):
-            inner = {id(each): each for each in contents if not _is_small_scalar(each)}.values()
+            children = {id(each): each for each in contents if not _is_small_scalar(each)}.values()
             # An iterator or a `StringIO` has a state beyond the objects that it holds.
-            hidden = _hides_contents(kind) and _checksum(part, inner)
-            return kind, _checksum(contents, inner), hidden, kind is itertools.count and repr(part)
+            hidden_state = _hides_contents(kind) and _checksum(part, children)
+            return kind, _checksum(contents, children), hidden_state, kind is itertools.count and repr(part)
         if is_library(kind):
             # An iterator, such as that of a `DataLoader`, keeps its position to itself.
             position = attributes_of(part).values() if hasattr(kind, "__next__") else ()
@@ -331,8 +331,8 @@ def _summary(part: Any, contents: list[Any]) -> Any:
 
 
 def _checksum(value: Any, opaque: Iterable[Any] = ()) -> int | None:
-    taken = snapshot(value, opaque=opaque)
-    return hash(taken) if isinstance(taken.plain, tuple) else None
+    value_snapshot = snapshot(value, opaque=opaque)
+    return hash(value_snapshot) if isinstance(value_snapshot.plain, tuple) else None
 
 
 def _array_checksum(part: Any, whole: bool) -> Any:
