@@ -405,7 +405,9 @@ class Node:
         crawl = Crawl(protocol, target, REPLICAS, table_neighbours)
         await crawl.find()
         # The tasks below share this iterator, so that no two of them ask the same contact.
-        candidates = iter({contact.id: contact for contact in (*crawl.in_order(), *table_neighbours)}.values())
+        candidates = iter(
+            {contact.id: contact for contact in (*crawl.in_order(), *table_neighbours)}.values()
+        )
         acknowledged = 0
 
         async def store() -> None:

@@ -86,14 +86,19 @@ def resolve(home: Home, client: Client, wanted: Sequence[Wanted], in_place: bool
     dependencies: dict[str, Step] = {}
     for request in wanted:
         _check_supported(request)
-        direct = client.ask(Description, "show", job=resolve_job(home, client, request.job, own=True))
+        direct = client.ask(
+            Description, "show", job=resolve_job(home, client, request.job, own=True)
+        )
         _check_files(direct, in_place)
         folder = os.path.relpath(folders.of_job(home, direct.id) or os.curdir)
         # A job that works in place finds the files of all earlier jobs in its folder.
         for indirect in () if in_place or direct.in_place else direct.after or ():
             indirect_folder = os.path.relpath(os.path.join(folder, indirect.folder))
             dependency = Step(
-                bytes.fromhex(indirect.id), indirect.name, must_succeed=False, folder=indirect_folder
+                bytes.fromhex(indirect.id),
+                indirect.name,
+                must_succeed=False,
+                folder=indirect_folder,
             )
             dependencies.setdefault(indirect.id, dependency)
         # If a job is named twice, the stricter type wins.

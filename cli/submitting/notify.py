@@ -104,7 +104,11 @@ def _report(home: Path, job: str, is_local_grid: bool) -> None:
     with suppress(ControlError, KeyboardInterrupt), Client.open(home) as client:
         if is_local_grid:
             client.call("cancel", job=job)
-        while (notification := load(path)) and not notification.failure and time.monotonic() < deadline:
+        while (
+            (notification := load(path))
+            and not notification.failure
+            and time.monotonic() < deadline
+        ):
             # This request also ends the loop if the peer dies.
             if (
                 client.ask(Ending, "wait", job=job, timeout_s=POLL_S).state not in FINAL

@@ -106,7 +106,9 @@ def offer(home: Home, client: Client, job: str) -> None:
         return
     # A function whose task has failed or hung is likely to be changed.
     partly_done_stages = [stage.name for stage in stages if stage.failed and stage.done]
-    partly_done_stages += [stage.name for stage in stages if is_cancelled and 0 < stage.done < stage.total]
+    partly_done_stages += [
+        stage.name for stage in stages if is_cancelled and 0 < stage.done < stage.total
+    ]
     if partly_done_stages and not command_line.is_command:
         console.say(
             f"If you change {partly_done_stages[0]} and its finished results are still valid, "
@@ -118,7 +120,9 @@ def offer(home: Home, client: Client, job: str) -> None:
             "even if you edit their files."
         )
     if command_line.hidden:
-        console.say(f"Export {', '.join(command_line.hidden)} first. Long values of --env are not shown.")
+        console.say(
+            f"Export {', '.join(command_line.hidden)} first. Long values of --env are not shown."
+        )
     # The line is not wrapped, because it could then not be pasted.
     console.raw_stderr(os.fsencode(f"To resume with your current files: {line_of(home, job)}\n"))
 

@@ -33,7 +33,9 @@ class History:
         }
         if new_samples:
             new_samples[ALL] = _mean([*new_samples.values()])
-        self._samples = {peer: self._samples.get(peer, deque(maxlen=SAMPLES_MAX)) for peer in new_samples}
+        self._samples = {
+            peer: self._samples.get(peer, deque(maxlen=SAMPLES_MAX)) for peer in new_samples
+        }
         for peer, sample in new_samples.items():
             self._samples[peer].append(sample)
 

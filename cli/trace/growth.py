@@ -84,7 +84,9 @@ def _rise(lane: PlacedLane, piece: list[Span], share_min: float) -> Growth | Non
     if len(set(tenths[start : end + 1])) < LEVELS_MIN:
         return None
     top_sample = piece[end]
-    task_samples = [span for span in piece if (span.stage, span.first) == (top_sample.stage, top_sample.first)]
+    task_samples = [
+        span for span in piece if (span.stage, span.first) == (top_sample.stage, top_sample.first)
+    ]
     is_one_task = task_samples[0].size - low < (high - low) / 2
     samples = task_samples if is_one_task else piece
     rise_us = top_sample.end_us - piece[start].start_us

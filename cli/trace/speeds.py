@@ -44,7 +44,9 @@ class SlowMachine(NamedTuple):
 
 def slow_machines(trace: JobTrace) -> Iterator[SlowMachine]:
     """Yield each machine that is slow, once for each function at which it is."""
-    spans_by_function: dict[str, dict[str, list[PlacedSpan]]] = defaultdict(lambda: defaultdict(list))
+    spans_by_function: dict[str, dict[str, list[PlacedSpan]]] = defaultdict(
+        lambda: defaultdict(list)
+    )
     # Stopped tasks count too, since other machines finish most tasks of a very slow one.
     for lane, span in trace.spans(TASKS, STOPPED):
         if span.busy_us and not span.failed and span.function >= 0:
@@ -57,9 +59,14 @@ def slow_machines(trace: JobTrace) -> Iterator[SlowMachine]:
             others_s = (all_s - busy_s) / max(all_tasks - tasks, 1)
             if 0 < RATIO_MIN * others_s <= busy_s / tasks:
                 machine_spans = spans_by_peer[peer]
-                suspects.append(SlowMachine(peer, function, tasks, busy_s / tasks, others_s, machine_spans))
+                suspects.append(
+                    SlowMachine(peer, function, tasks, busy_s / tasks, others_s, machine_spans)
+                )
         if suspects:
-            yield from _confirmed(suspects, [sample for machine_spans in spans_by_peer.values() for sample in machine_spans])
+            yield from _confirmed(
+                suspects,
+                [sample for machine_spans in spans_by_peer.values() for sample in machine_spans],
+            )
 
 
 def _sums(samples: list[PlacedSpan]) -> tuple[int, float]:
@@ -89,7 +96,10 @@ def _confirmed(suspects: list[SlowMachine], samples: list[PlacedSpan]) -> Iterat
         suspect_times = sorted(_task_us(span) for _, span in suspect.spans)
         pairs = len(suspect_times) * (len(all_times) - len(suspect_times))
         # This is the U statistic: the pairs of spans in which the suspect's is the slower one.
-        slower_pairs = sum(bisect_left(all_times, each) - bisect_left(suspect_times, each) for each in suspect_times)
+        slower_pairs = sum(
+            bisect_left(all_times, each) - bisect_left(suspect_times, each)
+            for each in suspect_times
+        )
         deviations = (slower_pairs - pairs / 2) / math.sqrt(pairs * (len(all_times) + 1) / 12)
         border_ratio = median_low(border_ratios[suspect.peer] or [0.0])
         if deviations >= DEVIATIONS_MIN and border_ratio >= BORDER_RATIO_MIN:

@@ -31,7 +31,11 @@ def job_view(trace: JobTrace) -> JsonObject:
     for task in trace.tasks():
         by_state.setdefault(task.state, []).append(task)
     by_state.get(DONE, []).sort(key=lambda task: -task.seconds)
-    cause = {"code": job_advice.code, "peer": job_advice.peer, "task": job_advice.task} if job_advice else {}
+    cause = (
+        {"code": job_advice.code, "peer": job_advice.peer, "task": job_advice.task}
+        if job_advice
+        else {}
+    )
     # Without advice, no machine was slow enough to matter, and the search is costly.
     slow = slow_machines(trace) if job_advice else ()
     slow_rows = [

@@ -92,11 +92,16 @@ class GridReader:
             now_s = time.monotonic()
             max_age_s = STATUS_S + STATUS_S_PER_MACHINE * len(self._status.peers)
             previous_rows = self._jobs.copy()
-            if now_s >= self._listed_s + max_age_s + min(LIST_S_PER_JOB * len(previous_rows), LIST_S_MAX):
+            if now_s >= self._listed_s + max_age_s + min(
+                LIST_S_PER_JOB * len(previous_rows), LIST_S_MAX
+            ):
                 self._read_jobs(client)
                 self._listed_s = now_s
             previous_pulse, pulse = self._pulse, self._read_pulse(client)
-            machines_changed = pulse.gone != previous_pulse.gone or pulse.peers.keys() != previous_pulse.peers.keys()
+            machines_changed = (
+                pulse.gone != previous_pulse.gone
+                or pulse.peers.keys() != previous_pulse.peers.keys()
+            )
             if machines_changed or now_s >= self._status_s + max_age_s:
                 self._status = client.ask(Status, "status", without_jobs=True)
                 self._status_s = now_s
@@ -104,7 +109,9 @@ class GridReader:
             if self._has_whole_queue:
                 self._renumber()
             # A view redraws only the rows that are new objects.
-            self._jobs |= {job: row for job, row in previous_rows.items() if row == self._jobs.get(job)}
+            self._jobs |= {
+                job: row for job, row in previous_rows.items() if row == self._jobs.get(job)
+            }
             rows = [row for row in self._jobs.values() if row.state != "removed"]
             rows.sort(key=lambda row: (row.state in FINAL, row.state == PENDING, -row.submitted_s))
             status = replace(
@@ -193,7 +200,9 @@ class JobReader:
         """Return the ends of the script's stdout and stderr, and the bytes skipped before them."""
         answer: JsonObject = {}
         for name, (old_length, data) in list(self._tails.items()):
-            tail = client.ask(Tail, "tail", job=self._job, stream=name, start=old_length, size=TAIL_BYTES)
+            tail = client.ask(
+                Tail, "tail", job=self._job, stream=name, start=old_length, size=TAIL_BYTES
+            )
             data = ((data if tail.offset == old_length else b"") + tail.data)[-TAIL_BYTES:]
             length = tail.offset + len(tail.data)
             self._tails[name] = length, data

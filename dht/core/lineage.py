@@ -108,16 +108,20 @@ def plan(
         removal_roots = [
             key
             for key in sorted(descendants - invited_keys - set(spared))
-            if known[target].invited and invited_keys.isdisjoint(each.key for each in sponsors[key][0])
+            if known[target].invited
+            and invited_keys.isdisjoint(each.key for each in sponsors[key][0])
         ]
     removed_keys = {*removal_roots, *_descendants(removal_roots, sponsors)} - {target, *spared}
     # A machine is also affected if a removed member merely signed one of its certificates. Every
     # affected machine that stays must be listed as kept.
     affected_keys = _descendants(
-        [target, *sorted(removed_keys)], {key: each.sponsors + each.chains for key, each in known.items()}
+        [target, *sorted(removed_keys)],
+        {key: each.sponsors + each.chains for key, each in known.items()},
     )
     kept_subjects = [
-        chain[-1].subject for key in (*spared, *sorted(affected_keys - removed_keys)) for chain in valid_chains[key]
+        chain[-1].subject
+        for key in (*spared, *sorted(affected_keys - removed_keys))
+        for chain in valid_chains[key]
     ]
     return RevocationEffect(
         [key for key in sorted(removed_keys) if valid_chains[key]],

@@ -120,15 +120,21 @@ class Amendments:
         # A break passes down the chain until a kept certificate, whose own key must not be revoked.
         broken = False
         for certificate in chain if self.revoked or self.void else ():
-            broken = broken or certificate.issuer in self.revoked or certificate.signature in self.void
-            broken = certificate.key in self.revoked or (broken and certificate.subject not in self.kept)
+            broken = (
+                broken or certificate.issuer in self.revoked or certificate.signature in self.void
+            )
+            broken = certificate.key in self.revoked or (
+                broken and certificate.subject not in self.kept
+            )
         return broken
 
     def expiry_s(self, chain: Chain) -> float:
         """Return the Unix time at which the chain expires, taking extensions into account."""
         end_s = math.inf
         for certificate in chain:
-            end_s = max(min(end_s, certificate.expires_s), self.extended.get(certificate.subject, 0))
+            end_s = max(
+                min(end_s, certificate.expires_s), self.extended.get(certificate.subject, 0)
+            )
         return end_s
 
     def holds(self, chain: Chain, now_s: float) -> bool:

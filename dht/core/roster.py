@@ -171,7 +171,9 @@ class Roster:
         """Return the withdrawals of an invite that were signed by `inviter` or by an admin."""
         candidates = self._withdrawals.get(invite, ())
         return [
-            each for each in candidates if signer(each) == inviter or each.chain[-1].roles & Role.ADMIN
+            each
+            for each in candidates
+            if signer(each) == inviter or each.chain[-1].roles & Role.ADMIN
         ]
 
     def _losers(self, invite: bytes, terms: bytes) -> list[Admitted]:
@@ -257,7 +259,11 @@ class Roster:
             # admin's own certificate.
             recovery_s = leaf.expires_s if leaf.roles & Role.ADMIN else 0
             latest_expiry_s = max(now_s + CERTIFICATE_LIFETIME_S + CLOCK_SKEW_S, recovery_s)
-            if not self.amendments.extended.get(leaf.subject, 0) < statement.until_s <= latest_expiry_s:
+            if (
+                not self.amendments.extended.get(leaf.subject, 0)
+                < statement.until_s
+                <= latest_expiry_s
+            ):
                 raise MembershipError(
                     "the extension is outdated or reaches too far into the future"
                 )
@@ -286,7 +292,9 @@ class Roster:
             return [admission for admission in uses if admission.claim.key not in new.joined]
         if isinstance(new, Admitted) and new.grant is not None:
             # The slice is empty while the invite has uses left.
-            last_valid_use = self.uses(new.grant.key, new.claim.terms)[new.grant.uses - 1 : new.grant.uses]
+            last_valid_use = self.uses(new.grant.key, new.claim.terms)[
+                new.grant.uses - 1 : new.grant.uses
+            ]
             return [admission for admission in last_valid_use if _rank(new) < _rank(admission)]
         return []
 
@@ -319,7 +327,9 @@ class Roster:
         """Recompute the set of void certificates and the roster's digest."""
         self._prune(now_s)
         void = self.amendments.void = {
-            loser.chain[-1].signature for invite_and_terms in self._uses for loser in self._losers(*invite_and_terms)
+            loser.chain[-1].signature
+            for invite_and_terms in self._uses
+            for loser in self._losers(*invite_and_terms)
         }
         # Voiding a certificate can void those that it sponsored, so they are checked again.
         unchecked = self.all(Admitted)
@@ -343,7 +353,9 @@ class Roster:
         """
         amendments = self.amendments
         # A void admission must stay, because its certificate would be valid again without it.
-        ignoring_void = Amendments(revoked=amendments.revoked, kept=amendments.kept, extended=amendments.extended)
+        ignoring_void = Amendments(
+            revoked=amendments.revoked, kept=amendments.kept, extended=amendments.extended
+        )
 
         def is_needed(each: Statement) -> bool:
             if (
@@ -351,7 +363,10 @@ class Roster:
                 and each.until_s < amendments.extended[each.chain[-1].subject]
             ):
                 return False
-            if isinstance(each, Revocation) or self._bytes_by_quota[self._room(each)] < ROOM_BYTES // 2:
+            if (
+                isinstance(each, Revocation)
+                or self._bytes_by_quota[self._room(each)] < ROOM_BYTES // 2
+            ):
                 return True
             return ignoring_void.holds(each.chain, now_s)
 
@@ -385,10 +400,16 @@ class Roster:
         admissions and the admissions that competed with them.
         """
         void = [
-            admission for admission in self.all(Admitted) if admission.chain[-1].signature in self.amendments.void
+            admission
+            for admission in self.all(Admitted)
+            if admission.chain[-1].signature in self.amendments.void
         ]
-        disputed_invites = dict.fromkeys((admission.grant.key, admission.claim.terms) for admission in void if admission.grant)
-        admissions = dict.fromkeys([*void, *(admission for invite in disputed_invites for admission in self._uses[invite])])
+        disputed_invites = dict.fromkeys(
+            (admission.grant.key, admission.claim.terms) for admission in void if admission.grant
+        )
+        admissions = dict.fromkeys(
+            [*void, *(admission for invite in disputed_invites for admission in self._uses[invite])]
+        )
         return self._in_order([*self.all(Revocation), *self.all(Withdrawal), *admissions])
 
     def _in_order(self, statements: list[Statement]) -> bytes:

@@ -173,12 +173,18 @@ def _verify_admission(grid: bytes, admitted: Admitted) -> None:
     verify(leaf.key, CLAIM_DOMAIN, _payload(claim), claim.signature)
     if admitted.grant is None:
         old_certificate = verify_chain(grid, admitted.sponsor, ANY_TIME)
-        matches_claim = old_certificate.subject == leaf.subject and claim.terms == digest(admitted.sponsor)
+        matches_claim = old_certificate.subject == leaf.subject and claim.terms == digest(
+            admitted.sponsor
+        )
     else:
         grant = replace(admitted.grant, chain=admitted.sponsor)
         check_grant(grid, grant, ANY_TIME)
         verify(grant.key, INVITE_USE_DOMAIN, leaf.key, claim.invite_signature)
         offered_subject = leaf.key, grant.roles, grant.owner or peer_id(leaf.key)
-        matches_claim = claim.terms == grant.terms and leaf.subject == offered_subject and not admitted.grant.chain
+        matches_claim = (
+            claim.terms == grant.terms
+            and leaf.subject == offered_subject
+            and not admitted.grant.chain
+        )
     if not matches_claim or claim.key != leaf.key:
         raise MembershipError("the certificate does not match what the newcomer asked for")

@@ -104,9 +104,13 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
         # The heap holds (distance, contact).
         nodes = [node for _, node in sorted(self.nearest.heap, key=lambda entry: entry[0])]
         false_leads = Counter(
-            reporter for id_ in (*self.failed, *self._slow) for reporter in self._named_by.get(id_, ())
+            reporter
+            for id_ in (*self.failed, *self._slow)
+            for reporter in self._named_by.get(id_, ())
         )
-        if bad_reporters := {reporter for reporter, count in false_leads.items() if count >= FALSE_LEADS_MAX}:
+        if bad_reporters := {
+            reporter for reporter, count in false_leads.items() if count >= FALSE_LEADS_MAX
+        }:
             # Contacts that only bad reporters vouch for go last. The default [b""] exempts those
             # from our own routing table, which have no reporter.
             nodes.sort(

@@ -35,7 +35,9 @@ class IndirectReports:
     def __init__(self) -> None:
         self.reports: dict[PeerId, Report] = {}
         """The last report of each member that was reported long after it had fallen silent."""
-        self._silent_since_s = BoundedTable[PeerId, float](SILENT_MAX, lambda peer, _: self.forget(peer))
+        self._silent_since_s = BoundedTable[PeerId, float](
+            SILENT_MAX, lambda peer, _: self.forget(peer)
+        )
 
     def missed(self, peer: PeerId, now_s: float) -> None:
         """Record that `peer` has not answered, and is not in the routing table."""

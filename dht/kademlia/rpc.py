@@ -217,16 +217,20 @@ class Rpc:
             return tunnelled.address
         return state.heard_at
 
-    def _is_within_rate_limit(self, key: bytes, address: Address, has_token: bool, now_s: float) -> bool:
+    def _is_within_rate_limit(
+        self, key: bytes, address: Address, has_token: bool, now_s: float
+    ) -> bool:
         """Count a request against its sender's rate limit, and return whether it is allowed."""
         if key in self._trust:
             state = self.states.get(peer_id(key))
             # Port 0 marks the tunnel. It has no source address to compare, so the token decides.
             is_tunnelled = address[1] == TUNNEL[1]
             is_at_known_address = has_token if is_tunnelled else state and state.heard_at == address
-            if (self._throttle.allows_member if is_at_known_address else self._throttle.allows_newcomer)(
-                key, has_token, now_s
-            ):
+            if (
+                self._throttle.allows_member
+                if is_at_known_address
+                else self._throttle.allows_newcomer
+            )(key, has_token, now_s):
                 return True
         return self._throttle.allows_stranger(address, has_token, now_s)
 

@@ -175,7 +175,9 @@ class Upkeep:
             protocol.named.popitem(last=False)[1]
             for _ in range(min(NAMED_PER_TICK, len(protocol.named)))
         ]
-        overdue = [(heard_s, c) for heard_s, c in last_heard if now_s - heard_s >= self._tuning.alive_for_s]
+        overdue = [
+            (heard_s, c) for heard_s, c in last_heard if now_s - heard_s >= self._tuning.alive_for_s
+        ]
         overdue.sort(key=lambda entry: entry[0])
         return due + [contact for _, contact in overdue[: ceil(rate * TICK_S)]]
 
@@ -305,7 +307,9 @@ class Upkeep:
             storage.cull()
             self._keys = storage.held_keys()
             stored_keys = set(self._keys)
-            self._placements = {key: placed for key, placed in self._placements.items() if key in stored_keys}
+            self._placements = {
+                key: placed for key, placed in self._placements.items() if key in stored_keys
+            }
         for _ in range(min(KEYS_PER_ROUND, len(self._keys))):
             if budget <= 0:
                 return

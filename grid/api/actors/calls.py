@@ -67,10 +67,13 @@ class ActorCalls(open_stages.Stage):
         self._unread: weakref.WeakValueDictionary[int, _Answer] = weakref.WeakValueDictionary()
         """The answers that have blobs, and whose futures may still be read."""
         self._read_until = 0
+        """The position before which all calls are answered, and no answer's blobs are needed."""
         self._sent_bytes = self._answered_bytes = 0
         self._is_stalled = False
         self._actor, self._first = b"", 0
+        """The actor that all calls in `_batch` go to, and the position of the first of them."""
         self._batch: list[tuple[bytes, wire.Parcel]] = []
+        """The (digest, arguments) of the unsent calls, which have consecutive positions."""
         self._batch_bytes = 0
         self._flushed_at = 0.0
 
@@ -111,6 +114,8 @@ class ActorCalls(open_stages.Stage):
             self._batch_bytes += (
                 wire.ACTOR_ITEM_BYTES if arguments is wire.ANSWERED_AHEAD else future.size
             )
+            # The first test sends at once after the last recorded answer at hand, or if this is the
+            # only unanswered call.
             if (
                 (future.index + 1 not in self._ahead if was_ahead else len(self._futures) == 1)
                 or len(self._batch) >= BATCH_CALLS_MAX
@@ -136,6 +141,9 @@ class ActorCalls(open_stages.Stage):
         with self._lock:
             position, batch = session.caller.calls, self._batch
             recorded_digest, answer = self._ahead.get(position, _UNKNOWN)
+            # Line by line, `call` must take over if: the call differs from the record; it can't
+            # join the open batch; it must send that batch; its answer is more than a plain value;
+            # or it would overtake earlier calls or their callbacks.
             if (
                 recorded_digest != digest
                 or not (batch and position == self._first + len(batch))
@@ -171,7 +179,9 @@ class ActorCalls(open_stages.Stage):
             with contextlib.suppress(GridError):
                 if batch:
                     caller, droppable_range = self._session.begin_call(), self._spare(first)
-                    self._session.send(wire.ActorCalls(caller, self._actor, first, batch, droppable_range))
+                    self._session.send(
+                        wire.ActorCalls(caller, self._actor, first, batch, droppable_range)
+                    )
 
     def _spare(self, first: int) -> tuple[int, int]:
         """Return the range of positions whose recorded answers the peer may drop if it must.
@@ -303,6 +313,7 @@ class _Error(_Answer):
 
 
 def _text_of(answer: wire.Parcel) -> bytes | tuple[str, int]:
+    """Return the text that a call has printed, or the name and size of the blob that holds it."""
     if answer.printed == parcels.STORED:
         blob, size = answer.blobs[-1]
         return blob.hex(), size

@@ -37,6 +37,7 @@ class Actor:
         self._methods = methods
 
     def __getattr__(self, method: str) -> Callable[..., Future[Any]]:
+        # If only the object knows its methods, any public name is accepted.
         if method.startswith("_") if self._methods is None else method not in self._methods:
             raise AttributeError(
                 f"the actor {self._name} has no public method {method!r}: a handle only calls "
@@ -113,6 +114,7 @@ def create(
     session.need("actors")
     if options.gpus:
         session.need("gpus")
+    # An actor is one long task that runs `serving.serve`. `item` has its remaining arguments.
     task = functools.partial(serving.serve, factory)
     vars(task)["__qualname__"] = name
     definition = session.functions.define(task, inline_bytes_max=parcels.ARGUMENT_BYTES_MAX)

@@ -23,6 +23,7 @@ from grid.ipc import wire
 _objects: list[Future[Any]] = []
 """The outcome of each actor's constructor. An actor's identity is its position here."""
 _running: dict[bytes, None] = {}
+"""The actors that are inside a method. A further call to one of them is a cycle."""
 _lock = threading.RLock()
 
 

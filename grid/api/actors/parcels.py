@@ -138,11 +138,13 @@ def _without_identities(value: Any) -> bytes:
 
 
 def _wrap(item: bytes | Pickled, table: ClassTable, inline_bytes_max: int) -> wire.Parcel:
+    """Put a pickled value into the first of the three forms that suits it."""
     if isinstance(item, bytes) and len(item) <= inline_bytes_max:
         return wire.Parcel(item)
     writer = serialize.SegmentWriter(segment_format.STORED, table)
     writer.add_pickled(item)
     parts, size = writer.finish()
+    # `read` is (name, size, whole, holders). This lists the sizes of the blobs that are read whole.
     blobs = {
         bytes.fromhex(name): name.read[1]
         for name in (item.refs if isinstance(item, Pickled) else ())

@@ -12,7 +12,8 @@ parameter or an assigned variable for the value that it gets.
 | `x[i].run()`                          | `(ANY, ".run", CALLED)` |
 | `for row in x: total += row[0]`       | `(ITEMS, 0, VALUE)`     |
 
-Paths are sent to workers, so they consist of strings and integers only.
+Paths are sent to workers, so they consist of strings and integers only. `ways.py` defines the
+constants.
 """
 
 from __future__ import annotations
@@ -60,7 +61,10 @@ class AccessPaths:
         }
 
     def of(self, node: ast.AST, room: int = STEPS_MAX) -> set[Path]:
-        """Return the paths with which the code around `node` reads the value of `node`."""
+        """Return the paths with which the code around `node` reads the value of `node`.
+
+        `room` is the number of steps that may still be followed.
+        """
 
         def after(step: str | int, part: ast.AST) -> set[Path]:
             return {(step, *path) for path in self.of(part, room - 1)}
@@ -74,6 +78,7 @@ class AccessPaths:
             return {(ITEMS, *path) for path in self._of_target(*target_and_loop, room - 1)}
         grandparent = self.parents.get(parent)
         match parent, grandparent:
+            # With `x` for `node`: `x.get("key")` reads the same as `x["key"]`.
             case ast.Attribute(_, "get"), ast.Call(_, [ast.Constant(str(key)), *_]):
                 return after(f"[{key}", grandparent)
             case ast.Attribute(_, "items" | "keys" | "values" as name), ast.Call(called, []) if (
@@ -88,8 +93,10 @@ class AccessPaths:
                 ways = {CALLED: True, COMMAND: type(grandparent) is ast.Expr}
                 ways[WITH_ARGUMENTS] = bool(args or keywords)
                 return {(way,) for way, applies in ways.items() if applies}
+            # After `y = x[i]`, where `node` is `x[i]`, the uses of `y` count.
             case ast.Assign([ast.Name() as target], ast.Subscript()), _:
                 return self._of_target(target, grandparent, room - 1)
+            # For `f(x)` with `f` in this tree, the uses of its parameter count.
             case ast.Call(ast.Name(name), args), _ if function := self._functions.get(name):
                 for argument, parameter in zip(args, function.args.args, strict=False):
                     if argument is node:

@@ -93,13 +93,17 @@ class Captures:
         namespace is a function's globals, or the attributes of a function or class.
         """
         self._cells: list[tuple[types.CellType, Any]] = []
+        """Each closure cell, with the value that it had."""
         self._attributes: list[tuple[Any, int]] = []
         """The attribute dictionary of each function and class, with its length. The length reveals
         attributes that are added later.
         """
         self._set_up: list[tuple[Any, str, Any]] = []
-        """The globals that are not sent, because `grid.setup` assigns them in every process."""
+        """The (module, name, value) of each global that is not sent, because `grid.setup` assigns
+        it in every process.
+        """
         mutable_values: dict[int, tuple[str, Any]] = {}
+        # `by_value` has the functions and classes that are sent as code, and not imported by name.
         for part in pickler.by_value:
             for name, value in self._watch(part):
                 if _is_mutable(value):
@@ -114,6 +118,7 @@ class Captures:
             if part is not thing and not isinstance(part, type)
         ]
         self._own = _parts(thing) if isinstance(thing, types.FunctionType) else None
+        """The code and defaults of the function itself, which `_functions` would keep alive."""
         self.closed = purity.is_closed(thing, pickler.by_value)
         """True if the callable is proven to use only its arguments and its captures. The proof
         assumes that the arguments are scalars. Such a callable can't open files, for example. See
@@ -123,7 +128,9 @@ class Captures:
         """The captured values that can change in place, each with a description for the warning."""
         self._is_callable_object = not isinstance(thing, _DEFINITIONS)
         self._before = [bytes(part) for part in self._dump(thing)]
+        """The pickle and the buffers of the mutable data, as they were at the snapshot."""
         self._compared = 0
+        """The total number of bytes compared so far."""
 
     def _watch(self, part: Any) -> Iterator[tuple[str, Any]]:
         """Record what a function or class refers to. Yield a description and the value of each
@@ -176,6 +183,7 @@ class Captures:
         if self._is_unknown:
             return True
         for namespace, values in self._namespaces:
+            # Each name must still be bound to the same object, or still be missing.
             if not all(map(is_, map(namespace.get, values, _NOTHING), values.values())):
                 return True
         for attributes, count in self._attributes:
@@ -258,7 +266,8 @@ def _same_bytes(new_bytes: bytes | memoryview, old_bytes: bytes) -> bool:
     if isinstance(new_bytes, bytes):
         return new_bytes == old_bytes
     return len(new_bytes) == len(old_bytes) and all(
-        new_bytes[offset : offset + CHUNK_BYTES].tobytes() == old_bytes[offset : offset + CHUNK_BYTES]
+        new_bytes[offset : offset + CHUNK_BYTES].tobytes()
+        == old_bytes[offset : offset + CHUNK_BYTES]
         for offset in range(0, len(old_bytes), CHUNK_BYTES)
     )
 

@@ -53,12 +53,15 @@ def _may_look(uses: Uses) -> bool:
     """Return True if the calls may use one of `_C_MODULES`, or if that is unknown."""
     with contextlib.suppress(Exception):
         values = [get() for get in uses.values.values()]
-        module_names = [getattr(value, key, "") for value in values for key in ("__module__", "__name__")]
+        module_names = [
+            getattr(value, key, "") for value in values for key in ("__module__", "__name__")
+        ]
         return not _C_MODULES.isdisjoint([*module_names, *mentioned(uses.codes)])
     return True
 
 
 def _has_time(name: str, time_s: float) -> bool:
     """Return True if a name has a date with a time, a time of day or a Unix time near `time_s`."""
+    # Only the name's digits are searched, so each "." stands for any digit.
     pattern = time.strftime(f"%y%m%d....|%H%M..|{time_s // 10**5:.0f}.....", time.localtime(time_s))
     return bool(re.search(pattern, re.sub(r"\D", "", name)))

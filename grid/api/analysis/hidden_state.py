@@ -43,6 +43,7 @@ class Kind(NamedTuple):
     mark: Callable[[Any], Any]
     """A function whose result is equal for an object and for its unchanged copy in a worker."""
     state: Callable[[Any], Any]
+    """A function whose result changes when the object's hidden state does."""
     warning: str
     """The text that follows the function's name. The variable's name is put in place of `{}`."""
 
@@ -112,7 +113,9 @@ def _holders(parts: list[Any]) -> _Holders:
 def _writes_through(array: Any) -> bool:
     """Return True if a write to an array reaches a file or another process."""
     base = array
-    while (next_base := getattr(base, "obj" if type(base) is memoryview else "base", None)) is not None:
+    while (
+        next_base := getattr(base, "obj" if type(base) is memoryview else "base", None)
+    ) is not None:
         base = next_base
     # A mapping reveals its mode only in its text.
     return type(base) is mmap.mmap and any(mode in repr(base) for mode in ("WRITE", "DEFAULT"))
@@ -136,8 +139,12 @@ def marks(
     script may use it later. A generator counts if several tasks share it, or if the script may draw
     from it or send it again. `read_later` returns the script's later reads (see `liveness.py`).
     """
-    in_variables = [pair for value in held for pair in holders_in(value) if id(pair[1]) not in reseeded]
-    in_repeated_items = [pair for part in passed for value in _repeats(part) for pair in holders_in(value)]
+    in_variables = [
+        pair for value in held for pair in holders_in(value) if id(pair[1]) not in reseeded
+    ]
+    in_repeated_items = [
+        pair for part in passed for value in _repeats(part) for pair in holders_in(value)
+    ]
     has_library = any(map(is_from_library, map(type, passed)))
     in_arguments = holders_in(given) if has_library else _holders(passed)
     candidates = [
@@ -151,13 +158,18 @@ def marks(
     if any(kind is GRADIENT for kind, _ in candidates):
         observed_ids |= _observed_gradients(candidates, read_later())
     if any(kind is GENERATOR for kind, _ in candidates):
+        # Sharing takes several tasks. Only lists of at most one item rule that out.
         if any(type(source) is not list or len(source) > 1 for source in given):
-            observed_ids |= _generators(in_variables + in_repeated_items) | _in_several_items(passed, given)
+            observed_ids |= _generators(in_variables + in_repeated_items) | _in_several_items(
+                passed, given
+            )
         observed_ids |= _observed_generators(named(), read_later())
         if not SEEDING.isdisjoint(named()):
             # Seeding by the task doesn't reach a generator inside a library's object.
             observed_ids -= _generators(holders_in((*held, given), libraries=False))
-    return sorted({kind.mark(part) for kind, part in candidates if id(part) in observed_ids}, key=str)
+    return sorted(
+        {kind.mark(part) for kind, part in candidates if id(part) in observed_ids}, key=str
+    )
 
 
 def _generators(holders: _Holders) -> set[int]:
@@ -181,7 +193,9 @@ def _in_several_items(argument_parts: list[Any], inputs: Args) -> set[int]:
     seen_ids: set[int] = set()
     shared_ids: set[int] = set()
     # An input is given directly, or is behind an iterator such as `zip`.
-    iterator_sources = (gc.get_referents(part) for part in argument_parts if hasattr(type(part), "__length_hint__"))
+    iterator_sources = (
+        gc.get_referents(part) for part in argument_parts if hasattr(type(part), "__length_hint__")
+    )
     for source in (*inputs, *itertools.chain(*iterator_sources)):
         seen_ids.clear()
         for item in source[:ITEMS_MAX] if isinstance(source, list | tuple) else ():
@@ -196,10 +210,14 @@ def _observed_generators(task_names: set[str], later: Later) -> set[int]:
     script_calls = {name for name, ways in later.names.items() if CALLED in ways}
     observed_ids: set[int] = set()
     for value, ways in later.values:
+        # `ways` says how the script uses the value (see `ways.py`). A later reseeding makes the
+        # task's draws irrelevant.
         if METHOD in ways and any(hasattr(type(value), name) for name in script_calls & SEEDING):
             continue
         # An object draws for the script if the script calls a method that the task calls too.
-        draws = METHOD in ways and any(hasattr(type(value), name) for name in script_calls & task_names)
+        draws = METHOD in ways and any(
+            hasattr(type(value), name) for name in script_calls & task_names
+        )
         if SENT in ways or draws:
             observed_ids |= _generators(holders_in(value))
         elif ways - {LENGTH}:

@@ -73,7 +73,9 @@ def plan(
 ) -> dict[str, Any]:
     """Return the process state's entry for the objects to watch, if there are any.
 
-    `values` holds the values of `Uses.values`, and `parts` the `parts_of` the tasks' arguments.
+    `values` has the variables that the tasks can reach, by their keys in `Uses.values`. `parts` has
+    the objects in the tasks' arguments.
+    `read_later` returns what the script may read after the call (see `liveness.py`).
     """
     objects_by_variable = {
         name: objects
@@ -98,6 +100,7 @@ def plan(
             ways_by_object.setdefault(id(thing), set()).update(of_objects(value, ways))
     variables, arguments = {}, _Ways()
     for name, things in objects_by_variable.items():
+        # `Uses` appends apostrophes to tell apart attributes of the same name.
         ways = ways_by_name.get(name.rstrip("'"), set()) - {ATTRIBUTE, CALLED}
         ways = of_objects(values[name], ways)
         if ways := ways.union(*(ways_by_object.get(id(thing), ()) for thing in things)):
@@ -127,10 +130,12 @@ def view_of(thing: Any, ways: list[str], members: _Ways, named: set[str]) -> Vie
     from grid.api.analysis.visible_changes import View
 
     def used(way: str) -> set[str]:
+        """Return the names of the members that the script may use in this way on `thing`."""
         needed = MEMBER if way == ATTRIBUTE else METHOD
         return {name for name in members if way in members[name] and needed in ways}
 
     script_methods = used(CALLED).intersection(object.__dir__(thing))
+    # A command is a method that is called as a statement, for its effect.
     commands = script_methods & used(COMMAND)
     task_methods = {name for name in named if callable(getattr(type(thing), name, None))}
     if any(name.startswith(_OVERWRITING) for name in script_methods):

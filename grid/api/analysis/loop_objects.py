@@ -78,6 +78,7 @@ def is_plain(kind: Any) -> bool:
 
 
 def _is_generator(kind: type) -> bool:
+    """Return True for the classes of random number generators."""
     is_of_torch = kind is getattr(sys.modules.get("torch"), "Generator", None)
     return is_of_torch or kinds.is_random_generator(kind)
 
@@ -227,7 +228,10 @@ class Watch:
         # position. Its generators and arrays are compared in place, which also lifts the limit
         # that `Original` has on the object's size.
         outer_parts = {id(part): part for part in walker.parts(value, self._enters)}
-        self._inner = [part for part in parts if id(part) not in outer_parts and _holds_numbers(part)]
+        self._inner = [
+            part for part in parts if id(part) not in outer_parts and _holds_numbers(part)
+        ]
+        """The random generators, tensors and large arrays inside the objects of libraries."""
         libraries = [part for part in outer_parts.values() if is_library(type(part))]  # type: ignore[arg-type]
         opaque = [*self._restored.values(), *self._inner]
         originals = [
@@ -311,7 +315,12 @@ def _summary(part: Any, contents: list[Any]) -> Any:
             children = {id(each): each for each in contents if not _is_small_scalar(each)}.values()
             # An iterator or a `StringIO` has a state beyond the objects that it holds.
             hidden_state = _hides_contents(kind) and _checksum(part, children)
-            return kind, _checksum(contents, children), hidden_state, kind is itertools.count and repr(part)
+            return (
+                kind,
+                _checksum(contents, children),
+                hidden_state,
+                kind is itertools.count and repr(part),
+            )
         if is_library(kind):
             # An iterator, such as that of a `DataLoader`, keeps its position to itself.
             position = attributes_of(part).values() if hasattr(kind, "__next__") else ()
@@ -331,6 +340,7 @@ def _summary(part: Any, contents: list[Any]) -> Any:
 
 
 def _checksum(value: Any, opaque: Iterable[Any] = ()) -> int | None:
+    """Hash a value, without looking into the objects in `opaque`. Return None if that fails."""
     value_snapshot = snapshot(value, opaque=opaque)
     return hash(value_snapshot) if isinstance(value_snapshot.plain, tuple) else None
 
