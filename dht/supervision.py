@@ -44,7 +44,12 @@ def contained(what: str) -> Iterator[list[Exception]]:
         yield errors
     except* Exception as faults:
         error = faults.exceptions[0] if len(faults.exceptions) == 1 else faults
-        log.error("%s failed, but the daemon's other activities continue", what, exc_info=error)
+        log.error(
+            "%s failed, but the daemon's other activities continue. "
+            "Unless the error names a problem of this machine, report it as a bug of peergrid",
+            what,
+            exc_info=error,
+        )
         errors.append(error)
 
 
@@ -62,7 +67,7 @@ def log_fault(what: str, error: BaseException) -> None:
     ]
     logged_error = error if log.isEnabledFor(logging.DEBUG) else None
     log.error(
-        "this peer failed on %s: %.200r at %s",
+        "this peer failed on %s: %.200r at %s. It keeps running. Report this as a bug of peergrid",
         what,
         cause,
         ", ".join(places[-3:]),

@@ -168,13 +168,17 @@ async def _page_file(request: Request) -> Response:
     for file in PAGE.iterdir():
         if file.name == name and (media_type := MEDIA_TYPES.get(posixpath.splitext(name)[1])):
             return Response(file.read_bytes(), media_type=media_type)
-    raise ControlError("not-found", "grid ui has nothing at this address")
+    raise ControlError(
+        "not-found", "grid ui has nothing at this address", "open the link that grid ui printed"
+    )
 
 
 def _job(request: Request) -> str:
     job: str = request.path_params["job"]
     if not re.fullmatch("[0-9a-f]{64}", job):
-        raise ControlError("unknown-job", f"{job[:80]!r} is not the full id of a job")
+        raise ControlError(
+            "unknown-job", f"{job[:80]!r} is not the full id of a job", "choose a job from the list"
+        )
     return job
 
 

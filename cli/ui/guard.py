@@ -129,7 +129,7 @@ async def _read_body(request: Request) -> bytes:
             if len(body := body + chunk) > BODY_BYTES_MAX:
                 raise ControlError("too-large", f"the request is over {BODY_BYTES_MAX >> 10} KiB")
         return body
-    raise ControlError("too-slow", f"the request did not arrive within {BODY_S:g} s")
+    raise ControlError("too-slow", f"the request did not arrive within {BODY_S:g} s", "try again")
 
 
 async def _refuse(error: ControlError, scope: Scope, receive: Receive, send: Send) -> None:

@@ -223,7 +223,11 @@ class JobReader:
         for file in self._entries(client):
             if file.name == name:
                 return file
-        raise ControlError("unknown-file", f"the job has no output file {name!r}")
+        raise ControlError(
+            "unknown-file",
+            f"the job has no output file {name!r}",
+            "choose a file on the job's page",
+        )
 
     def _entries(self, client: Client) -> Iterator[File]:
         if self._files is None and (

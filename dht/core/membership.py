@@ -307,6 +307,8 @@ class Membership:
                 "ask for an invite from a machine that joined earlier"
             )
         if key in self.amendments.revoked:
-            raise MembershipError("the new member's key is revoked")
+            raise MembershipError(
+                "the new member's key is revoked: add --new-identity to grid join"
+            )
         certificate = issue(self.grid, self.identity, key, roles, owner, int(now_s) + lifetime_s)
         return (*self.chain, certificate)

@@ -276,7 +276,10 @@ class Roster:
             admission.grant and admission.grant.expires_s + DISPUTE_S < now_s
             for admission in self._displaced(statement)
         ):
-            raise MembershipError("it is too late to dispute the uses of that invite")
+            raise MembershipError(
+                "it is too late to dispute the uses of that invite: "
+                "an admin can remove a machine with grid revoke"
+            )
         if self._bytes_by_quota[self._room(statement)] >= ROOM_BYTES:
             raise MembershipError("the list of members is full: revoke the member that filled it")
 

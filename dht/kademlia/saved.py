@@ -55,7 +55,10 @@ class SavedContacts:
             return []
         except (OSError, CodecError) as error:
             log.warning(
-                "starting without saved contacts, because %s can't be read: %s", self._path, error
+                "starting without saved contacts, because %s can't be read: %s. "
+                "The file is replaced once this peer has found another",
+                self._path,
+                error,
             )
             return []
         return [Contact(key, (host, port)) for key, host, port in self._written]
@@ -72,6 +75,11 @@ class SavedContacts:
             with replacing(self._path) as file:
                 file.write(encode(chosen))
         except OSError as error:
-            log.warning("%s can't be written: %s", self._path, error)
+            log.warning(
+                "%s can't be written: %s. This peer keeps running, but can't save its contacts: "
+                "check the folder's permissions and free space",
+                self._path,
+                error,
+            )
             return
         self._written = chosen

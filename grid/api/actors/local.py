@@ -44,7 +44,8 @@ def call(actor: bytes, arguments: wire.Parcel) -> Future[Any]:
         if actor in _running:
             raise TaskError(
                 f"the calls to {type(target).__name__} form a cycle: "
-                "an actor runs one method at a time"
+                "an actor runs one method at a time. Pass the value that is needed as an "
+                "argument, instead of calling back"
             )
         method, args, kwargs = parcels.unpack_call(arguments)()
         _running[actor] = None
