@@ -95,10 +95,12 @@ class Leaving:
             await self.hosted.replicas.await_successors()
         self.profile.slots.draining = True
         helper = self.hosted.helper
-        if helped := dict.fromkeys([*helper.jobs, *helper.retired.values()]):
-            await note(f"handing back the unfinished tasks of {plural(len(helped), 'job')}")
+        if jobs_with_tasks := dict.fromkeys([*helper.jobs, *helper.retired.values()]):
+            await note(
+                f"handing back the unfinished tasks of {plural(len(jobs_with_tasks), 'job')}"
+            )
             with trio.move_on_after(LEAVE_S):
-                for job in helped:
+                for job in jobs_with_tasks:
                     for remote in helper.remotes(job):
                         if remote.leader != self.hosted.jobs.me:
                             await remote.settled()

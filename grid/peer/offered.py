@@ -38,8 +38,8 @@ class Change(msgspec.Struct, frozen=True):
         if self.slots is not None:
             fields |= {"slots": self.slots or None, "no_work": self.slots == 0}
         if self.tags is not None or self.added_tags or self.dropped_tags:
-            before = (options.tags or ()) if self.tags is None else self.tags
-            tags = dict.fromkeys(filter(None, (*before, *self.added_tags)))
+            base_tags = (options.tags or ()) if self.tags is None else self.tags
+            tags = dict.fromkeys(filter(None, (*base_tags, *self.added_tags)))
             for tag in self.dropped_tags:
                 if tag not in tags:
                     message = f"this machine has no tag {tag!r}"

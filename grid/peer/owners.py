@@ -37,9 +37,9 @@ class Owners:
         `account` is the "user@host" of one of the owner's machines or jobs, or "". If `machine` is
         the id of the owner's first machine, its user replaces any that was known.
         """
-        name, known = account.partition("@")[0][:USER_CHARS_MAX], self.users.get(owner)
-        is_news = machine == owner if known else len(self.users) < OWNERS_MAX
-        if name and name != known and is_news and len(owner) == 40:
+        name, saved_name = account.partition("@")[0][:USER_CHARS_MAX], self.users.get(owner)
+        may_save = machine == owner if saved_name else len(self.users) < OWNERS_MAX
+        if name and name != saved_name and may_save and len(owner) == 40:
             self.users[owner] = name
             # The file is only a cache, so it isn't worth a wait for the disk.
             with suppress(OSError):

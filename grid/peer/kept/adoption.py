@@ -93,7 +93,7 @@ class Adoption:
         """Have a peer keep parts of a job. Return those that it keeps, or None if it takes none."""
         job, entry = ended.job, self._jobs.archived.entries.get(ended.job)
         try:
-            signed, own = codec.decode(
+            signed_spec, own_lineage = codec.decode(
                 self._jobs.credentials(job), tuple[SignedSpec, lineage.Lineage]
             )
         except codec.CodecError:
@@ -104,9 +104,9 @@ class Adoption:
         if (end := self._jobs.archived.end_of(job)) is not None:
             self.hosted.led.gossip.send(order.peer, end)
         identity = self.access.membership.identity
-        proof = lineage.extend(own, job, order.peer, identity) if entry.has_record else ()
+        proof = lineage.extend(own_lineage, job, order.peer, identity) if entry.has_record else ()
         age_s = max(0.0, time.time() - entry.since_s)
-        request = Adopt(job, signed, proof, age_s, entry.fetched, order.blobs, order.sources)
+        request = Adopt(job, signed_spec, proof, age_s, entry.fetched, order.blobs, order.sources)
         size = sum(size for _, size in order.blobs)
         timeout_s = CLOSING_S + COPY_TIMEOUT_S + size / COPY_TIMEOUT_BYTES_PER_S
         answer = await try_request(self.holdings.mesh, order.peer, request, timeout_s, Have)
@@ -118,9 +118,9 @@ class Adoption:
         """Keep the requested parts. Raises RefusedError, BadSignature or CodecError."""
         job, spec = self.hosted.queries.open_old_spec(request.spec)
         await self._closed(job)
-        kept = []
+        kept_parts = []
         try:
-            if self._is_welcome(job, spec, request.age_s):
+            if self._should_adopt(job, spec, request.age_s):
                 await self._archive(job, spec, peer, request)
             for name, size in request.parts:
                 if (ended := self._jobs.archived.get(job)) is None:
@@ -130,13 +130,13 @@ class Adoption:
                 elif await self.hosted.held_files.is_output(ended, name):
                     await self._take_blob(job, name, size, [*map(PeerId, request.sources), peer])
                 if await self.holdings.state_of((job, name)) == KEPT:
-                    kept.append(name)
+                    kept_parts.append(name)
         except (ControlError, OSError, *BLOB_ERRORS) as error:
             log.debug("job %s is not kept for %s: %s", short_id(job), short_id(peer), error)
             return Nothing()
         if job not in self._jobs.archived or self.holdings.is_leaving:
             return Nothing()
-        return Have(job, tuple(kept))
+        return Have(job, tuple(kept_parts))
 
     async def _closed(self, job: JobId) -> None:
         """Wait for a while if this machine's replica of the job is about to be archived."""
@@ -144,22 +144,26 @@ class Adoption:
             while job in self._jobs.hosted and job not in self._jobs.archived:
                 await self._jobs.closed.park()
 
-    def _is_welcome(self, job: JobId, spec: JobSpec, age_s: float) -> bool:
+    def _should_adopt(self, job: JobId, spec: JobSpec, age_s: float) -> bool:
         """Return True if this machine is willing to keep a job, and doesn't have it yet."""
         jobs = self._jobs
         if job in jobs.archived:
             return False
         is_running = job in jobs.hosted or recently_live(jobs.board.get(job))
-        is_over = jobs.archived.was_removed(job) or age_s >= jobs.archived.keep_s
-        is_able = has_room(self._store) and not self.holdings.is_leaving
-        return is_able and self.access.runs(jobs.me, spec) and not (is_running or is_over)
+        is_removed_or_expired = jobs.archived.was_removed(job) or age_s >= jobs.archived.keep_s
+        can_store = has_room(self._store) and not self.holdings.is_leaving
+        return (
+            can_store
+            and self.access.runs(jobs.me, spec)
+            and not (is_running or is_removed_or_expired)
+        )
 
     async def _archive(self, job: JobId, spec: JobSpec, sender: PeerId, request: Adopt) -> None:
         """Archive a job without its output and files. Raises ControlError, CodecError, OSError."""
-        shown, outcome = await self.hosted.held_files.outcome(job, sender)
-        if self._is_welcome(job, spec, request.age_s):
+        description, outcome = await self.hosted.held_files.outcome(job, sender)
+        if self._should_adopt(job, spec, request.age_s):
             since_s = time.time() - request.age_s
-            self._jobs.adopt(job, request.spec, spec, outcome, shown, since_s)
+            self._jobs.adopt(job, request.spec, spec, outcome, description, since_s)
             if request.is_fetched:
                 self._jobs.archived.mark_fetched(job)
 

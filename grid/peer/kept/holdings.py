@@ -108,11 +108,11 @@ class Holdings:
 
     async def connect(self, likely: Iterable[PeerId]) -> bool:
         """Connect to the `likely` machines and all known ones. Return True if any is new."""
-        before = {self.mesh.id, *self.mesh.connected()}
-        known = dict.fromkeys((*likely, *(contact.id for contact in self.node.contacts())))
-        others = [peer for peer in known if peer not in before][:MACHINES_MAX]
-        await for_each(self.reaches, others)
-        return not before.issuperset(self.mesh.connected())
+        already_connected = {self.mesh.id, *self.mesh.connected()}
+        candidates = dict.fromkeys((*likely, *(contact.id for contact in self.node.contacts())))
+        unconnected = [peer for peer in candidates if peer not in already_connected][:MACHINES_MAX]
+        await for_each(self.reaches, unconnected)
+        return not already_connected.issuperset(self.mesh.connected())
 
     async def reaches(self, peer: PeerId) -> bool:
         """Connect to a machine unless it is connected, and return True if it is then."""
@@ -155,12 +155,15 @@ class Holdings:
 
     async def on_earlier_peers(self, blobs: Sequence[bytes]) -> dict[bytes, PeerId]:
         """Return a peer of an earlier release for each of these blobs that one of them has."""
-        found: dict[bytes, PeerId] = {}
+        holder_by_blob: dict[bytes, PeerId] = {}
 
         async def look(peer: PeerId) -> None:
             for blob in blobs[:LOOKS_MAX]:
-                if blob not in found and (await self.fetcher.look(peer, BlobId(blob))).size:
-                    found[blob] = peer
+                if (
+                    blob not in holder_by_blob
+                    and (await self.fetcher.look(peer, BlobId(blob))).size
+                ):
+                    holder_by_blob[blob] = peer
 
         await for_each(look, self.earlier_peers(), ASK_S)
-        return found
+        return holder_by_blob

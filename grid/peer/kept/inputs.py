@@ -27,16 +27,18 @@ async def unshared(
     job: JobId, more: Collection[bytes], jobs: JobRegistry, store: BlobStore
 ) -> list[bytes]:
     """Return the job's input blobs, and `more`, except those of other kept or running jobs."""
-    named = {each: inputs_of(entry.spec) for each, entry in jobs.board.entries() if entry.live}
-    named |= {each: inputs_of(hosted.spec) for each, hosted in jobs.hosted.items()}
-    named |= {each: entry.inputs for each, entry in jobs.archived.entries.items()}
+    inputs_by_job = {
+        job_id: inputs_of(entry.spec) for job_id, entry in jobs.board.entries() if entry.live
+    }
+    inputs_by_job |= {job_id: inputs_of(hosted.spec) for job_id, hosted in jobs.hosted.items()}
+    inputs_by_job |= {job_id: entry.inputs for job_id, entry in jobs.archived.entries.items()}
     entry = jobs.board.get(job)
-    own = named.pop(job, inputs_of(entry.spec) if entry is not None else ())
-    found = dict.fromkeys([*more, *await _with_packs(own, store)])
-    for inputs in dict.fromkeys(named.values()):
-        for blob in await _with_packs(inputs, store) if found else ():
-            found.pop(blob, None)
-    return list(found)
+    job_inputs = inputs_by_job.pop(job, inputs_of(entry.spec) if entry is not None else ())
+    unshared_blobs = dict.fromkeys([*more, *await _with_packs(job_inputs, store)])
+    for other_inputs in dict.fromkeys(inputs_by_job.values()):
+        for blob in await _with_packs(other_inputs, store) if unshared_blobs else ():
+            unshared_blobs.pop(blob, None)
+    return list(unshared_blobs)
 
 
 async def _with_packs(inputs: tuple[bytes, ...], store: BlobStore) -> list[bytes]:

@@ -72,51 +72,55 @@ class OwnerRequests:
         archive = self.jobs.archived
         replicas = archive.tombstone(job).holders
         try:
-            shown = await self.queries.show(job)
+            description = await self.queries.show(job)
         except ControlError as error:
             # The job is reported as removed, but we ask the machines anyway. A machine that was
             # switched off during the removal may still have the job.
             if error.code != REMOVED:
                 raise
         else:
-            self._check_owner(self.jobs.me, job, shown.owner, shown.owner_name)
-            if shown.state not in FINAL:
-                raise _running(job)
-            replicas = shown.replicas
-        known = [peer_from_hex(peer) for peer in replicas]
+            self._check_owner(self.jobs.me, job, description.owner, description.owner_name)
+            if description.state not in FINAL:
+                raise _still_running_error(job)
+            replicas = description.replicas
+        known_holders = [peer_from_hex(peer) for peer in replicas]
         if not archive.was_removed(job):
-            known += self.queries.replicas(job)
-        await self.removals.holdings.connect(known)
+            known_holders += self.queries.replicas(job)
+        await self.removals.holdings.connect(known_holders)
         order = await self.removals.order(job)
-        waiting = self.jobs.awaited().get(job, {})
-        peers = list(dict.fromkeys((self.jobs.me, *known, *self.queries.holders(job))))[
+        dependent_jobs = self.jobs.awaited().get(job, {})
+        peers = list(dict.fromkeys((self.jobs.me, *known_holders, *self.queries.holders(job))))[
             :MACHINES_ASKED_MAX
         ]
-        removed: list[PeerId] = []
-        kept: dict[PeerId, str] = {}
+        removed_from: list[PeerId] = []
+        why_kept: dict[PeerId, str] = {}
 
         async def ask(peer: PeerId) -> None:
             try:
                 await self._forget_on(peer, job, order)
-                removed.append(peer)
+                removed_from.append(peer)
             except ControlError as error:
                 if error.code == "leader-unreachable":
-                    if peer in known:
-                        kept[peer] = "it can't be reached"
+                    if peer in known_holders:
+                        why_kept[peer] = "it can't be reached"
                 elif error.code not in (REMOVED, "unknown-job"):
-                    kept[peer] = error.message
+                    why_kept[peer] = error.message
 
         await for_each(ask, peers)
         if archive.was_removed(job):
             # A repeated command must not name the machines that have removed the job and are off.
-            holders = [peer.hex() for peer in kept]
+            holders = [peer.hex() for peer in why_kept]
             archive.bury(job, replace(archive.tombstone(job), holders=holders))
         names = self.jobs.names
         return Forgotten(
             job.hex(),
-            [Named(peer.hex(), names([peer])) for peer in peers if peer in removed],
-            [Holder(peer.hex(), names([peer]), kept[peer]) for peer in peers if peer in kept],
-            [Named(each.hex(), spec.name) for each, spec in waiting.items()],
+            [Named(peer.hex(), names([peer])) for peer in peers if peer in removed_from],
+            [
+                Holder(peer.hex(), names([peer]), why_kept[peer])
+                for peer in peers
+                if peer in why_kept
+            ],
+            [Named(job_id.hex(), spec.name) for job_id, spec in dependent_jobs.items()],
         )
 
     async def _forget_on(self, peer: PeerId, job: JobId, order: Notice) -> None:
@@ -125,11 +129,11 @@ class OwnerRequests:
             # that, because peers of every release answer it if they have the job. The request also
             # opens a connection, whose handshake shows which features the peer has.
             await self.queries.request_unproved(peer, job, "credentials", {})
-            if not self._understands(peer):
+            if not self._supports_forget(peer):
                 raise ControlError("too-old", "it runs an older release, which can't forget jobs")
         await self.queries.ask_peer(peer, job, "forget", {"notice": codec.encode(order).hex()})
 
-    def _understands(self, peer: PeerId) -> bool:
+    def _supports_forget(self, peer: PeerId) -> bool:
         return self.queries.mesh.supports(peer, features.FORGET)
 
     def result_sent(self, job: JobId, files: Iterable[File]) -> None:
@@ -150,7 +154,7 @@ class OwnerRequests:
             del self._missing[job]
             # Large output files are also kept by machines that are not replicas.
             holders = self.queries.holders(job)[:MACHINES_ASKED_MAX]
-            for peer in (self.jobs.me, *filter(self._understands, holders)):
+            for peer in (self.jobs.me, *filter(self._supports_forget, holders)):
                 self.nursery.start_soon(self._send_fetched, peer, job)
 
     async def _send_fetched(self, peer: PeerId, job: JobId) -> None:
@@ -177,7 +181,7 @@ class OwnerRequests:
         if method == "fetched":
             self.jobs.archived.mark_fetched(job)
         elif source.output.outcome is None and (entry is None or entry.live):
-            raise _running(job)
+            raise _still_running_error(job)
         else:
             await self.removals.remove(job, None)
 
@@ -197,7 +201,7 @@ class OwnerRequests:
             raise ControlError("role", text, "type this on the machine where the job was submitted")
 
 
-def _running(job: JobId) -> ControlError:
+def _still_running_error(job: JobId) -> ControlError:
     return ControlError(
         "not-ended",
         f"job {short_id(job)} is still running",

@@ -41,27 +41,29 @@ async def add_reach(shown: Description, holdings: Holdings, held_files: HeldFile
     # The job's id, in place of a blob's, stands for its outcome and its printed output.
     parts = [(job, name) for name in (job, *blobs)]
     census = await holdings.census(parts, lambda found: not missing(found), machines_in(shown))
-    elsewhere = await holdings.on_earlier_peers(missing(census))
+    on_older_releases = await holdings.on_earlier_peers(missing(census))
     holders = {peer for states in census.states.values() for peer in states}
-    holders.update(elsewhere.values())
+    holders.update(on_older_releases.values())
     holders.update(peer for peer in holdings.earlier_peers() if peer.hex() in shown.replicas)
     shown.kept_on = sorted(peer.hex() for peer in holders)
     if files_by_blob is None:
         shown.unreachable_files = shown.files
     else:
-        lost = (blob for blob in missing(census) if blob not in elsewhere)
+        lost = (blob for blob in missing(census) if blob not in on_older_releases)
         shown.unreachable_files = sum(map(files_by_blob.__getitem__, lost))
 
 
 async def _files_by_blob(job: JobId, held_files: HeldFiles) -> Counter[bytes] | None:
     """Return the number of files in each blob, or None if their list can't be had."""
-    owner = f"reach:{secrets.token_hex(8)}"
+    pin_owner = f"reach:{secrets.token_hex(8)}"
     try:
         with trio.move_on_after(PAGES_S), suppress(ControlError, OSError, *BLOB_ERRORS):
             outcome = codec.decode((await held_files.queries.ask(job, "outcome", {}))[1], Outcome)
-            files = await held_files.listed(job, outcome, owner)
-            named = (file for file in files if file.whole and file.name != listing.PLACEHOLDER)
-            return Counter(bytes.fromhex(file.blob) for file in named)
+            files = await held_files.listed(job, outcome, pin_owner)
+            stored_files = (
+                file for file in files if file.whole and file.name != listing.PLACEHOLDER
+            )
+            return Counter(bytes.fromhex(file.blob) for file in stored_files)
         return None
     finally:
-        held_files.copy_holder.store.unpin(owner)
+        held_files.copy_holder.store.unpin(pin_owner)

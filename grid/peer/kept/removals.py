@@ -89,15 +89,18 @@ class Removals:
     def _notices(self, peer: PeerId, wanted: NoticesWanted) -> Notices:
         archive = self._jobs.archived
         ended = filter(archive.__contains__, map(JobId, wanted.running))
-        found = [*archive.notices(wanted.running), *filter(None, map(archive.notice_of_end, ended))]
-        found += (notice for notice in archive.notices(wanted.kept) if notice.order is not None)
-        return Notices(tuple(found[:NOTICES_MAX]))
+        notices = [
+            *archive.notices(wanted.running),
+            *filter(None, map(archive.notice_of_end, ended)),
+        ]
+        notices += (notice for notice in archive.notices(wanted.kept) if notice.order is not None)
+        return Notices(tuple(notices[:NOTICES_MAX]))
 
     async def _ask(self, peer: PeerId) -> None:
         """Ask a peer which of this machine's jobs have been removed, and act on its notices."""
         await self._is_loaded.wait()
-        copied = self.hosted.copy_holder.jobs()
-        jobs = list(dict.fromkeys([*self._jobs.hosted, *copied, *self._jobs.archived]))
+        jobs_with_copies = self.hosted.copy_holder.jobs()
+        jobs = list(dict.fromkeys([*self._jobs.hosted, *jobs_with_copies, *self._jobs.archived]))
         while jobs and self.holdings.understands(peer):
             batch, jobs = jobs[:PARTS_ASKED_MAX], jobs[PARTS_ASKED_MAX:]
             running = tuple(job for job in batch if job not in self._jobs.archived)
@@ -107,9 +110,9 @@ class Removals:
             for notice in notices:
                 await self._take(notice, peer)
             # A full answer may have left notices out, so ask again about the remaining jobs.
-            rest = {*batch}.difference(notice.job for notice in notices)
-            if len(notices) == NOTICES_MAX and len(rest) < len(batch):
-                jobs += [job for job in batch if job in rest]
+            without_notice = {*batch}.difference(notice.job for notice in notices)
+            if len(notices) == NOTICES_MAX and len(without_notice) < len(batch):
+                jobs += [job for job in batch if job in without_notice]
 
     async def _take(self, notice: Notice, peer: PeerId) -> None:
         try:
@@ -130,15 +133,17 @@ class Removals:
 
     async def order(self, job: JobId) -> Notice:
         """Return this machine's signed order to forget a job."""
-        known = self._jobs.get(job) or self._jobs.board.get(job)
-        if known is not None and (manifest := known.spec.inputs) is not None:
+        job_entry = self._jobs.get(job) or self._jobs.board.get(job)
+        if job_entry is not None and (manifest := job_entry.spec.inputs) is not None:
             # The machines that have only some of the inputs need this machine to name those.
             with trio.move_on_after(ASK_S), suppress(OSError, *BLOB_ERRORS):
                 holders = list(self.holdings.mesh.connected())
                 await self.holdings.fetcher.ensure(BlobId(manifest.id), manifest.size, holders)
-        unneeded = await inputs.unshared(job, (), self._jobs, self._store)
+        unshared_inputs = await inputs.unshared(job, (), self._jobs, self._store)
         signed = sign(job, ORDER_DOMAIN, self.membership.identity)
-        return Notice(job, signed, self.membership.chain, inputs=tuple(unneeded[:PARTS_ASKED_MAX]))
+        return Notice(
+            job, signed, self.membership.chain, inputs=tuple(unshared_inputs[:PARTS_ASKED_MAX])
+        )
 
     async def obey(self, notice: Notice) -> None:
         """Remove all that this machine has of the job in an order, and free the job's inputs.
@@ -148,7 +153,7 @@ class Removals:
         """
         job, archive = JobId(notice.job), self._jobs.archived
         self._check(notice)
-        unneeded = await inputs.unshared(job, notice.inputs, self._jobs, self._store)
+        unshared_inputs = await inputs.unshared(job, notice.inputs, self._jobs, self._store)
         notice = replace(notice, inputs=notice.inputs[:INPUTS_KEPT_MAX])
         was_here = self._jobs.get(job) is not None
         if was_here:
@@ -158,7 +163,7 @@ class Removals:
         self._jobs.board.close(job)
         self.hosted.helper.over(job)
         self.hosted.copy_holder.release(job)
-        inputs.free(unneeded, self._store)
+        inputs.free(unshared_inputs, self._store)
         if not was_here:
             raise ControlError(REMOVED, f"no job {short_id(job, 12)} is kept here")
 
@@ -166,8 +171,8 @@ class Removals:
         if notice.order is None:
             raise RefusedError("the request to forget a job has no signed order")
         job, certificate = JobId(notice.job), self.membership.check(notice.chain, time.time())
-        _, named = open_signed(notice.order, ORDER_DOMAIN, bytes)
-        is_signed = named == job and notice.order.key == certificate.key
+        _, signed_job = open_signed(notice.order, ORDER_DOMAIN, bytes)
+        is_signed = signed_job == job and notice.order.key == certificate.key
         # A machine that doesn't know the job has nothing of it but cached inputs.
         is_owner = self._jobs.owner_of(job) in (None, certificate.owner)
         if not (is_signed and is_owner and certificate.roles & Role.SUBMIT):

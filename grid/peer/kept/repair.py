@@ -64,8 +64,8 @@ class Goal(NamedTuple):
 
     def machines(self, census: Census) -> list[PeerId]:
         """Return the machines whose copies count."""
-        found = census.is_borrowed.items()
-        return [peer for peer, is_borrowed in found if self.counts_borrowed or not is_borrowed]
+        machines = census.is_borrowed.items()
+        return [peer for peer, is_borrowed in machines if self.counts_borrowed or not is_borrowed]
 
     def unmet(self, census: Census) -> list[Part]:
         """Return the parts that have too few copies."""
@@ -91,7 +91,7 @@ class Repair:
     adoption: Adoption
     access: Access
     _due: dict[JobId, None] = field(default_factory=dict, init=False)
-    _short: dict[JobId, None] = field(default_factory=dict, init=False)
+    _under_replicated: dict[JobId, None] = field(default_factory=dict, init=False)
     """The jobs that lacked copies after their last check."""
     _holders: dict[PeerId, None] = field(default_factory=dict, init=False)
     """The machines whose copies have been counted."""
@@ -100,7 +100,7 @@ class Repair:
     def declare(self, wiring: Wiring) -> None:
         """Check the jobs in the background, whenever one ends or the machines change."""
         self.jobs.on_archived.append(lambda job: self._check_soon([job]))
-        wiring.on_up.append(lambda peer, hello: self._check_soon(self._short))
+        wiring.on_up.append(lambda peer, hello: self._check_soon(self._under_replicated))
         wiring.on_down.append(lambda peer: peer in self._holders and self._changed.set())
         wiring.task(self._run)
 
@@ -116,7 +116,7 @@ class Repair:
         """
         backoff, recheck_s = Backoff(RETRY_S, RECHECK_S), trio.current_time()
         while True:
-            retry_s = trio.current_time() + backoff.take() if self._short else math.inf
+            retry_s = trio.current_time() + backoff.take() if self._under_replicated else math.inf
             with trio.move_on_at(min(recheck_s, retry_s)):
                 await self._changed.wait()
                 backoff.reset()
@@ -125,9 +125,11 @@ class Repair:
             if await self._has_lost_holder() or trio.current_time() >= recheck_s:
                 recheck_s = trio.current_time() + RECHECK_S
                 self._due.update(dict.fromkeys(self.jobs.archived))
-            due, self._due = [*{**self._due, **self._short}], {}
+            due, self._due = [*{**self._due, **self._under_replicated}], {}
             if not self.holdings.is_leaving:
-                self._short = dict.fromkeys(job for job, _ in await self._meet(SAFE, due))
+                self._under_replicated = dict.fromkeys(
+                    job for job, _ in await self._meet(SAFE, due)
+                )
 
     async def _has_lost_holder(self) -> bool:
         """Return True if a holder is gone. Its connection may also have ended for being idle."""
@@ -147,13 +149,15 @@ class Repair:
         `Holdings.is_leaving` first.
         """
         await self.adoption.settled()
-        left = await self._meet(HANDED_OVER, list(self.jobs.archived), note)
-        files = [(job, blob) for job, blob in left if blob != job]
-        elsewhere = await self.holdings.on_earlier_peers([blob for _, blob in files])
-        losing = dict.fromkeys(job for job, blob in files if blob not in elsewhere)
-        if not losing:
+        only_here = await self._meet(HANDED_OVER, list(self.jobs.archived), note)
+        file_parts = [(job, blob) for job, blob in only_here if blob != job]
+        on_older_releases = await self.holdings.on_earlier_peers([blob for _, blob in file_parts])
+        jobs_at_risk = dict.fromkeys(
+            job for job, blob in file_parts if blob not in on_older_releases
+        )
+        if not jobs_at_risk:
             return
-        rows = self.jobs.archived.rows(losing).values()
+        rows = self.jobs.archived.rows(jobs_at_risk).values()
         names = first_few([f"{row.name} ({row.id[:8]})" for row in rows], NAMED_MAX)
         text = f"no other machine that can be reached has all output files of {names}"
         if strict:
@@ -171,7 +175,7 @@ class Repair:
         note: SendNote | None = None,
     ) -> list[Part]:
         """Have copies made of this machine's parts of `jobs`. Return those that still lack some."""
-        left: list[Part] = []
+        lacking_parts: list[Part] = []
         for first in range(0, len(jobs), BATCH_JOBS):
             parts = await self._own_parts(jobs[first : first + BATCH_JOBS])
             if not parts:
@@ -182,10 +186,10 @@ class Repair:
             for goal in goals:
                 if len(goal.machines(census)) >= goal.copies:
                     await self._copy_all(goal, census, note)
-                left += goal.unmet(census)
+                lacking_parts += goal.unmet(census)
             for states in census.states.values():
                 self._holders.update(dict.fromkeys(peer for peer in states if peer != self.jobs.me))
-        return left
+        return lacking_parts
 
     async def _own_parts(self, jobs: Sequence[JobId]) -> list[Part]:
         entries = [self.jobs.archived.entries[job] for job in jobs if job in self.jobs.archived]
@@ -204,16 +208,16 @@ class Repair:
         for job, states in lacking.items():
             if (ended := self.jobs.archived.get(job)) is None:
                 continue
-            reluctance = {
+            ranks = {
                 peer: (census.is_borrowed[peer], peer == first_leader(ended.spec))
                 for peer in goal.machines(census)
                 if peer != self.jobs.me and self.access.runs(peer, ended.spec)
             }
-            if reluctance and note is not None:
+            if ranks and note is not None:
                 await note(f"handing over the results of {ended.spec.name}")
             # Try the preferred machines first, then also the submitter, and then borrowed ones.
-            for limit in sorted({*reluctance.values()}):
-                targets = {peer for peer in reluctance if reluctance[peer] <= limit}
+            for worst_rank in sorted({*ranks.values()}):
+                targets = {peer for peer in ranks if ranks[peer] <= worst_rank}
                 await self._copy(ended, goal, Census(states, census.is_borrowed), targets)
 
     async def _copy(

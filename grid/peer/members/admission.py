@@ -204,27 +204,27 @@ class Admission:
         the hash of its terms. Both are empty unless the user has given the invite's whole text.
         With them, an admin can also find an invite that another machine made.
         """
-        found = [
+        matches = [
             grant
             for grant in self._grants
             if prefix and peer_id(grant.key).hex().startswith(prefix)
         ]
-        if not found and key:
+        if not matches and key:
             if not self.membership.roles & Role.ADMIN:
                 raise ControlError(
                     "refused",
                     "another machine made that invite",
                     "run this command on that machine, or on an admin's machine",
                 )
-            found = [grant] if (grant := await self._look_up(key, terms)) else []
-        if len(found) != 1:
-            what = "several invites" if found else "no invite"
+            matches = [grant] if (grant := await self._look_up(key, terms)) else []
+        if len(matches) != 1:
+            what = "several invites" if matches else "no invite"
             raise ControlError(
                 "unknown-invite",
                 f"this machine knows {what} whose id starts with {prefix[:8]!r}",
                 "see: grid invite --list",
             )
-        return found[0]
+        return matches[0]
 
     def withdraw(self, grant: Grant) -> list[str]:
         """Withdraw an invite, and return the names of the machines that have already used it.
@@ -253,9 +253,9 @@ class Admission:
             )
         grant = next(
             (
-                replace(each, chain=self.membership.chain)
-                for each in self._grants
-                if each.key == hello.invite
+                replace(own_grant, chain=self.membership.chain)
+                for own_grant in self._grants
+                if own_grant.key == hello.invite
             ),
             None,
         )
@@ -295,11 +295,11 @@ class Admission:
         """
         member, now_s = self.membership, self.sync.wall_s()
         # A plain `grid invite` would give the machine another owner than the one that was meant.
-        again = ASK_AGAIN.replace("invite", "invite --same-owner") if grant.owner else ASK_AGAIN
+        remedy = ASK_AGAIN.replace("invite", "invite --same-owner") if grant.owner else ASK_AGAIN
         if grant.expires_s <= now_s:
-            raise RemoteError("expired", f"this invite has expired: {again}")
+            raise RemoteError("expired", f"this invite has expired: {remedy}")
         if self.sync.roster.withdrawals(grant.key, grant.chain[-1].key):
-            raise RemoteError("withdrawn", f"this invite was revoked: {again}")
+            raise RemoteError("withdrawn", f"this invite was revoked: {remedy}")
         if claim.key in member.amendments.revoked:
             raise RemoteError(
                 "refused",
@@ -307,13 +307,13 @@ class Admission:
             )
         check_grant(member.grid, grant, now_s, member.amendments)
         uses = self.uses(grant)
-        for earlier in uses:
-            if earlier.claim.key == claim.key and member.amendments.holds(earlier.chain, now_s):
+        for admission in uses:
+            if admission.claim.key == claim.key and member.amendments.holds(admission.chain, now_s):
                 # The joining machine was admitted before, but evidently never received the answer.
                 # Send it the same certificates again, without counting another use.
-                return earlier.chain
+                return admission.chain
         if len(uses) >= grant.uses:
-            raise RemoteError("used", f"this invite has been used: {again}")
+            raise RemoteError("used", f"this invite has been used: {remedy}")
         chain = member.admit(claim.key, Role(grant.roles), grant.owner, now_s)
         self.sync.add(
             signed(

@@ -93,9 +93,9 @@ class MemberCommands:
         self._need_admin("revoke")
         await directory.meet_all(self.node, self.sync.mesh)
         await self.sync.catch_up()
-        known = directory.machines()
-        target = directory.resolve(known, str(params["peer"]))
-        spared = [directory.resolve(known, str(text)) for text in params.get("keep", ())]
+        machines = directory.machines()
+        target = directory.resolve(machines, str(params["peer"]))
+        spared = [directory.resolve(machines, str(text)) for text in params.get("keep", ())]
         if target == member.identity.public:
             raise ControlError(
                 "refused",
@@ -110,13 +110,13 @@ class MemberCommands:
             )
         plan = lineage.plan(
             self.sync.roster,
-            known,
+            machines,
             target,
             [member.identity.public, *spared],
             bool(params.get("with_invited")),
         )
         revoked, kept = (
-            [Member(peer_id(key).hex(), known[key].name, known[key].is_admin) for key in keys]
+            [Member(peer_id(key).hex(), machines[key].name, machines[key].is_admin) for key in keys]
             for keys in ([target, *plan.going], plan.staying)
         )
         if plan.going and params.get("ask"):
@@ -141,13 +141,13 @@ class MemberCommands:
 
         A revoked machine could otherwise use such an invite again, and rejoin with a new key.
         """
-        for each in self.sync.roster.all(Admitted):
+        for admitted in self.sync.roster.all(Admitted):
             if (
-                each.grant is not None
-                and each.claim.key in keys
-                and not self.membership.amendments.is_revoked(each.sponsor)
+                admitted.grant is not None
+                and admitted.claim.key in keys
+                and not self.membership.amendments.is_revoked(admitted.sponsor)
             ):
-                grant = replace(each.grant, chain=each.sponsor)
+                grant = replace(admitted.grant, chain=admitted.sponsor)
                 if self.admission.is_open(grant):
                     self.admission.withdraw(grant)
 

@@ -65,8 +65,8 @@ class Directory:
 
     def met(self, hello: Hello) -> None:
         """Record the name and the chain that a machine has presented on a connection."""
-        before = self._met.get(hello.public)
-        if self._met.renew(hello.public, (hello.name[:NAME_CHARS_MAX], hello.chain)) != before:
+        old_entry = self._met.get(hello.public)
+        if self._met.renew(hello.public, (hello.name[:NAME_CHARS_MAX], hello.chain)) != old_entry:
             self._unsaved.set()
 
     async def run(self) -> None:
@@ -111,9 +111,9 @@ class Directory:
         `grid invite --role` accepts.
         """
         return {
-            peer_id(key): ROLE_NAMES.get(each.chains[-1][-1].roles, "")
-            for key, each in self.machines().items()
-            if each.chains
+            peer_id(key): ROLE_NAMES.get(machine.chains[-1][-1].roles, "")
+            for key, machine in self.machines().items()
+            if machine.chains
         }
 
     def is_out(self, machine: lineage.Machine) -> bool:
@@ -128,17 +128,17 @@ class Directory:
         machine, or several machines that are still members.
         """
         ids = {key: peer_id(key).hex() for key in known}
-        found = [key for key in known if ids[key] == text]
-        found = found or [
+        matches = [key for key in known if ids[key] == text]
+        matches = matches or [
             key
             for key in known
             if known[key].name == text or (len(text) >= 4 and ids[key].startswith(text))
         ]
-        found = [key for key in found if not self.is_out(known[key])] or found[-1:]
-        if not found:
+        matches = [key for key in matches if not self.is_out(known[key])] or matches[-1:]
+        if not matches:
             hint = "give its name, or at least four digits of its id; see: grid status"
             raise ControlError("unknown-peer", f"no machine {text!r} is known here", hint)
-        if len(found) > 1:
-            hint = f"give one of their ids: {', '.join(ids[key] for key in found[:8])}"
-            raise ControlError("ambiguous", f"{len(found)} machines are called {text!r}", hint)
-        return found[0]
+        if len(matches) > 1:
+            hint = f"give one of their ids: {', '.join(ids[key] for key in matches[:8])}"
+            raise ControlError("ambiguous", f"{len(matches)} machines are called {text!r}", hint)
+        return matches[0]

@@ -29,9 +29,11 @@ if TYPE_CHECKING:
 def for_invite(profile: Profile, node: Node, mesh: Mesh, network: Network) -> tuple[str, ...]:
     """Return this peer's most useful addresses, followed by one of another member."""
     offered = [address for address in map(parse_address, profile.addresses()) if address]
-    own = useful(offered, len(profile.advertised()), network.is_bridge)
-    other = [each for each in _other_members(node, mesh, network) if each not in own][:1]
-    return tuple(map(format_address, (*own[: ADDRESSES_MAX - len(other)], *other)))
+    own_addresses = useful(offered, len(profile.advertised()), network.is_bridge)
+    fallback = [each for each in _other_members(node, mesh, network) if each not in own_addresses][
+        :1
+    ]
+    return tuple(map(format_address, (*own_addresses[: ADDRESSES_MAX - len(fallback)], *fallback)))
 
 
 def useful(
@@ -48,8 +50,12 @@ def useful(
     for host, port in offered[advertised:]:
         if not (by_subnet and is_bridge(host)):
             by_subnet.setdefault(_subnet(host), (host, port))
-    own = list(by_subnet.values())
-    return [*offered[:advertised], *own[:1], *sorted(own[1:], key=lambda each: ":" in each[0])]
+    detected = list(by_subnet.values())
+    return [
+        *offered[:advertised],
+        *detected[:1],
+        *sorted(detected[1:], key=lambda each: ":" in each[0]),
+    ]
 
 
 def _subnet(host: str) -> object:
@@ -65,13 +71,16 @@ def _other_members(node: Node, mesh: Mesh, network: Network) -> list[Address]:
     A member that we have dialled accepts connections. If it is outside our own subnets, it probably
     accepts them from anywhere.
     """
-    found = {each.id: (node.chain_of(each.key), each.address, False) for each in node.contacts()}
+    members = {
+        contact.id: (node.chain_of(contact.key), contact.address, False)
+        for contact in node.contacts()
+    }
     for channel in mesh.channels():
         if address := likely_address(channel):
-            found[channel.peer] = channel.hello.chain, address, channel.path.way is Way.DIALLED
+            members[channel.peer] = channel.hello.chain, address, channel.path.way is Way.DIALLED
     ranked = sorted(
         (is_loopback(address[0]), not dialled, network.is_near(address[0]) == dialled, address)
-        for peer, (chain, address, dialled) in found.items()
+        for peer, (chain, address, dialled) in members.items()
         if peer != mesh.id and address[0] not in UNSPECIFIED
         if chain and chain[-1].roles & Role.INVITE
     )

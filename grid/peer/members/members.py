@@ -167,8 +167,8 @@ class Members:
             self.stop()
             return
         self.mesh.recheck()
-        before, self.out = self.out, self._revoked_machines()
-        for peer in [peer for peer in self.out if peer not in before][:NAMED_MAX]:
+        already_revoked, self.out = self.out, self._revoked_machines()
+        for peer in [peer for peer in self.out if peer not in already_revoked][:NAMED_MAX]:
             self.presence.tell(f"{self.out[peer] or self.presence.name(peer)} was revoked")
         for job, _ in self.jobs.board.entries():
             self._end_if_revoked(job)
@@ -196,9 +196,9 @@ class Members:
             sorted(self.membership.amendments.revoked - {self.membership.grid}), ""
         )
         names |= {
-            key: each.name
-            for key, each in self.directory.machines().items()
-            if self.directory.is_out(each)
+            key: machine.name
+            for key, machine in self.directory.machines().items()
+            if self.directory.is_out(machine)
         }
         return {peer_id(key): name for key, name in names.items()}
 
@@ -216,9 +216,9 @@ class Members:
         of limited size, and a member gets the first page. A revoked member gets the proof of its
         revocation. A stranger gets nothing.
         """
-        known = self.membership.amendments
+        amendments = self.membership.amendments
         try:
-            if known.is_revoked(chain):
+            if amendments.is_revoked(chain):
                 verify_chain(self.membership.grid, chain, ANY_TIME)
                 return self.sync.roster.evidence()
             self.membership.check(chain, self.node.clock())

@@ -71,9 +71,9 @@ async def enrol(
     Raises ControlError if the invite can't be used, and ConfigError if the home is unusable.
     """
     saved = load(home, identity)
-    invite = _invite(invite_text) if invite_text else None
+    invite = _parse_invite(invite_text) if invite_text else None
     if saved is not None:
-        membership, known = saved
+        membership, addresses = saved
         if invite is not None and invite.grid != membership.grid:
             raise ControlError(
                 "other-grid",
@@ -84,28 +84,28 @@ async def enrol(
                 "leave --forget",
             )
         if via:
-            known = _newest(*via, *known)
-            save(home, membership, known)
-        listed = map(parse_address, invite.addresses if invite else ())
-        return membership, list(dict.fromkeys([*listed, *known]))
+            addresses = _newest(*via, *addresses)
+            save(home, membership, addresses)
+        invite_addresses = map(parse_address, invite.addresses if invite else ())
+        return membership, list(dict.fromkeys([*invite_addresses, *addresses]))
     if invite is not None:
         try:
             applicant = Applicant(network, invite, identity, time.time(), name=name, via=via)
-            membership, known, roster = await ask(applicant)
+            membership, addresses, roster = await ask(applicant)
         except JoinError as error:
             hint = UNANSWERED_HINT if error.code in UNANSWERED else ""
             raise ControlError(error.code, error.text, hint) from None
-        known = _newest(*known, *via)
+        addresses = _newest(*addresses, *via)
         write_file(home.roster, roster.dump())
     else:
         root, now_s = Identity.generate(), time.time()
-        membership, known = Membership.found(identity, root, now_s), []
+        membership, addresses = Membership.found(identity, root, now_s), []
         write_file(
             home.roster,
             codec.encode([self_admitted(membership.chain, identity, name, root, now_s)]),
         )
-    save(home, membership, known)
-    return membership, known
+    save(home, membership, addresses)
+    return membership, addresses
 
 
 def _newest(*addresses: Address) -> list[Address]:
@@ -140,12 +140,12 @@ def take_new_identity(home: Home, *, invited: bool) -> None:
     This home's replicas of job logs belong to the old identity. They are moved to the folder
     `aside/`, which preserves data that the peer can't use.
     """
-    old, fresh = identity_of(home), Identity.generate()
-    if not invited and (saved := load(home, old)) is not None:
-        membership, known = saved
+    old_identity, new_identity = identity_of(home), Identity.generate()
+    if not invited and (saved := load(home, old_identity)) is not None:
+        membership, addresses = saved
         try:
             chain = membership.admit(
-                fresh.public, membership.roles, bytes(membership.owner), time.time()
+                new_identity.public, membership.roles, bytes(membership.owner), time.time()
             )
         except MembershipError as error:
             hint = (
@@ -155,10 +155,10 @@ def take_new_identity(home: Home, *, invited: bool) -> None:
             raise ControlError(
                 "refused", f"this machine needs an invite to get a new identity: {error}", hint
             ) from None
-        save(home, Membership(membership.grid, fresh, chain), known)
+        save(home, Membership(membership.grid, new_identity, chain), addresses)
     else:
         home.membership.unlink(missing_ok=True)
-    write_file(home.identity, fresh.seed)
+    write_file(home.identity, new_identity.seed)
     for job in sorted({journal.parent for journal in home.jobs.glob("*/raft-*")}):
         aside.set_aside(job, reason="")
 
@@ -180,7 +180,7 @@ def read(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | N
     has been revoked or has expired.
     """
     try:
-        grid_id, chain, known = codec.decode(
+        grid_id, chain, addresses = codec.decode(
             home.membership.read_bytes(), tuple[bytes, Chain, tuple[Address, ...]]
         )
         membership = Membership(grid_id, identity, chain)
@@ -193,7 +193,7 @@ def read(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | N
         )
         raise ConfigError("home-damaged", f"{home.membership} is damaged: {error}", hint) from None
     load_roster(home, membership)
-    return membership, list(known)
+    return membership, list(addresses)
 
 
 def load_roster(home: Home, membership: Membership) -> Roster:
@@ -220,21 +220,21 @@ def check_still_member(home: Home, membership: Membership) -> None:
 
     The reason is also saved in the home, so that later `grid` commands can show it.
     """
-    known = membership.amendments
+    amendments = membership.amendments
     try:
         membership.check(membership.chain, time.time())
     except MembershipError as error:
         why = str(error)
-        if membership.identity.public in known.revoked:
+        if membership.identity.public in amendments.revoked:
             why = "an admin has revoked it"
-        elif any(certificate.signature in known.void for certificate in membership.chain):
+        elif any(certificate.signature in amendments.void for certificate in membership.chain):
             why = (
                 "its invite was also used by another machine, or the invite or "
                 "the inviting machine was revoked"
             )
-        elif known.is_revoked(membership.chain):
+        elif amendments.is_revoked(membership.chain):
             why = "the machine that let it in was revoked"
-        if known.is_revoked(membership.chain):
+        if amendments.is_revoked(membership.chain):
             why += ", so the jobs that it submitted are cancelled"
         message = f"this machine is no longer a member of its grid: {why}"
         with suppress(OSError):
@@ -288,7 +288,7 @@ def role_despite(home: Home, invite_text: str) -> str:
     An invite is ignored if the machine is already a member of the invite's grid. As an exception,
     the result is "" if this is the invite with which the machine joined.
     """
-    invite, identity = _invite(invite_text), identity_of(home)
+    invite, identity = _parse_invite(invite_text), identity_of(home)
     saved = load(home, identity)
     if saved is None or saved[0].grid != invite.grid:
         return ""
@@ -305,7 +305,7 @@ def save(home: Home, membership: Membership, known: list[Address]) -> None:
     write_file(home.membership, codec.encode((membership.grid, membership.chain, tuple(known))))
 
 
-def _invite(text: str) -> Invite:
+def _parse_invite(text: str) -> Invite:
     try:
         invite = Invite.decode(text)
         invite.check(time.time())

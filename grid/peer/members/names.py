@@ -45,5 +45,5 @@ class Names:
         """Like `name`, but search all members for a machine that this peer has not seen."""
         if name := self._names.get(peer):
             return name
-        found = (each.name for key, each in self._machines().items() if peer_id(key) == peer)
-        return next(found, "") or short_id(peer)
+        names = (each.name for key, each in self._machines().items() if peer_id(key) == peer)
+        return next(names, "") or short_id(peer)

@@ -98,7 +98,9 @@ class Newcomers:
 
     def _remember(self, key: bytes, address: Address) -> None:
         others = [
-            (each, at) for each, at in self._addresses.items() if each != key and at != address
+            (other_key, other_address)
+            for other_key, other_address in self._addresses.items()
+            if other_key != key and other_address != address
         ]
         self._addresses = dict([*others, (key, address)][-REMEMBERED_MAX:])
         with suppress(OSError):

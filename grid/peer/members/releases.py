@@ -150,8 +150,8 @@ class Releases:
                     await self.node.ask_info(contact, ASK_S), contact.id
                 )
 
-        contacts, known = self.node.contacts()[:ASKED_MAX], {*rows, self.mesh.id}
-        await for_each(ask, [each for each in contacts if each.id not in known])
+        contacts, has_row = self.node.contacts()[:ASKED_MAX], {*rows, self.mesh.id}
+        await for_each(ask, [each for each in contacts if each.id not in has_row])
         return self.annotate(
             Machine(self.mesh.id.hex(), self.profile.name, version=grid.__version__), rows
         )
@@ -190,16 +190,25 @@ class Releases:
         """Return this machine's row in the old format if `peer` runs the early 0.1.0, else None."""
         if self.mesh.incompatible().get(peer) != FIRST_PROTOCOL:
             return None
-        own = read_info(self.profile.info())
+        own_row = read_info(self.profile.info())
         # The old peer shows this text as our state, so "this machine" means the old one.
         state = "runs a newer release: update peergrid on this machine to talk to it"
         return codec.encode(
-            (own.name, bytes.fromhex(own.owner), 0, 0, (), own.version, state, own.owner_name)
+            (
+                own_row.name,
+                bytes.fromhex(own_row.owner),
+                0,
+                0,
+                (),
+                own_row.version,
+                state,
+                own_row.owner_name,
+            )
         )
 
 
 def _release(found: Machine) -> Release:
-    version, announced = found.version[:WORD_CHARS_MAX], found.features
+    version, feature_names = found.version[:WORD_CHARS_MAX], found.features
     name = found.name[:WORD_CHARS_MAX] or found.id[:8]
     protocol = PROTOCOL_VERSION if found.protocol is None else found.protocol
     return Release(
@@ -208,7 +217,7 @@ def _release(found: Machine) -> Release:
         version,
         release.order(version),
         protocol,
-        None if announced is None else tuple(announced),
+        None if feature_names is None else tuple(feature_names),
     )
 
 
@@ -225,8 +234,8 @@ def _cannot_talk(who: str, protocol: int) -> str:
 def _is_due(reported: dict[Any, float], key: Any, count_max: int) -> bool:
     """Return whether `key` may be logged now. If so, record the current time in `reported`."""
     now_s = trio.current_time()
-    for old in [each for each, at_s in reported.items() if now_s - at_s >= REPORT_AGAIN_S]:
-        del reported[old]
+    for expired_key in [each for each, at_s in reported.items() if now_s - at_s >= REPORT_AGAIN_S]:
+        del reported[expired_key]
     if key in reported or len(reported) >= count_max:
         return False
     reported[key] = now_s

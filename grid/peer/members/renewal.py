@@ -61,8 +61,8 @@ def worth_asking(own: Chain, other: Chain) -> bool:
     exception if `own` exceeds a quarter of the maximum chain length. The issuer then only needs the
     right to invite.
     """
-    needed = Role.INVITE if len(own) > CHAIN_LENGTH_MAX // 4 else Role.ADMIN
-    return 0 < len(other) < len(own) - 1 and bool(other[-1].roles & needed)
+    required_role = Role.INVITE if len(own) > CHAIN_LENGTH_MAX // 4 else Role.ADMIN
+    return 0 < len(other) < len(own) - 1 and bool(other[-1].roles & required_role)
 
 
 @dataclass
@@ -79,17 +79,17 @@ class Renewal:
     def answer(self, peer: PeerId, message: Renew) -> Renewed:
         """Return a shorter chain for a member. Raises MembershipError, OSError."""
         member, now_s = self.membership, self.sync.wall_s()
-        theirs = member.check(message.chain, now_s)
-        if peer_id(theirs.key) != peer or not worth_asking(message.chain, member.chain):
+        certificate = member.check(message.chain, now_s)
+        if peer_id(certificate.key) != peer or not worth_asking(message.chain, member.chain):
             raise MembershipError("this peer has no better chain to offer to the requesting peer")
-        for earlier in self.sync.roster.all(Admitted):
+        for admission in self.sync.roster.all(Admitted):
             if (
-                earlier.sponsor == message.chain
-                and earlier.grant is None
-                and earlier.chain[:-1] == member.chain
+                admission.sponsor == message.chain
+                and admission.grant is None
+                and admission.chain[:-1] == member.chain
             ):
-                return Renewed(codec.encode(earlier.chain))
-        chain = member.admit(theirs.key, Role(theirs.roles), theirs.owner, now_s)
+                return Renewed(codec.encode(admission.chain))
+        chain = member.admit(certificate.key, Role(certificate.roles), certificate.owner, now_s)
         self.sync.add(
             signed(Admitted(chain, message.claim, message.chain, None, int(now_s)), member.identity)
         )
@@ -137,19 +137,19 @@ class Renewal:
     def _adopt(self, chain: Chain) -> None:
         """Switch to a new chain and save it. Raises MembershipError unless it is an improvement."""
         member, expiry_s = self.membership, self.membership.amendments.expiry_s
-        fresh = member.check(chain, self.sync.wall_s())
-        if fresh.subject != member.certificate.subject:
+        new_certificate = member.check(chain, self.sync.wall_s())
+        if new_certificate.subject != member.certificate.subject:
             raise MembershipError(
                 "the renewed certificate is for something else: its key, role or owner differs"
             )
         if (
             expiry_s(chain) < expiry_s(member.chain)
-            or fresh.expires_s < member.certificate.expires_s
+            or new_certificate.expires_s < member.certificate.expires_s
         ):
             raise MembershipError(
                 f"the renewed chain ends sooner than the current one: it expires at "
                 f"{expiry_s(chain)} and its last certificate at "
-                f"{fresh.expires_s}, instead of "
+                f"{new_certificate.expires_s}, instead of "
                 f"{expiry_s(member.chain)} and {member.certificate.expires_s}"
             )
         if not worth_asking(member.chain, chain[:-1]):

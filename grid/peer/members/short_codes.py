@@ -78,8 +78,8 @@ class ShortCodes:
         role, same_owner = str(params.get("role", "member")), bool(params.get("same_owner", False))
         lifetime_s = min(float(params.get("expires_s", CODE_LIFETIME_S)), CODE_LIFETIME_S)
         self.admission.check_may_invite(role)
-        with self.offers.open(lifetime_s) as opened:
-            await self._wait_for_right_guess(call, opened, lifetime_s)
+        with self.offers.open(lifetime_s) as open_code:
+            await self._wait_for_right_guess(call, open_code, lifetime_s)
             # The command may be ended while the invite is being published. The shield ensures that
             # the invite is then withdrawn as well.
             with trio.CancelScope(shield=True):
@@ -89,39 +89,41 @@ class ShortCodes:
             try:
                 if same_owner:
                     self.profile.trust.add_owner()
-                opened.release(text)
-                return await self._joined(grant, opened.guesser)
+                open_code.release(text)
+                return await self._joined(grant, open_code.guesser)
             finally:
                 self._withdraw_if_unused(grant)
 
-    async def _wait_for_right_guess(self, call: Call, opened: OpenCode, lifetime_s: float) -> None:
+    async def _wait_for_right_guess(
+        self, call: Call, open_code: OpenCode, lifetime_s: float
+    ) -> None:
         """Show the code to the user, and wait until a machine proves that it knows the code.
 
         If discovery is on, the code's number is announced on the local network meanwhile. Raises
         ControlError if the code expires or the guess is wrong.
         """
-        host, port = self.profile.listening
+        bound_host, port = self.profile.listening
         hosts = [
-            each
-            for each in (self.profile.hosts() if self.profile.options.discovery else ())
-            if host in ("::", each) or (host in UNSPECIFIED and ":" not in each)
+            own_host
+            for own_host in (self.profile.hosts() if self.profile.options.discovery else ())
+            if bound_host in ("::", own_host) or (bound_host in UNSPECIFIED and ":" not in own_host)
         ]
-        async with nearby.announced(opened.code.number, hosts, port) as is_announced:
+        async with nearby.announced(open_code.code.number, hosts, port) as is_announced:
             details = ShortCode(
-                code=opened.code.text,
+                code=open_code.code.text,
                 expires_s=lifetime_s,
                 announced=is_announced,
                 address=self.profile.address,
                 public_address=public_address(self.profile.addresses()),
             )
             await call.event("code", details)
-            state = await opened.wait()
+            state = await open_code.wait()
         if state is State.EXPIRED:
             raise ControlError("code-expired", "the code has expired unused", AGAIN)
         if state is State.WRONG:
             raise ControlError(
                 "code-wrong",
-                f"the machine at {opened.guesser} tried wrong words, and one wrong guess ends a "
+                f"the machine at {open_code.guesser} tried wrong words, and one wrong guess ends a "
                 "code. Nobody has joined",
                 AGAIN,
             )

@@ -90,10 +90,10 @@ class RosterSync:
         A new member needs this to learn old statements. A pull sets `vouched` only if the sending
         peer is allowed to invite members. Errors are logged and not raised.
         """
-        before, names = self.roster.digest, []
+        old_digest, names = self.roster.digest, []
         try:
             names = self.roster.take(page, self.wall_s(), vouched=vouched)
-            if self.roster.digest != before:
+            if self.roster.digest != old_digest:
                 self._commit()
         except codec.CodecError as error:
             log.debug("malformed roster statements were dropped: %s", error)
@@ -174,15 +174,15 @@ class RosterSync:
         """Pull from a peer until this peer has fetched that peer's latest roster, or the connection
         ends.
         """
-        pulled = None
+        pulled_digest = None
         try:
-            while (theirs := self._peer_digests.get(peer)) not in (
+            while (peer_digest := self._peer_digests.get(peer)) not in (
                 None,
-                pulled,
+                pulled_digest,
                 self.roster.digest,
             ):
-                pulled = theirs if await self._pull(peer) else None
-                await trio.sleep(PAUSE_S if pulled else RETRY_S)
+                pulled_digest = peer_digest if await self._pull(peer) else None
+                await trio.sleep(PAUSE_S if pulled_digest else RETRY_S)
         finally:
             self._pulling.remove(peer)
 
@@ -190,9 +190,9 @@ class RosterSync:
         """Fetch the statements that `peer` has and this peer lacks. Return False if it didn't
         answer.
         """
-        refused: list[bytes] = []
-        while len(refused) < REFUSED_MAX and (hello := self.mesh.hello(peer)) is not None:
-            wanted = RosterWanted((*refused, *self.roster.statements)[:NAMES_MAX])
+        rejected_names: list[bytes] = []
+        while len(rejected_names) < REFUSED_MAX and (hello := self.mesh.hello(peer)) is not None:
+            wanted = RosterWanted((*rejected_names, *self.roster.statements)[:NAMES_MAX])
             answer = await try_request(self.mesh, peer, wanted, ASK_S, RosterPage)
             if answer is None:
                 return False
@@ -201,6 +201,6 @@ class RosterSync:
                 self.disagrees(peer, admins[0])
             if not names or len(answer.statements) < PAGE_BYTES:
                 break
-            refused += [name for name in names if name not in self.roster.statements]
+            rejected_names += [name for name in names if name not in self.roster.statements]
             await trio.sleep(PAUSE_S)
         return True

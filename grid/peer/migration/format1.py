@@ -141,12 +141,14 @@ def _convert_outcome(path: Path, disk: Disk) -> None:
         data = path.read_bytes()
         outcome = codec.decode(data, Outcome)
         fields = codec.decode(data, list[msgspec.Raw])
-        whole = codec.decode(bytes(fields[FILES_FIELD]), list[_WholeFile]) if outcome.files else []
+        old_files = (
+            codec.decode(bytes(fields[FILES_FIELD]), list[_WholeFile]) if outcome.files else []
+        )
     # The outcome is missing, already has format 2, or is damaged. The peer reports damage itself.
     except (OSError, codec.CodecError):
         return
-    if whole:
+    if old_files:
         files = tuple(
-            OutputFile(file.name, file.blob, file.mode, 0, file.blob.size) for file in whole
+            OutputFile(file.name, file.blob, file.mode, 0, file.blob.size) for file in old_files
         )
         durable.write(disk, path, codec.encode(msgspec.structs.replace(outcome, files=files)))

@@ -121,7 +121,7 @@ def _is_converted(journal: Path) -> bool:
 
 
 def _old_replicas(folder: Path) -> list[_OldReplica]:
-    found = []
+    replicas = []
     for path in sorted(folder.glob("raft-*/replica")) + sorted(
         folder.glob(f"{RETIRED}/raft-*/replica")
     ):
@@ -129,8 +129,8 @@ def _old_replicas(folder: Path) -> list[_OldReplica]:
             data = path.read_bytes()
             checksum, payload = data[:CHECKSUM_BYTES], data[CHECKSUM_BYTES:]
             if blake3(payload).digest(CHECKSUM_BYTES) == checksum:
-                found.append(codec.decode(payload, _OldReplica))
-    return found
+                replicas.append(codec.decode(payload, _OldReplica))
+    return replicas
 
 
 def _new_journal(folder: Path, signed: SignedSpec, me: PeerId) -> bytes:

@@ -63,5 +63,5 @@ def _resolve(word: str, contacts: list[str]) -> str | None:
     """
     if word == ALL or re.fullmatch(r"[0-9a-f]{40}", word):
         return word
-    found = [contact for contact in contacts if contact.startswith(word)]
-    return found[0] if len(found) == 1 and len(word) >= PREFIX_CHARS_MIN else None
+    matches = [contact for contact in contacts if contact.startswith(word)]
+    return matches[0] if len(matches) == 1 and len(word) >= PREFIX_CHARS_MIN else None

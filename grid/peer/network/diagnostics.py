@@ -66,7 +66,7 @@ class Diagnostics:
         Members with another protocol version, which `incompatible` lists, can't be connected to.
         That is not a problem of the network, so they fail no check here.
         """
-        near, far = self._witnesses()
+        near, far = self._dial_back_peers()
         answers: dict[PeerId, DialledBack] = {}
         with trio.move_on_after(DIAGNOSTICS_S):
             async with trio.open_nursery() as nursery:
@@ -80,15 +80,15 @@ class Diagnostics:
                     if contact.id in (*near, *far):
                         nursery.start_soon(self._ping, contact)
         checks = [self._reach({*incompatible, *self.mesh.incompatible()}), *self._unreachable()]
-        command = ""
-        if any(each.error for each in answers.values()) or self._without_udp():
-            command = await trio.to_thread.run_sync(firewall.command_to_open, self._port)
+        firewall_command = ""
+        if any(answer.error for answer in answers.values()) or self._without_udp():
+            firewall_command = await trio.to_thread.run_sync(firewall.command_to_open, self._port)
         for group, is_near in ((near, True), (far, False)):
-            if found := {peer: answers[peer] for peer in group if peer in answers}:
-                checks.append(self._inbound(found, is_near, command))
+            if group_answers := {peer: answers[peer] for peer in group if peer in answers}:
+                checks.append(self._inbound_check(group_answers, is_near, firewall_command))
         if self.mesh.connected() and not answers:
             checks.append(Check("inbound", None, "not tested, because no member could dial back"))
-        return [*checks, *self._udp(command), *self._nat(), *self._relays()]
+        return [*checks, *self._udp(firewall_command), *self._nat_checks(), *self._relays()]
 
     # ---- testing ----
 
@@ -102,7 +102,7 @@ class Diagnostics:
         advertised = parse_address(self.profile.address)
         return advertised[1] if advertised else self._port
 
-    def _witnesses(self) -> tuple[list[PeerId], list[PeerId]]:
+    def _dial_back_peers(self) -> tuple[list[PeerId], list[PeerId]]:
         """Return a few near and a few far members that can be asked to dial back."""
         near: list[PeerId] = []
         far: list[PeerId] = []
@@ -125,17 +125,17 @@ class Diagnostics:
     def _reach(self, incompatible: set[PeerId]) -> Check:
         connected, unreachable = self.mesh.connected(), self.links.unreachable()
         contacts = [contact.id for contact in self.node.contacts()]
-        known = {*contacts, *connected, *unreachable} - {self.mesh.id}
-        if not known and (why := self.disconnection.why()):
+        members = {*contacts, *connected, *unreachable} - {self.mesh.id}
+        if not members and (why := self.disconnection.why()):
             # A machine that refuses the connection can be reached, and its peer is just stopped.
             ok = None if self.disconnection.are_others_stopped() else False
             return Check("reach", ok, f"no other member found: {why}", REJOIN)
-        if not known:
+        if not members:
             return Check("reach", None, "no other member found", REJOIN)
-        text = f"other machines: {len(known)} known, {len(connected)} connected"
+        text = f"other machines: {len(members)} known, {len(connected)} connected"
         if unreachable:
             return Check("reach", ok=False, text=f"{text}, {len(unreachable)} unreachable")
-        return Check("reach", bool(connected) if known - incompatible else None, text)
+        return Check("reach", bool(connected) if members - incompatible else None, text)
 
     def _unreachable(self) -> Iterator[Check]:
         for obstacle, peers in self.links.obstacles().items():
@@ -144,55 +144,59 @@ class Diagnostics:
                 text += f" ({error})"
             yield Check("link", ok=False, text=text, hint=obstacle.remedy)
 
-    def _inbound(self, answers: dict[PeerId, DialledBack], is_near: bool, command: str) -> Check:
+    def _inbound_check(
+        self, answers: dict[PeerId, DialledBack], is_near: bool, command: str
+    ) -> Check:
         where = "on this network" if is_near else "from outside"
-        passed = [peer for peer, answer in answers.items() if not answer.error]
-        peer = next(iter(passed or answers))
+        able_to_dial = [peer for peer, answer in answers.items() if not answer.error]
+        peer = next(iter(able_to_dial or answers))
         address = format_address(answers[peer].endpoint)
-        if passed:
-            text = f"TCP {where}: {self.links.names(passed)} can dial this machine at {address}"
+        if able_to_dial:
+            text = (
+                f"TCP {where}: {self.links.names(able_to_dial)} can dial this machine at {address}"
+            )
             return Check("inbound", ok=True, text=text)
         text = (
             f"TCP {where}: {self.links.names(list(answers))} can't dial this machine at {address} "
             f"({answers[peer].error}), so it depends on the members that it can dial"
         )
         if is_near:
-            return Check("inbound", None, text, self._open_here(command))
+            return Check("inbound", None, text, self._firewall_hint(command))
         host, port = answers[peer].endpoint
         path = self.mesh.path(peer)
         hint = f"allow TCP and UDP port {port} in the firewall of the network or cloud provider"
         if path is not None and path.local_host != host:
-            own = format_address((path.local_host, self._port))
+            local_address = format_address((path.local_host, self._port))
             hint = (
-                f"on the router, forward TCP and UDP port {port} to {own}. On a cloud VM, allow "
+                f"on the router, forward TCP and UDP port {port} to {local_address}. On a cloud VM, allow "
                 "that port in the provider's firewall"
             )
         return Check("inbound", None, text, f"{hint}. Here: {command}" if command else hint)
 
-    def _open_here(self, command: str) -> str:
+    def _firewall_hint(self, command: str) -> str:
         return command or f"allow TCP and UDP port {self._port} in the firewalls on the way"
 
-    def _neighbours(self) -> list[PeerId]:
+    def _directly_connected(self) -> list[PeerId]:
         """Return the contacts with a plainly dialled connection. UDP could take the same way."""
         paths = {contact.id: self.mesh.path(contact.id) for contact in self.node.contacts()}
         return [peer for peer, path in paths.items() if path is not None and path.repeatable]
 
     def _without_udp(self) -> list[PeerId]:
-        return [peer for peer in self._neighbours() if self.node.is_tunnelled(peer)]
+        return [peer for peer in self._directly_connected() if self.node.is_tunnelled(peer)]
 
     def _udp(self, command: str) -> Iterator[Check]:
         blocked = self._without_udp()
-        if working := [peer for peer in self._neighbours() if peer not in blocked]:
+        if working := [peer for peer in self._directly_connected() if peer not in blocked]:
             text = f"UDP works with {self.links.names(working)}"
             if self.links.unreachable():
                 text += " (this check leaves out the unreachable machines)"
             yield Check("udp", ok=True, text=text)
         if blocked:
             text = f"UDP does not work with {self.links.names(blocked)}, so TCP is used instead"
-            hint = "grid doctor there" if working else self._open_here(command)
+            hint = "grid doctor there" if working else self._firewall_hint(command)
             yield Check("udp", None, text, hint)
 
-    def _nat(self) -> Iterator[Check]:
+    def _nat_checks(self) -> Iterator[Check]:
         if hosts := self.mesh.paths.seen_hosts():
             text = f"this machine is behind a NAT: members see it at {' and '.join(hosts)}"
             yield Check("nat", ok=True, text=text)
@@ -202,16 +206,16 @@ class Diagnostics:
         if chosen := [peer for peer in self.relays.chosen if peer in connected]:
             text = f"members that can't dial this machine reach it through {names(chosen)}"
             yield Check("relay", ok=True, text=text)
-        through: dict[PeerId, list[PeerId]] = {}
+        peers_by_relay: dict[PeerId, list[PeerId]] = {}
         for peer in connected:
             if (path := self.mesh.path(peer)) is not None and path.relay is not None:
-                through.setdefault(path.relay, []).append(peer)
-        for relay, peers in through.items():
+                peers_by_relay.setdefault(path.relay, []).append(peer)
+        for relay, peers in peers_by_relay.items():
             yield Check(
                 "relay", ok=True, text=f"{names([relay])} relays the traffic with {names(peers)}"
             )
-        if served := self.mesh.paths.relay.members():
-            yield Check("relay", ok=True, text=f"this machine relays for {names(served)}")
+        if relay_clients := self.mesh.paths.relay.members():
+            yield Check("relay", ok=True, text=f"this machine relays for {names(relay_clients)}")
         if self.profile.options.relay is False:
             yield Check("relay", None, "this machine relays for nobody, because of --no-relay")
         elif rate := self.profile.options.relay_bytes_per_s:

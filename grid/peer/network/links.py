@@ -91,49 +91,51 @@ class Links:
 
     def unreachable(self) -> dict[PeerId, str]:
         """Return the members that are running but can't be reached, each with the reason."""
-        return {peer: each.why for each, peers in self.obstacles().items() for peer in peers}
+        return {
+            peer: obstacle.why for obstacle, peers in self.obstacles().items() for peer in peers
+        }
 
     def obstacles(self) -> dict[Obstacle, list[PeerId]]:
         """Return the members that are running but can't be reached, grouped by the reason."""
-        found: dict[Obstacle, list[PeerId]] = {}
+        peers_by_obstacle: dict[Obstacle, list[PeerId]] = {}
         if not self._failures:
-            return found
-        beyond, contacts = self.mesh.paths.routes.beyond(), self._contacts()
+            return peers_by_obstacle
+        via_neighbours, contacts = self.mesh.paths.routes.beyond(), self._contacts()
         for peer, failure in self._failures.items():
-            answers = failure.has_answered and peer in contacts
-            common = beyond[peer][0] if peer in beyond else failure.reported_by
-            if self.mesh.path(peer) is None and (answers or common):
-                obstacle = self._obstacle(peer, answers, common, peer in beyond)
-                found.setdefault(obstacle, []).append(peer)
-        return found
+            answers_in_dht = failure.has_answered and peer in contacts
+            seen_by = via_neighbours[peer][0] if peer in via_neighbours else failure.reported_by
+            if self.mesh.path(peer) is None and (answers_in_dht or seen_by):
+                obstacle = self._obstacle(peer, answers_in_dht, seen_by, peer in via_neighbours)
+                peers_by_obstacle.setdefault(obstacle, []).append(peer)
+        return peers_by_obstacle
 
     def _obstacle(
-        self, peer: PeerId, answers: bool, common: PeerId | None, is_joined: bool
+        self, peer: PeerId, answers: bool, seen_by: PeerId | None, could_relay: bool
     ) -> Obstacle:
         """Return the reason why `peer` is unreachable.
 
-        `answers` is true if it answers in the DHT. `common` is a member that has seen it, and
-        `is_joined` is true if that member has a connection to it that could be relayed.
+        `answers` is true if it answers in the DHT. `seen_by` is a member that has seen it, and
+        `could_relay` is true if that member has a connection to it that could be relayed.
         """
         if relays := self.mesh.paths.relays_to(peer):
             relay = self.name(relays[0])
             why = f"no connection gets through, not even with {relay} as a relay"
             return Obstacle(why, f"grid doctor on {relay}")
-        start = (
+        symptom = (
             "UDP gets through, but TCP does not"
             if answers and not self.node.is_tunnelled(peer)
             else "neither machine can dial the other"
         )
-        if common is not None and (hello := self.mesh.hello(common)) is not None:
-            name = self.name(common)
-            if is_joined:
+        if seen_by is not None and (hello := self.mesh.hello(seen_by)) is not None:
+            name = self.name(seen_by)
+            if could_relay:
                 remedy = f"on {name}, type: grid set --relay. Or {OPEN_PORT}"
-                return Obstacle(f"{start}, and {name} does not relay", remedy)
+                return Obstacle(f"{symptom}, and {name} does not relay", remedy)
             if features.PATHS not in hello.features:
-                why = f"{start}, and the peergrid on {name} is too old to relay"
+                why = f"{symptom}, and the peergrid on {name} is too old to relay"
                 return Obstacle(why, f"update peergrid on {name}. Or {OPEN_PORT}")
         return Obstacle(
-            f"{start}, and no member can relay between them",
+            f"{symptom}, and no member can relay between them",
             f"{OPEN_PORT}. Or add a machine that both can dial. Relays work only between machines "
             "with a current peergrid, so update the other machine if it is older",
         )
@@ -190,7 +192,7 @@ class Links:
 
     async def run(self) -> None:
         """Keep testing the doubtful members, and tell the user of those that are cut off."""
-        told: dict[PeerId, str] = {}
+        already_reported: dict[PeerId, str] = {}
         async with trio.open_nursery() as nursery:
             while True:
                 await next_tick(CHECK_S)
@@ -198,16 +200,18 @@ class Links:
                     self._tested_s[peer] = trio.current_time()
                     nursery.start_soon(self._test, peer)
                 for obstacle, peers in self.obstacles().items():
-                    if new := [peer for peer in peers if peer not in told]:
+                    if unreported := [peer for peer in peers if peer not in already_reported]:
                         self.tell(
-                            f"can't reach {self.names(new)}: {obstacle.why}. See: grid doctor"
+                            f"can't reach {self.names(unreported)}: {obstacle.why}. See: grid doctor"
                         )
-                told = self.unreachable()
+                already_reported = self.unreachable()
 
     def _due(self) -> list[PeerId]:
         """Return the doubtful members that are due for a test, and forget outdated results."""
         doubts, now_s = self._doubts(), trio.current_time()
-        self._failures = {peer: each for peer, each in self._failures.items() if peer in doubts}
+        self._failures = {
+            peer: failure for peer, failure in self._failures.items() if peer in doubts
+        }
         self._tested_s = {
             peer: at_s
             for peer, at_s in self._tested_s.items()

@@ -71,8 +71,8 @@ async def listen(
     async def serve(address: Address, task_status: trio.TaskStatus[Address]) -> None:
         nonlocal node
         # If the DHT can't bind its socket, this nursery closes the mesh's socket again.
-        async with trio.open_nursery() as both:
-            profile.listening = await both.start(mesh.run, address)
+        async with trio.open_nursery() as servers:
+            profile.listening = await servers.start(mesh.run, address)
             node = machine.node(
                 membership=profile.membership,
                 network=network,
@@ -87,7 +87,7 @@ async def listen(
             mesh.on_route = node.meet
             mesh.paths.datagrams.receive = node.receive_tunnelled
             invites.register(node)
-            await both.start(functools.partial(node.run, bootstrap=bootstrap))
+            await servers.start(functools.partial(node.run, bootstrap=bootstrap))
             task_status.started(profile.listening)
 
     await open_port(home, profile.options, functools.partial(nursery.start, serve))
@@ -106,9 +106,13 @@ async def open_port(
     `bind` returns the address that it has bound, or raises OSError. With `remember`, a port that
     was chosen here is saved for the next start. Raises ConfigError if no address works.
     """
-    host, wanted = parse_address(options.listen or "")
-    ports = [*range(wanted, wanted + NEXT_PORTS_MAX)] if options.listen_is_default else [wanted]
-    may_choose = options.listen_is_default or wanted == 0
+    host, wanted_port = parse_address(options.listen or "")
+    ports = (
+        [*range(wanted_port, wanted_port + NEXT_PORTS_MAX)]
+        if options.listen_is_default
+        else [wanted_port]
+    )
+    may_choose = options.listen_is_default or wanted_port == 0
     if may_choose and home.last_port:
         ports.insert(0, home.last_port)
     for port in ports:
@@ -120,12 +124,12 @@ async def open_port(
             if may_choose and remember:
                 home.remember_port(address[1])
             return address
-    what = format_address((host, wanted))
+    tried_text = format_address((host, wanted_port))
     if options.listen_is_default and error.errno == errno.EADDRINUSE:
-        what = f"any port from {wanted} to {ports[-1]}"
+        tried_text = f"any port from {wanted_port} to {ports[-1]}"
     raise ConfigError(
         "port-taken",
-        f"can't serve at {what}: {error.strerror or error}",
+        f"can't serve at {tried_text}: {error.strerror or error}",
         "choose another port with --listen HOST:PORT (port 0 picks any free port)",
     )
 

@@ -88,7 +88,7 @@ async def publish(node: Node, mesh: Mesh, relays: Relays) -> None:
 
     A peer that has one address and no relay needs none: the DHT's contact says it all.
     """
-    published, renew_at_s = b"", 0.0
+    published_value, renew_at_s = b"", 0.0
     while True:
         await next_tick(CHECK_S)
         offered = map(parse_address, mesh.credentials.describe().addresses)
@@ -97,10 +97,10 @@ async def publish(node: Node, mesh: Mesh, relays: Relays) -> None:
             tuple((peer, path.address) for peer in relays.chosen if (path := mesh.path(peer))),
         ).checked()
         value = codec.encode(location)
-        is_needed = published or location.relays or len(location.addresses) > 1
-        is_due = value != published or trio.current_time() > renew_at_s
+        is_needed = published_value or location.relays or len(location.addresses) > 1
+        is_due = value != published_value or trio.current_time() > renew_at_s
         if is_needed and is_due and len(value) <= VALUE_BYTES_MAX and node.contacts():
-            published, renew_at_s = value, trio.current_time() + LIFETIME_S / 2
+            published_value, renew_at_s = value, trio.current_time() + LIFETIME_S / 2
             try:
                 await node.publish(KIND, mesh.id, value, LIFETIME_S)
             except RecordError as error:

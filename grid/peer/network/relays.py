@@ -68,10 +68,10 @@ class Relays:
                 self._choose()
 
     def _notice_new_network(self) -> None:
-        before, self._hosts = self._hosts, self._network.own_hosts()
-        if before != self._hosts:
+        old_hosts, self._hosts = self._hosts, self._network.own_hosts()
+        if old_hosts != self._hosts:
             self._probed_s.clear()
-            self._mesh.network_changed([host for host in before if host not in self._hosts])
+            self._mesh.network_changed([host for host in old_hosts if host not in self._hosts])
 
     def _choose(self) -> None:
         """Choose up to `RELAYS` of the members that this peer has dialled and that offer to relay.
@@ -81,7 +81,7 @@ class Relays:
         remaining places, so that the mesh keeps dialling them.
         """
         channels = {peer: link.channel for peer, link in self._mesh.paths.routes.links.items()}
-        is_dialled = any(channel.path.way is Way.ACCEPTED for channel in channels.values())
+        has_incoming = any(channel.path.way is Way.ACCEPTED for channel in channels.values())
         is_near = {
             peer: self._network.is_near(channel.path.address[0])
             for peer, channel in channels.items()
@@ -89,7 +89,7 @@ class Relays:
         }
         self._far_relays = sum(not near for near in is_near.values())
         usable = sorted(
-            (peer for peer, near in is_near.items() if not (near and is_dialled)),
+            (peer for peer, near in is_near.items() if not (near and has_incoming)),
             key=lambda peer: (is_near[peer], peer not in self.chosen, peer),
         )
         lost = [peer for peer in self.chosen if peer not in channels]
