@@ -202,8 +202,8 @@ class Peer:
         the next peer itself. Files in grid:// stay here, because the machine is back in seconds.
         Raises ControlError if a job would be lost, unless the parameter "force" is set.
         """
-        if (attached := self.jobs.stranded()[1]) and not call.params.get("force"):
-            names = ", ".join(run.spec.name for run in attached)
+        if (connected_runs := self.jobs.stranded()[1]) and not call.params.get("force"):
+            names = ", ".join(run.spec.name for run in connected_runs)
             text = f"a restart would end {names}, whose script runs here with grid.connect()"
             raise ControlError("jobs-here", text, "try again when it has ended, or add --force")
         await call.note("Restarting the peer")
@@ -222,10 +222,10 @@ class Peer:
         """Build and start the parts that deal with jobs, and open the sockets for the user."""
         work, wiring, options = self._work, local.wiring, self._options
         await work.start(local, net, limits, nursery)
-        lead = Leadership(local, net, work)
+        leadership = Leadership(local, net, work)
         self.files, self.services, self.helper = work.files, work.services, work.helper
-        self.replicas = lead.replicas
-        parts = Parts(local, self.router, net, work, lead, self.stop.cancel)
+        self.replicas = leadership.replicas
+        parts = Parts(local, self.router, net, work, leadership, self.stop.cancel)
         for part in parts.in_order:
             part.declare(wiring)
         wiring.methods(self._reports.started)
@@ -233,8 +233,10 @@ class Peer:
         # The machine's tags and its reasons to rest must be known before a job is resumed.
         await parts.settings.secrets_changed()
         leaving = parts.leaving
-        await lead.rest_controller.start(leaving.hand_over_files, leaving.leave, self.stop.cancel)
-        await nursery.start(lead.replicas.run)
+        await leadership.rest_controller.start(
+            leaving.hand_over_files, leaving.leave, self.stop.cancel
+        )
+        await nursery.start(leadership.replicas.run)
         self.router.ready.set()
         wiring.start(net.supervisor)
         await nursery.start(local.machine.control(local.home).serve, wiring.commands)
@@ -248,7 +250,7 @@ class Peer:
 
             holdings, refused = work.files.node.holdings, parts.grid_commands.refused
             collector = PeerCollector(
-                local.slots, local.jobs, net.mesh, holdings, lead.rest_controller, refused
+                local.slots, local.jobs, net.mesh, holdings, leadership.rest_controller, refused
             )
             endpoint = Endpoint(local.profile.metrics, collector.render)
             await nursery.start(endpoint.run, options.metrics, local.network)

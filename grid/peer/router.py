@@ -135,5 +135,5 @@ class MessageRouter:
         if handler is None:
             raise RefusedError(f"{type(message).__name__} is not an expected type of message")
         self._check(peer, message)
-        found = handler(peer, message)
-        return await found if isinstance(found, Awaitable) else found
+        result = handler(peer, message)
+        return await result if isinstance(result, Awaitable) else result

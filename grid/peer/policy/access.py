@@ -208,10 +208,10 @@ class Access:
 
     def runs(self, peer: PeerId, spec: JobSpec) -> bool:
         """Return whether a peer may run a job. A peer that isn't connected gets False."""
-        known = self._of(peer)
+        cert_and_policy = self._of(peer)
         return (
-            known is not None
-            and policy.refusal(*known, spec) is None
+            cert_and_policy is not None
+            and policy.refusal(*cert_and_policy, spec) is None
             and not self.missing(peer, spec)
         )
 
@@ -224,47 +224,49 @@ class Access:
 
         A machine is named only if its user can fix the cause, by changing a setting or by updating.
         """
-        refusing: dict[Refusal, list[PeerId]] = {}
+        peers_by_refusal: dict[Refusal, list[PeerId]] = {}
         for peer in (self.jobs.me, *sorted(self.mesh.connected())):
             if (
-                (known := self._of(peer))
-                and (why := policy.refusal(*known, spec))
-                and why.remedy(spec)
+                (cert_and_policy := self._of(peer))
+                and (refusal := policy.refusal(*cert_and_policy, spec))
+                and refusal.remedy(spec)
             ):
-                refusing.setdefault(why, []).append(peer)
+                peers_by_refusal.setdefault(refusal, []).append(peer)
         texts = {
-            why: (
+            refusal: (
                 f"{names_or_count(peers, self.jobs.names)} won't run the job: "
-                f"{why.reason}. There, type: "
-                f"{why.remedy(spec)}"
+                f"{refusal.reason}. There, type: "
+                f"{refusal.remedy(spec)}"
             )
-            for why, peers in refusing.items()
+            for refusal, peers in peers_by_refusal.items()
         }
-        return [Reason(why.value, text) for why, text in texts.items()] + self._left_out(spec)
+        return [
+            Reason(refusal.value, text) for refusal, text in texts.items()
+        ] + self._explain_missing_features(spec)
 
-    def _left_out(self, spec: JobSpec) -> list[Reason]:
+    def _explain_missing_features(self, spec: JobSpec) -> list[Reason]:
         """Return the lines of `grid explain` about machines that lack a feature the job needs.
 
         The machines below the minimum version lack one for every job, so they are reported
         separately.
         """
-        lacking: dict[tuple[str, ...], list[PeerId]] = {}
+        peers_by_missing: dict[tuple[str, ...], list[PeerId]] = {}
         for peer in (self.jobs.me, *sorted(self.mesh.connected())):
             if (
                 (missing := self.missing(peer, spec))
                 and features.MINIMUM_VERSION not in missing
-                and (known := self._of(peer))
-                and policy.has_role(known[0], spec)
+                and (cert_and_policy := self._of(peer))
+                and policy.has_role(cert_and_policy[0], spec)
             ):
-                lacking.setdefault(missing, []).append(peer)
+                peers_by_missing.setdefault(missing, []).append(peer)
         reasons = []
-        for missing, peers in lacking.items():
-            more = len(peers) - LEFT_OUT_NAMED_MAX
-            who = self.jobs.names(peers[:LEFT_OUT_NAMED_MAX]) + (
-                f" (and {more} more)" if more > 0 else ""
+        for missing, peers in peers_by_missing.items():
+            unnamed_count = len(peers) - LEFT_OUT_NAMED_MAX
+            names = self.jobs.names(peers[:LEFT_OUT_NAMED_MAX]) + (
+                f" (and {unnamed_count} more)" if unnamed_count > 0 else ""
             )
             text = (
-                f"{who} can't run the job, which needs {in_words(missing)}: update peergrid there"
+                f"{names} can't run the job, which needs {in_words(missing)}: update peergrid there"
             )
             reasons.append(Reason(Refusal.FEATURE.value, text))
         return reasons
@@ -273,38 +275,38 @@ class Access:
 
     def check(self, peer: PeerId, message: messages.Message) -> None:
         """Raise RefusedError unless `peer` may send a message, or CodecError if it is malformed."""
-        who, known = RULES.get(type(message)), self._of(peer)
-        if who is None or known is None:
+        allowed, cert_and_policy = RULES.get(type(message)), self._of(peer)
+        if allowed is None or cert_and_policy is None:
             raise RefusedError(f"{type(message).__name__} is not expected from this sender")
         if (
-            who is Who.MEMBER
-            or (who is Who.WORKER and policy.has_role(known[0], None))
+            allowed is Who.MEMBER
+            or (allowed is Who.WORKER and policy.has_role(cert_and_policy[0], None))
             or _is_storage(message)
         ):
             return
         spec = self._spec_of(message)
-        if not policy.has_role(known[0], spec) or (
-            who is Who.RUNNER and spec is not None and not self.runs(peer, spec)
+        if not policy.has_role(cert_and_policy[0], spec) or (
+            allowed is Who.RUNNER and spec is not None and not self.runs(peer, spec)
         ):
-            raise RefusedError(f"only {who.value} may send {type(message).__name__}")
+            raise RefusedError(f"only {allowed.value} may send {type(message).__name__}")
 
     def _spec_of(self, message: Any) -> JobSpec | None:
         """Return the spec of the job that a message is about, or None if the job is unknown."""
         if isinstance(message, messages.Enlist | messages.Adopt):
             # The message's handler checks the spec's signature.
             return codec.decode(message.spec.payload, JobSpec)
-        about = (
+        body = (
             codec.decode(message.signed.payload, Completion)
             if isinstance(message, messages.Completed)
             else message
         )
-        known = self.jobs.get(JobId(about.job))
-        return known.spec if known is not None else self.jobs.board.spec(JobId(about.job))
+        local_job = self.jobs.get(JobId(body.job))
+        return local_job.spec if local_job is not None else self.jobs.board.spec(JobId(body.job))
 
     def may_submit(self, peer: PeerId) -> bool:
         """Return whether `peer` may submit jobs. A peer that isn't connected gets False."""
-        known = self._of(peer)
-        return known is not None and bool(known[0].roles & Role.SUBMIT)
+        cert_and_policy = self._of(peer)
+        return cert_and_policy is not None and bool(cert_and_policy[0].roles & Role.SUBMIT)
 
     def works_for(self, peer: PeerId, job: bytes, grants: Sequence[Signed]) -> bool:
         """Return whether a peer works on a running job.
@@ -341,22 +343,24 @@ class Access:
         A member with the role to submit may cancel a job if the member and the job belong to the
         same user. With `force`, an admin may cancel any job.
         """
-        known = self._of(by)
-        if known is None:
+        cert_and_policy = self._of(by)
+        if cert_and_policy is None:
             raise ControlError("refused", "the peer that asked to cancel the job is not connected")
-        if not known[0].roles & Role.SUBMIT:
+        if not cert_and_policy[0].roles & Role.SUBMIT:
             raise ControlError(
                 "role",
                 "this machine's membership doesn't let it cancel jobs",
                 "cancel the job on the machine that submitted it",
             )
-        if known[0].owner != run.spec.owner and not (force and known[0].roles & Role.ADMIN):
+        if cert_and_policy[0].owner != run.spec.owner and not (
+            force and cert_and_policy[0].roles & Role.ADMIN
+        ):
             owner = self.jobs.owners.label(run.spec.owner.hex(), run.spec.owner_name)
-            mine = (
+            same_owner_hint = (
                 "if the machines are all yours, join them with an invite from: grid invite "
                 "--same-owner"
             )
-            admin = (
+            admin_hint = (
                 "this machine is not an admin"
                 if force
                 else f"an admin may type: grid cancel --force {short_id(run.job)}"
@@ -364,7 +368,7 @@ class Access:
             raise ControlError(
                 "not-owner",
                 f"the job is {owner}'s, so this machine may not cancel it",
-                f"{admin}; {mine}",
+                f"{admin_hint}; {same_owner_hint}",
             )
 
 

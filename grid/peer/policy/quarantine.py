@@ -101,13 +101,13 @@ class Quarantine:
 
         Raises RefusedError, BadSignature, CodecError or MembershipError if the evidence is invalid.
         """
-        if any(evidence == known for _, known in self._kept.values()) or not self._keep(evidence):
+        if any(evidence == stored for _, stored in self._kept.values()) or not self._keep(evidence):
             return
         for peer in self._connected():
             if peer != sender:
                 self._post(peer, evidence)
         try:
-            write_file(self._path, codec.encode([known for _, known in self._kept.values()]))
+            write_file(self._path, codec.encode([stored for _, stored in self._kept.values()]))
         except OSError as error:
             log.warning(
                 "evidence of a wrong result can't be saved: %s. "
@@ -126,8 +126,10 @@ class Quarantine:
         finding = check_evidence(
             evidence, lambda chain: self._membership.check(chain, now_s), now_s
         )
-        alike = sum((known.owner == owner) == (finding.owner == owner) for known in self.findings())
-        if alike >= FINDINGS_MAX or self.bars(finding.owner, finding.peer):
+        allowance_used = sum(
+            (stored.owner == owner) == (finding.owner == owner) for stored in self.findings()
+        )
+        if allowance_used >= FINDINGS_MAX or self.bars(finding.owner, finding.peer):
             return False
         self._kept[finding.owner, finding.peer] = finding, evidence
         return True

@@ -86,7 +86,7 @@ def sandbox_of(probe: Probe, home: Home, shares: tuple[Share, ...]) -> Sandbox |
 
 def checks(shares: tuple[Share, ...]) -> list[Check]:
     """Return the lines of `grid doctor` about shares that jobs can't fully use. This blocks."""
-    found = [
+    unresponsive = [
         Check(
             "share",
             ok=False,
@@ -95,7 +95,7 @@ def checks(shares: tuple[Share, ...]) -> list[Check]:
         )
         for path in unanswered(shares)
     ]
-    return found + [Check("share", None, *each) for each in unseen_mounts(shares)]
+    return unresponsive + [Check("share", None, *each) for each in unseen_mounts(shares)]
 
 
 async def gpus_of(options: JoinOptions) -> tuple[str, ...]:

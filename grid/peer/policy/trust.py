@@ -89,11 +89,14 @@ class TrustList:
 
         `members` returns the names of the grid's machines, keyed by id.
         """
-        known = {**self.names, **await members()} if set(words) - set(GROUPS) else {}
+        names_by_id = {**self.names, **await members()} if set(words) - set(GROUPS) else {}
         keys = [
-            word if _ID.fullmatch(word) else _find(word, known, "grid status") for word in words
+            word if _ID.fullmatch(word) else _find(word, names_by_id, "grid status")
+            for word in words
         ]
-        self._save(self.names | {key: GROUPS.get(key) or known.get(key) or key[:8] for key in keys})
+        self._save(
+            self.names | {key: GROUPS.get(key) or names_by_id.get(key) or key[:8] for key in keys}
+        )
 
     def add_owner(self) -> None:
         """Trust the machines that have the same owner as this one. Raises ControlError."""
@@ -108,9 +111,13 @@ class TrustList:
             raise ControlError(
                 "trusts-all", "this machine trusts all members", "first type: grid trust --drop all"
             )
-        gone = [_find(word, self.names, "grid trust") for word in words]
+        dropped_keys = [_find(word, self.names, "grid trust") for word in words]
         self._save(
-            {key: name for key, name in self.names.items() if key not in gone and ALL not in gone}
+            {
+                key: name
+                for key, name in self.names.items()
+                if key not in dropped_keys and ALL not in dropped_keys
+            }
         )
 
     def _save(self, names: dict[str, str]) -> None:
@@ -182,20 +189,20 @@ def _find(word: str, names: Mapping[str, str], listing: str) -> str:
     # A word that looks like an id never matches a name. Otherwise a machine could gain trust by
     # naming itself after the id of a machine that is offline.
     is_id = re.fullmatch(r"[0-9a-f]{8,}", word)
-    found = [
+    matches = [
         key
         for key, name in names.items()
         if (name == word and not is_id) or (len(word) >= PREFIX_CHARS_MIN and key.startswith(word))
     ]
-    if not found:
+    if not matches:
         raise ControlError(
             "unknown-peer", f"no machine {word!r} is listed", f"see names and ids with: {listing}"
         )
-    if len(found) > 1:
-        ids = ", ".join(key[:ID_CHARS] for key in sorted(found))
+    if len(matches) > 1:
+        ids = ", ".join(key[:ID_CHARS] for key in sorted(matches))
         raise ControlError(
             "ambiguous-peer",
-            f"{len(found)} machines match {word!r}",
+            f"{len(matches)} machines match {word!r}",
             f"give the id of one of them: {ids}",
         )
-    return found[0]
+    return matches[0]

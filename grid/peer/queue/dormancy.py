@@ -137,8 +137,8 @@ class Dormancy:
             return
         if run.copies.entrust_to_replicas(dict(run.replica.info.blobs)):
             # Release 0.11.0 takes every dormant job for a queued command, and would wake others.
-            is_plain = kind_of(spec) is JobKind.COMMANDS and not spec.after
-            feature = features.DORMANT if is_plain else features.QUEUE
+            is_simple_batch_job = kind_of(spec) is JobKind.COMMANDS and not spec.after
+            feature = features.DORMANT if is_simple_batch_job else features.QUEUE
             self.hosted.replicas.put_to_sleep(run.replica, feature)
 
 

@@ -85,7 +85,7 @@ class JobQueue:
         """A cache of the machines that fit each job."""
         self._unswept: list[JobId] = []
         """The dormant jobs that have yet to be looked at, with the first of the queue last."""
-        self._swept_s = self._sorted_s = self._widened_s = self._planned_s = -math.inf
+        self._next_sweep_s = self._sorted_s = self._widened_s = self._planned_s = -math.inf
         self._changed = trio.Event()
 
     def declare(self, wiring: Wiring) -> None:
@@ -137,12 +137,16 @@ class JobQueue:
     def _round(self) -> bool:
         """Make one round, and return True if any job waits or starts."""
         hosted = self._jobs.hosted
-        looked_at = dict.fromkeys([*(each.job for each in self._replicas.all()), *self._sweep()])
-        mine = [hosted[job] for job in looked_at if job in hosted and self._look_at(hosted[job])]
-        mine = [held for held in mine if not self._start_arrival(held)]
-        if mine or self._entries or self._matches:
+        jobs_to_review = dict.fromkeys(
+            [*(replica.job for replica in self._replicas.all()), *self._sweep()]
+        )
+        queued_here = [
+            hosted[job] for job in jobs_to_review if job in hosted and self._review_job(hosted[job])
+        ]
+        queued_here = [held for held in queued_here if not self._start_if_moved_here(held)]
+        if queued_here or self._entries or self._matches:
             self._offers.refresh()
-        for held in mine:
+        for held in queued_here:
             self._match(held)
         self._take_grants()
         front = self._request()
@@ -151,15 +155,15 @@ class JobQueue:
         for run in list(self._jobs.led.values()):
             if isinstance(run, ReplicatedRun) and run.job not in front and self._is_idle(run):
                 self._dormancy.put_to_sleep(run)
-        waits = any(held.life.phase in WAITING for held in hosted.values())
-        return waits or bool(self.starts.waiters or self.starts.under_way)
+        any_job_waits = any(held.life.phase in WAITING for held in hosted.values())
+        return any_job_waits or bool(self.starts.waiters or self.starts.under_way)
 
     def _sweep(self) -> list[JobId]:
         """Return the dormant jobs that are due for a look."""
         hosted = self._jobs.hosted
-        if trio.current_time() < self._swept_s:
+        if trio.current_time() < self._next_sweep_s:
             return []
-        self._swept_s = next_tick_s(limits.HEARTBEAT_S)
+        self._next_sweep_s = next_tick_s(limits.HEARTBEAT_S)
         # When machines come or go, this peer may become responsible for other jobs. The sweep then
         # begins again, so that those jobs enter the queue in the order of their ranks.
         if not self._unswept or self._sorted_s <= self._offers.resized_s:
@@ -168,7 +172,7 @@ class JobQueue:
             self._unswept.sort(key=lambda job: queueing.rank_of(hosted[job].spec), reverse=True)
         return [self._unswept.pop() for _ in range(min(SWEPT_MAX, len(self._unswept)))]
 
-    def _look_at(self, held: HostedJob) -> bool:
+    def _review_job(self, held: HostedJob) -> bool:
         """Wake a dormant job if it needs that. Return True if the job waits here for room."""
         is_mine = self._is_responsible(held)
         has_dependencies = held.life.phase is Phase.AWAITING_DEPENDENCIES
@@ -188,7 +192,7 @@ class JobQueue:
         self._entries.pop(job, None)
         self._matches.pop(job, None)
 
-    def _start_arrival(self, held: HostedJob) -> bool:
+    def _start_if_moved_here(self, held: HostedJob) -> bool:
         """Start a job that another peer has moved here because its reservation is on this machine.
 
         Return False for any other job.
@@ -226,7 +230,7 @@ class JobQueue:
     def _match(self, held: HostedJob) -> None:
         """Enter a job into the queue with the machines that could start it, if there are any."""
         job, spec = held.job, held.spec
-        fitting, machines = self._machines_for(held)
+        any_machine_fits, machines = self._machines_for(held)
         if (spec.placement or not machines) and not self._offers.are_complete:
             self._unswept.clear()  # Later jobs must not enter before this one.
             return
@@ -241,10 +245,10 @@ class JobQueue:
                 self._decide(held, Phase.QUEUED)
             return
         self._entries.pop(job, None)
-        if fitting:
+        if any_machine_fits:
             self.starts.begin_unreserved(held)
         if job not in self.starts.under_way:
-            self._decide(held, Phase.QUEUED if fitting else Phase.AWAITING_MACHINE)
+            self._decide(held, Phase.QUEUED if any_machine_fits else Phase.AWAITING_MACHINE)
 
     def _may_still_run(self, held: HostedJob) -> bool:
         """Return True if the job's script may have survived an election on another machine.
@@ -259,15 +263,15 @@ class JobQueue:
 
     def _machines_for(self, held: HostedJob) -> tuple[bool, tuple[PeerId, ...]]:
         """Return whether any machine fits the job, and those that could start it."""
-        now_s, known = trio.current_time(), self._matches.pop(held.job, None)
+        now_s, cached = trio.current_time(), self._matches.pop(held.job, None)
         stale_s = max(self._offers.resized_s, now_s - MATCH_S_PER_JOB * len(self._matches))
-        if known is None or known.at_s <= stale_s:
+        if cached is None or cached.at_s <= stale_s:
             fitting = self._placer.fitting(held.spec)
-            known = _Match(self._placer.preferred(fitting, held.spec), now_s)
-            if len(known.machines) < len(fitting):
-                return True, known.machines  # The others are passed over only for a while.
-        self._matches[held.job] = known
-        return bool(known.machines), known.machines
+            cached = _Match(self._placer.preferred(fitting, held.spec), now_s)
+            if len(cached.machines) < len(fitting):
+                return True, cached.machines  # The others are passed over only for a while.
+        self._matches[held.job] = cached
+        return bool(cached.machines), cached.machines
 
     def _take_grants(self) -> None:
         """Start each job that has a reservation, on the best machine that has granted one."""
@@ -291,7 +295,7 @@ class JobQueue:
 
     def _request(self) -> list[JobId]:
         """Ask the machines for reservations, and return the jobs at the front of the queue."""
-        queue = in_order(self._due_entries())
+        queue = in_order(self._entries_to_plan())
         plan = make_plan(queue, self._offers.latest, self.starts.budget)
         for job, start in self.starts.under_way.items():
             if start.machine is not None:
@@ -304,7 +308,7 @@ class JobQueue:
                 self._decide(self._jobs.hosted[job], Phase.QUEUED)
         return [entry.job for entry in queue[:AWAKE_JOBS]]
 
-    def _due_entries(self) -> list[Entry]:
+    def _entries_to_plan(self) -> list[Entry]:
         """Return the entries for which this round plans."""
         now_s, jobs = trio.current_time(), self._near
         is_running_out = len(jobs) < min(len(self._entries), NEAR_JOBS // 2)

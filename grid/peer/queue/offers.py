@@ -118,8 +118,10 @@ class Offers:
                 continue
             offer = self.latest.get(peer, Offer())
             # The offer may predate a request that has left a job out, and so ended its reservation.
-            known = {*offer.pending, *offer.granted, *offer.used}.intersection(asked.message.jobs)
-            specs = tuple(hosted[job].signed for job in jobs if job not in known)
+            known_to_peer = {*offer.pending, *offer.granted, *offer.used}.intersection(
+                asked.message.jobs
+            )
+            specs = tuple(hosted[job].signed for job in jobs if job not in known_to_peer)
             self._ask(peer, _Asked(Reserve(jobs, specs), asked.first_s, now_s))
 
     def _is_due(self, peer: PeerId, asked: _Asked, now_s: float) -> bool:

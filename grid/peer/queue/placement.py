@@ -63,11 +63,11 @@ class Placer:
         if kind_of(spec) is JobKind.COMMANDS:
             stays = spec.options.distrusts_leaders or script_on == "here"
             return spec if stays else replace(spec, placement=Placement())
-        placed = replace(spec, placement=self._placement(spec, script_on))
-        if not self._could_hold(placed):
+        spec_with_placement = replace(spec, placement=self._placement(spec, script_on))
+        if not self._could_hold(spec_with_placement):
             await self.candidates.connect_widely()
             await self.offers.survey()
-        return placed if self._could_hold(placed) else spec
+        return spec_with_placement if self._could_hold(spec_with_placement) else spec
 
     def _could_hold(self, spec: JobSpec) -> bool:
         """Return True if some machine could reserve the job's resources, now or later."""
@@ -112,8 +112,11 @@ class Placer:
         if placement.tags:
             # A machine shows its secrets only to jobs that it trusts.
             hosts = [peer for peer in hosts if self._has_same_owner(peer, spec)]
-        home = placement.on or first_leader(spec)
-        is_gone = home != self.services.me and home not in self.candidates.mesh.connected()
+        default_host = placement.on or first_leader(spec)
+        is_gone = (
+            default_host != self.services.me
+            and default_host not in self.candidates.mesh.connected()
+        )
         if is_gone and not any(offers[peer].slots for peer in hosts):
             # The job must outlive its submitter, so any machine may take it over.
             hosts = list(offers)

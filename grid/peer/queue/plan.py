@@ -61,14 +61,16 @@ def make_plan(queue: Iterable[Entry], offers: Mapping[PeerId, Offer], starts_max
     """Return the requests for an ordered queue. At most `starts_max` jobs are placed."""
     planner = _Planner(offers)
     # If nothing was requested for a job, the same holds for a later one with no less memory.
-    hopeless: dict[Hashable, int] = {}
+    rejected_memory: dict[Hashable, int] = {}
     for entry in queue:
         if len(planner.plan.placed) >= starts_max:
             planner.keep(entry)
             continue
         kind = entry.owner, entry.needs.cpus, entry.needs.gpus, frozenset(entry.machines)
-        if entry.needs.memory_bytes < hopeless.get(kind, math.inf) and not planner.request(entry):
-            hopeless[kind] = entry.needs.memory_bytes
+        if entry.needs.memory_bytes < rejected_memory.get(kind, math.inf) and not planner.request(
+            entry
+        ):
+            rejected_memory[kind] = entry.needs.memory_bytes
     return planner.plan
 
 
@@ -78,7 +80,7 @@ class _Planner:
     def __init__(self, offers: Mapping[PeerId, Offer]) -> None:
         self.plan = Plan()
         self._offers = offers
-        self._rooms = {peer: offer.room for peer, offer in offers.items()}
+        self._free_resources = {peer: offer.room for peer, offer in offers.items()}
         self._awaited: set[Hashable] = set()
         """Each item is a machine, an owner, and a resource for which a job of theirs waits."""
         self._known = {job for each in offers.values() for job in (*each.pending, *each.granted)}
@@ -101,7 +103,7 @@ class _Planner:
         Failing that, it is requested on the full machines, except where an earlier job of its owner
         already waits for the same resource.
         """
-        full: dict[PeerId, Hashable] = {}
+        wait_keys: dict[PeerId, Hashable] = {}
         is_requested = False
         for peer in entry.machines:
             offer = self._offers.get(peer)
@@ -111,23 +113,23 @@ class _Planner:
             if entry.job in offer.used:
                 # The machine forgets a used reservation once it is left out of a request.
                 is_requested = True
-            elif shortage := self._rooms[peer].shortage(needs):
-                full[peer] = peer, entry.owner, shortage
+            elif shortage := self._free_resources[peer].shortage(needs):
+                wait_keys[peer] = peer, entry.owner, shortage
             else:
                 is_requested = True
                 self.plan.requests[peer].append(entry.job)
-                self._rooms[peer] = self._rooms[peer].minus(needs)
+                self._free_resources[peer] = self._free_resources[peer].minus(needs)
                 # A machine that leaves a request pending is keeping its room for another job.
                 if entry.job not in offer.pending:
                     self.plan.placed[entry.job] = peer
                     return True
-        peers = [peer for peer, awaited in full.items() if awaited not in self._awaited]
+        peers = [peer for peer, wait_key in wait_keys.items() if wait_key not in self._awaited]
         if entry.needs.cpus > 1:
             # A machine keeps slots idle until enough are free for such a job. Only one machine is
             # asked, so that slots don't stand idle on all of them.
             peers.sort(key=lambda peer: entry.job not in self._offers[peer].pending)
             del peers[1:]
         for peer in peers:
-            self._awaited.add(full[peer])
+            self._awaited.add(wait_keys[peer])
             self.plan.requests[peer].append(entry.job)
         return is_requested or bool(peers)

@@ -161,7 +161,7 @@ class Starts:
         is_hosted = self.dormancy.hosted.jobs.hosted.get(held.job) is held
         return is_hosted and held.life.phase not in (*BEGUN, Phase.ENDED)
 
-    def _may_go_on(self, run: ReplicatedRun, machine: PeerId) -> bool:
+    def _is_led_and_reserved(self, run: ReplicatedRun, machine: PeerId) -> bool:
         """Return True while the job is led here, and the machine has its reservation."""
         offer = self.placer.offers.latest.get(machine)
         return offer is not None and run.job in offer.granted and not _is_over(run)
@@ -169,10 +169,10 @@ class Starts:
     async def _prepare(self, run: ReplicatedRun, machine: PeerId) -> bool:
         """Return True once `machine` has shown that it can start the job."""
         pause, heard_s = _pauses(), trio.current_time()
-        while self._may_go_on(run, machine):
+        while self._is_led_and_reserved(run, machine):
             answer = await self._ask_if_ready(run, machine)
             if answer == READY:
-                return self._may_go_on(run, machine)
+                return self._is_led_and_reserved(run, machine)
             if answer == PREPARING:
                 heard_s = trio.current_time()
             elif answer is not None or trio.current_time() > heard_s + SILENT_S:
@@ -192,12 +192,12 @@ class Starts:
 
     async def _move(self, held: HostedJob, run: ReplicatedRun, machine: PeerId) -> None:
         """Make `machine` the job's leader, and return once it has started the job."""
-        replica, pause, before = run.replica, _pauses(), queueing.read_note(held.notes)
-        while run.job in self.detaching and self._may_go_on(run, machine):
+        replica, pause, old_note = run.replica, _pauses(), queueing.read_note(held.notes)
+        while run.job in self.detaching and self._is_led_and_reserved(run, machine):
             await pause()
         await run.await_copies()
         deadline_s, pause = trio.current_time() + RECRUIT_S, _pauses()
-        while self._may_go_on(run, machine):
+        while self._is_led_and_reserved(run, machine):
             if trio.current_time() > deadline_s:
                 self.placer.note_unable(machine, run.spec)
                 break
@@ -212,7 +212,7 @@ class Starts:
         with trio.move_on_after(STARTING_S):
             while run.abandoned and replica.leader in (None, machine):
                 note = queueing.read_note(held.notes)
-                if replica.closed.is_set() or (note != before and note.phase is Phase.STARTING):
+                if replica.closed.is_set() or (note != old_note and note.phase is Phase.STARTING):
                     return
                 await pause()
 
@@ -235,7 +235,9 @@ class Starts:
                 is_withheld = run.is_concluding and run.replica.job_state.provisional is not None
                 if is_withheld or run.output.outcome or not script.tenancy.is_open:
                     return
-            elif _is_over(run) or (machine is not None and not self._may_go_on(run, machine)):
+            elif _is_over(run) or (
+                machine is not None and not self._is_led_and_reserved(run, machine)
+            ):
                 return
             # A script that has submitted tasks frees its reservation. Otherwise two scripts could
             # deadlock, each holding the machine that the other's tasks need.

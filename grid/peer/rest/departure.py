@@ -86,11 +86,11 @@ class Departure:
         log.warning("this machine leaves the grid, because it was only borrowed")
         rest(Reason("it is leaving"))
         with trio.move_on_after(min(FILES_S, max(CHECK_S, (self.until_s - self.wall_s()) / 2))):
-            copied_s = trio.current_time()
+            copy_until_s = trio.current_time()
             if self.hurry.is_set() and has_jobs():
-                copied_s += BLOBS_S
+                copy_until_s += BLOBS_S
             await leave_files(_note, strict)
-            await trio.sleep_until(copied_s)
+            await trio.sleep_until(copy_until_s)
         await leave_jobs(_note, forget)
 
     async def _until(self, wall_s: float) -> None:

@@ -97,18 +97,18 @@ class Reasons:
     def current(self) -> Reason:
         """Return the reason to rest at this moment."""
         now_s = self._machine.wall_s()
-        found = [self.departure] if self.departure.text else []
+        reasons = [self.departure] if self.departure.text else []
         if self.pause and self.pause.until_s is not None and now_s >= self.pause.until_s:
             self.pause = None
         if pause := self.pause:
             until = "" if pause.until_s is None else f" until {in_words(pause.until_s, now_s)}"
-            found.append(Reason(f"paused{until}", pause.finish))
+            reasons.append(Reason(f"paused{until}", pause.finish))
         if self._hours is not None and not self._hours.include(now_s):
-            found.append(Reason(f"outside its hours ({self._hours})"))
+            reasons.append(Reason(f"outside its hours ({self._hours})"))
         if self._activity.is_on_battery:
-            found.append(Reason("on battery"))
+            reasons.append(Reason("on battery"))
         if self._activity.is_in_use:
-            found.append(Reason("someone is using it"))
-        if not found:
+            reasons.append(Reason("someone is using it"))
+        if not reasons:
             return Reason()
-        return Reason(found[0].text, all(each.lets_tasks_finish for each in found))
+        return Reason(reasons[0].text, all(each.lets_tasks_finish for each in reasons))

@@ -31,32 +31,34 @@ def in_tarballs(
     The earlier script counts as the earlier text of the new one, whatever its name. Raises OSError
     or tarfile.TarError.
     """
-    before, after = _files(old, old_spec), _files(new, new_spec)
+    old_files, new_files = _files(old, old_spec), _files(new, new_spec)
     scripts = _name(old_spec.script, old_spec), _name(new_spec.script, new_spec)
-    if scripts[0] not in after and scripts[1] not in before and scripts[0] in before:
-        before[scripts[1]] = before.pop(scripts[0])
-    differing = [name for name in before | after if before.get(name) != after.get(name)]
+    if scripts[0] not in new_files and scripts[1] not in old_files and scripts[0] in old_files:
+        old_files[scripts[1]] = old_files.pop(scripts[0])
+    differing = [
+        name for name in old_files | new_files if old_files.get(name) != new_files.get(name)
+    ]
     sources = {
-        name: before[name][1] if name in before else None
+        name: old_files[name][1] if name in old_files else None
         for name in differing
         if name.endswith(".py") or name == scripts[1]
     }
-    others = [name for name in differing if name not in sources]
+    non_sources = [name for name in differing if name not in sources]
     # An empty folder has an entry of its own only until it has files.
-    is_edited = any(name in before and before[name][1] is not None for name in others)
-    return is_edited, sources, bool(others) or before.keys() != after.keys()
+    is_edited = any(name in old_files and old_files[name][1] is not None for name in non_sources)
+    return is_edited, sources, bool(non_sources) or old_files.keys() != new_files.keys()
 
 
 def _files(tarball: Path, spec: JobSpec) -> dict[str, tuple[object, bytes | None]]:
     """Return the attributes and the content of each entry. A folder's content is None."""
-    found: dict[str, tuple[object, bytes | None]] = {}
+    entries: dict[str, tuple[object, bytes | None]] = {}
     with tarfile.open(tarball, "r:") as tar:
         for member in tar:
             file = tar.extractfile(member) if member.isreg() and not member.issparse() else None
             has_time = spec.after and file and not member.name.startswith(".grid/")
             attributes = member.mode & 0o100, member.mtime if has_time else 0
-            found[_name(member.name, spec)] = attributes, file.read() if file else None
-    return found
+            entries[_name(member.name, spec)] = attributes, file.read() if file else None
+    return entries
 
 
 def _name(name: str, spec: JobSpec) -> str:
@@ -70,8 +72,8 @@ def in_manifests(old: Path | None, new: Path | None, with_times: bool = False) -
     Return whether a file was edited or removed, and whether one was added. Raises OSError or
     ValueError.
     """
-    before, after = _attributes(old, with_times), _attributes(new, with_times)
-    return not before.items() <= after.items(), not after.keys() <= before.keys()
+    old_files, new_files = _attributes(old, with_times), _attributes(new, with_times)
+    return not old_files.items() <= new_files.items(), not new_files.keys() <= old_files.keys()
 
 
 def _attributes(manifest: Path | None, with_times: bool) -> dict[str, object]:

@@ -62,7 +62,9 @@ class Retries:
             paths = await self._fetch(old, pins)
             edited = []
             if folder := os.fsdecode(call.params["folder"]):
-                edited = await trio.to_thread.run_sync(_edited_at_home, old.spec, paths, folder)
+                edited = await trio.to_thread.run_sync(
+                    _edited_since_submission, old.spec, paths, folder
+                )
             return Retryable([*old.earlier.variables], edited)
         finally:
             self.reuse.store.unpin(pins)
@@ -164,16 +166,18 @@ def _changed_since(folder: str, time_s: float) -> Iterator[str]:
             yield name
 
 
-def _edited_at_home(spec: JobSpec, paths: Mapping[bytes, Path], folder: str) -> list[str]:
+def _edited_since_submission(spec: JobSpec, paths: Mapping[bytes, Path], folder: str) -> list[str]:
     """Return the job's files that the user has modified in `folder` since they were sent."""
-    sent = {each.name: each.mtime for _, each in members(paths[spec.code.id]) if each.isreg()}
+    sent_mtimes = {
+        member.name: member.mtime for _, member in members(paths[spec.code.id]) if member.isreg()
+    }
     for name, file in Manifest.read(paths[spec.inputs.id]).files.items() if spec.inputs else ():
-        own = name.removeprefix(patterns.COMMAND_FILES).removeprefix(patterns.SLURM_SCRIPTS)
-        if not own.startswith("@/"):
-            base = posixpath.dirname(spec.script) if own == name else spec.cwd
-            sent[posixpath.join(base, patterns.plain_name(own))] = file.changed_s
+        bare_name = name.removeprefix(patterns.COMMAND_FILES).removeprefix(patterns.SLURM_SCRIPTS)
+        if not bare_name.startswith("@/"):
+            base = posixpath.dirname(spec.script) if bare_name == name else spec.cwd
+            sent_mtimes[posixpath.join(base, patterns.plain_name(bare_name))] = file.changed_s
     edited = []
-    for name, time_s in sent.items():
+    for name, time_s in sent_mtimes.items():
         path = posixpath.relpath(f"/{name}", f"/{spec.cwd}")
         # A tarball's times may be rounded down to whole seconds.
         if _is_newer(os.path.join(folder, path), min(time_s + 1, spec.created_s)):

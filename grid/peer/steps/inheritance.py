@@ -90,31 +90,33 @@ class Inheritance:
         self._removed: set[str] = set()
         self._writers: dict[str, str] = {}
         """The id of the dependency that has last written each path. Any other file was sent."""
-        self._remarks: dict[str, dict[str, None]] = {}
+        self._names_by_warning: dict[str, dict[str, None]] = {}
 
     def add(self, ended: Ended) -> None:
         """Apply the removals and the files of the next dependency."""
         folder = _joined(self._spec.cwd, ended.dependency.folder)
         if ended.removed is None:
-            self._remark(UNKNOWN_REMOVALS, folder)
+            self._add_warning(UNKNOWN_REMOVALS, folder)
         elif ended.removed:
             self._remove({_joined(folder, name) for name in ended.removed}, ended)
-        before = {dependency.id for dependency in ended.shown.after or ()}
+        predecessors = {dependency.id for dependency in ended.shown.after or ()}
         for file in ended.files:
             path, mode = _joined(folder, file.name), file.mode or 0o644
             if stat.S_ISDIR(mode):
                 self._folders[path] = None
             elif not self._is_edited(path, ended):
-                if path in self._writers and self._writers[path] not in before:
-                    self._remark(CONTESTED, path)
+                if path in self._writers and self._writers[path] not in predecessors:
+                    self._add_warning(CONTESTED, path)
                 self._writers[path] = ended.shown.id
                 self._links.pop(path, None)
                 if stat.S_ISLNK(mode):
                     self._links[path] = ended.targets[file.name]
                 else:
-                    place = file.size, blob_id_from_hex(file.blob), file.start
-                    state = mode & 0o777, (file.time_ns or 0) / 1e9
-                    self._files[path] = InputFile(path, *place, *state, pack_bytes=file.whole)
+                    size_blob_offset = file.size, blob_id_from_hex(file.blob), file.start
+                    mode_and_mtime = mode & 0o777, (file.time_ns or 0) / 1e9
+                    self._files[path] = InputFile(
+                        path, *size_blob_offset, *mode_and_mtime, pack_bytes=file.whole
+                    )
 
     def _remove(self, paths: set[str], ended: Ended) -> None:
         """Drop everything at or below `paths`."""
@@ -129,7 +131,7 @@ class Inheritance:
         if path in self._writers or path not in self._files or ended.shown.ended_s is None:
             return False
         if is_edited := ended.shown.ended_s < self._files[path].changed_s < self._spec.created_s:
-            self._remark(EDITED, path)
+            self._add_warning(EDITED, path)
             # The file must be listed, because the folder around it may be removed.
             self._files[path] = replace(self._files[path], name=path)
         return is_edited
@@ -139,26 +141,26 @@ class Inheritance:
 
         The ones that it gets from the user's folder are noted as probably stale.
         """
-        folder, lacked = _joined(self._spec.cwd, dependency.folder), []
+        folder, missing_names = _joined(self._spec.cwd, dependency.folder), []
         for file in files:
             path = _joined(folder, file.name)
             if path in self._writers or stat.S_ISDIR(file.mode or 0):
                 continue
             if path in self._files:
-                self._remark(LEFT_OVER, path)
+                self._add_warning(LEFT_OVER, path)
             else:
-                lacked.append(file.name)
-        return lacked
+                missing_names.append(file.name)
+        return missing_names
 
     def manifest(self) -> bytes:
         """Return the list of all the job's inputs, in the format of `Manifest`."""
         self._find_stale_outputs()
         copies: dict[str, InputFile] = {}
         for link in self._links:
-            behind = dict(self._behind(link))
-            copies |= behind
-            if not behind:
-                self._remark(DANGLING, link)
+            linked_files = dict(self._resolve_link(link))
+            copies |= linked_files
+            if not linked_files:
+                self._add_warning(DANGLING, link)
         rows = [_row(file.name, file) for file in self._unplaced]
         for path, file in (self._files | copies).items():
             if file.name or path in copies:
@@ -170,7 +172,7 @@ class Inheritance:
         """Return the paths to remove and the folders to create, as `Inherited.layout` has them."""
         return json.dumps([sorted(self._removed), [*self._folders]]).encode()
 
-    def _behind(self, link: str) -> Iterator[tuple[str, InputFile]]:
+    def _resolve_link(self, link: str) -> Iterator[tuple[str, InputFile]]:
         """Yield (path through the link, file) for a link's target, or for each file below it."""
         target = link
         for _ in range(LINKS_MAX):
@@ -194,26 +196,30 @@ class Inheritance:
         for path in self._files:
             is_in_subfolder = posixpath.dirname(path) != self._spec.cwd
             if is_in_subfolder and path not in self._writers and _kind(path) in kinds:
-                self._remark(LEFT_OVER, path)
+                self._add_warning(LEFT_OVER, path)
 
-    def _remark(self, text: str, path: str) -> None:
+    def _add_warning(self, text: str, path: str) -> None:
         name = posixpath.relpath(f"/{path}", f"/{self._spec.cwd}")
-        self._remarks.setdefault(text, {})[name] = None
+        self._names_by_warning.setdefault(text, {})[name] = None
 
     def warnings(self) -> list[str]:
         """Return what the user should know about the merge. Call this after `manifest`."""
         return [
-            text.format(first_few([*names], SHOWN_MAX)) for text, names in self._remarks.items()
+            text.format(first_few([*names], SHOWN_MAX))
+            for text, names in self._names_by_warning.items()
         ]
 
 
 def _in_tarball(spec: JobSpec, tarball: Path) -> Iterator[tuple[str, InputFile]]:
     """Yield (path, file) for each file in the job's tarball, as a byte range of that blob."""
-    for _, each in members(tarball):
-        if each.isreg():
-            place = each.size, BlobId(spec.code.id), each.offset_data
-            state = each.mode & 0o777, each.mtime
-            yield each.name, InputFile("", *place, *state, pack_bytes=spec.code.size)
+    for _, member in members(tarball):
+        if member.isreg():
+            size_blob_offset = member.size, BlobId(spec.code.id), member.offset_data
+            mode_and_mtime = member.mode & 0o777, member.mtime
+            yield (
+                member.name,
+                InputFile("", *size_blob_offset, *mode_and_mtime, pack_bytes=spec.code.size),
+            )
 
 
 def _kind(path: str) -> tuple[str, str]:
@@ -237,6 +243,6 @@ def _joined(*parts: str) -> str:
 
 
 def _row(name: str, file: InputFile) -> list[object]:
-    state = file.mode, min(max(file.changed_s, 0), TIME_MAX - 1)
-    place = file.size, file.pack.hex(), file.offset
-    return [name, *place, state, file.digest.hex(), file.pack_bytes]
+    mode_and_mtime = file.mode, min(max(file.changed_s, 0), TIME_MAX - 1)
+    size_blob_offset = file.size, file.pack.hex(), file.offset
+    return [name, *size_blob_offset, mode_and_mtime, file.digest.hex(), file.pack_bytes]

@@ -186,16 +186,16 @@ class _Wait:
 
     async def _outcomes(self) -> list[_EndedDependency]:
         """Return the dependencies in order, once all have ended. Raises DependencyFailed."""
-        run, found = self._run, dict[Step, tuple[Description, Outcome]]()
+        run, outcomes = self._run, dict[Step, tuple[Description, Outcome]]()
         held = self._holdings.jobs.hosted[run.job]
         held.waits_for = list(reversed(run.spec.after))
 
         async def watch(dependency: Step) -> None:
-            found[dependency] = await self._outcome(dependency)
+            outcomes[dependency] = await self._outcome(dependency)
             held.waits_for.remove(dependency)
 
         await for_each(watch, run.spec.after)
-        return [(dependency, *found[dependency]) for dependency in run.spec.after]
+        return [(dependency, *outcomes[dependency]) for dependency in run.spec.after]
 
     async def _outcome(self, dependency: Step) -> tuple[Description, Outcome]:
         run, job = self._run, JobId(dependency.job)
@@ -204,8 +204,8 @@ class _Wait:
                 with trio.move_on_after(AGAIN_S):
                     await self._queries.announced.park()
             try:
-                if found := await self._final_outcome(dependency):
-                    return found
+                if result := await self._final_outcome(dependency):
+                    return result
             except (ControlError, codec.CodecError) as error:
                 _fail_if_removed(dependency, error)
                 run.held_up = f"can't get the state of {dependency.label}: {error}"
@@ -222,7 +222,7 @@ class _Wait:
         run.held_up = ""
         if not is_over:
             return None
-        shown, data = await self._queries.ask(job, "outcome", {})
+        description, data = await self._queries.ask(job, "outcome", {})
         outcome = codec.decode(data, Outcome)
         is_final = outcome.alone_in is None
         if dependency.must_succeed and outcome.state != FINISHED:
@@ -232,7 +232,7 @@ class _Wait:
                     f"{dependency.label} {how}. See: grid status {short_id(job)}"
                 )
         elif is_final:
-            return shown, outcome
+            return description, outcome
         run.held_up = (
             f"{dependency.label} has failed without most of its machines, and may still be "
             "running on those: switch them on"
@@ -247,18 +247,18 @@ class _Wait:
         own_inputs = await self._path(spec.inputs) if spec.inputs else None
         try:
             merged = await in_thread(Inheritance, spec, await self._path(spec.code), own_inputs)
-            for dependency, shown, outcome in dependencies:
+            for dependency, description, outcome in dependencies:
                 files = await self._files_of(outcome)
                 links = (file for file in files if stat.S_ISLNK(file.mode or 0))
                 targets = {file.name: await self._target_of(file) for file in links}
                 removed = listing.unpack_removed(outcome.removed)
-                await in_thread(merged.add, Ended(dependency, shown, files, targets, removed))
+                await in_thread(merged.add, Ended(dependency, description, files, targets, removed))
             inputs = await self._store(await in_thread(merged.manifest))
             await in_thread(Manifest.read, await self._path(inputs))
         except (ValueError, RefusedError) as error:
             raise DependencyFailed(f"the earlier jobs' files can't be merged: {error}") from None
-        partial = await self._partial_rerun_warnings(dependencies, merged)
-        if notice := self._run.notice(NOTE, [*merged.warnings(), *partial]):
+        rerun_warnings = await self._partial_rerun_warnings(dependencies, merged)
+        if notice := self._run.notice(NOTE, [*merged.warnings(), *rerun_warnings]):
             await self._run.commit(notice)
         return Inherited(inputs, await self._store(merged.layout()))
 
@@ -271,26 +271,26 @@ class _Wait:
         lie in one folder. Here the job would get only those of the second. `merged` also learns
         which of the files that were sent are left from such a job.
         """
-        warnings, ids = [], {shown.id for _, shown, _ in dependencies}
-        for dependency, shown, _ in {each[0].name: each for each in dependencies}.values():
-            earlier = [
+        warnings, dependency_ids = [], {description.id for _, description, _ in dependencies}
+        for dependency, description, _ in {each[0].name: each for each in dependencies}.values():
+            earlier_runs = [
                 row
                 for row in await self._job_list.matching(dependency.name)
-                if (row.name, row.owner) == (shown.name, shown.owner)
-                and row.submitted_s < shown.submitted_s
-                and row.id not in ids
+                if (row.name, row.owner) == (description.name, description.owner)
+                and row.submitted_s < description.submitted_s
+                and row.id not in dependency_ids
             ]
-            if not earlier or features.COMMANDS not in shown.needs:
+            if not earlier_runs or features.COMMANDS not in description.needs:
                 continue
-            total = sum(stage.total for stage in shown.stages)
-            row = next((each for each in earlier if each.total > total), earlier[0])
-            lacked = merged.compare(dependency, await self._listed_files(row.id))
-            if lacked and row.total > total:
+            total = sum(stage.total for stage in description.stages)
+            row = next((each for each in earlier_runs if each.total > total), earlier_runs[0])
+            missing_names = merged.compare(dependency, await self._listed_files(row.id))
+            if missing_names and row.total > total:
                 warnings.append(
                     f"{dependency.label} has run {total:,} of the {row.total:,} items of an "
-                    f"earlier job of that name, so this job lacks {first_few(lacked, SHOWN_MAX)}. "
+                    f"earlier job of that name, so this job lacks {first_few(missing_names, SHOWN_MAX)}. "
                     "To get those too, write: "
-                    f"--dependency afterany:{row.id[:8]},afterok:{shown.id[:8]}"
+                    f"--dependency afterany:{row.id[:8]},afterok:{description.id[:8]}"
                 )
         return warnings
 

@@ -38,17 +38,17 @@ async def until_durable(jobs: JobRegistry, job: JobId, report_missing: Report) -
     the user otherwise. `report_missing` is called periodically with the number of bytes that remain
     to be sent.
     """
-    held, run = jobs.hosted.get(job), jobs.led.get(job)
-    if held is None or held.output.outcome is not None:
+    hosted_job, run = jobs.hosted.get(job), jobs.led.get(job)
+    if hosted_job is None or hosted_job.output.outcome is not None:
         return ""
     if run is None or run.replica is None:
         return (
             "another machine already runs the job: leave this machine on "
             "until the job's files have been copied"
         )
-    replica, copies, output = run.replica, run.copies, held.output
-    wanted = min(FILE_COPIES, len(replica.voters) - 1)
-    if not wanted:
+    replica, copies, output = run.replica, run.copies, hosted_job.output
+    wanted_copies = min(FILE_COPIES, len(replica.voters) - 1)
+    if not wanted_copies:
         return LEAVE_ON + "no other machine has a copy of the job"
 
     async def until_over() -> None:
@@ -63,30 +63,32 @@ async def until_durable(jobs: JobRegistry, job: JobId, report_missing: Report) -
         nursery.cancel_scope.cancel()
 
     async def keep_reporting() -> None:
-        before = math.inf
+        previous_missing = math.inf
         while True:
             await trio.sleep(REPORT_EVERY_S)
-            missing = await copies.missing_bytes(dict(replica.info.blobs) | copies.inputs, wanted)
-            if missing < before:
+            missing = await copies.missing_bytes(
+                dict(replica.info.blobs) | copies.inputs, wanted_copies
+            )
+            if missing < previous_missing:
                 nursery.cancel_scope.deadline = trio.current_time() + DURABLE_S
-            before = missing
+            previous_missing = missing
             # Cancelling a send would close the connection, and the user would get no job id.
             with trio.CancelScope(shield=True):
                 await report_missing(missing)
 
-    fewest = None
+    fewest_copies = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(until_over)
         nursery.start_soon(until_deposed)
         nursery.start_soon(keep_reporting)
-        fewest = await _copy(replica, copies, jobs.me)
+        fewest_copies = await _copy(replica, copies, jobs.me)
         nursery.cancel_scope.cancel()
     if output.outcome is not None:
         return ""
-    if fewest is None:
+    if fewest_copies is None:
         return LEAVE_ON + "the job's files have not been copied to enough other machines yet"
-    if fewest < wanted:
-        copy = "a second copy" if fewest else "a copy"
+    if fewest_copies < wanted_copies:
+        copy = "a second copy" if fewest_copies else "a copy"
         return LEAVE_ON + f"the other machines have no room for {copy} of all the job's files"
     if len(replica.voters) == 2 and replica.spec.options.strict:
         return (

@@ -68,14 +68,14 @@ def always_starts_afresh(spec: JobSpec) -> bool:
 
 async def await_other_leaders(marker: Marker, me: bytes = b"") -> None:
     """Wait for as long as another leader renews its lease. Raises FolderError."""
-    times: dict[str, int] = {}
+    lease_times: dict[str, int] = {}
     changed_s = trio.current_time()
     while leaders := [
-        each.name for each in await marker.holders() if each.leads and each.peer != me
+        lease.name for lease in await marker.holders() if lease.leads and lease.peer != me
     ]:
-        latest = {name: (await marker.read(name))[1] for name in leaders}
-        if latest != times:
-            times, changed_s = latest, trio.current_time()
+        new_times = {name: (await marker.read(name))[1] for name in leaders}
+        if new_times != lease_times:
+            lease_times, changed_s = new_times, trio.current_time()
         elif trio.current_time() > changed_s + QUIET_S:
             return
         await trio.sleep(limits.HEARTBEAT_S)
@@ -96,15 +96,15 @@ async def take_folder(
     if last_run != replica.job_state.notes.get(LAST_RUN, b""):
         starts_afresh = True
         await fence.roll_call(starts_afresh)
-    name = secrets.token_bytes(NAME_BYTES)
-    await lease.marker.write(LAST_RUN, name)
+    run_name = secrets.token_bytes(NAME_BYTES)
+    await lease.marker.write(LAST_RUN, run_name)
     must_drop = starts_afresh and scheduler.replayer is not None
     if must_drop:
         if features.RECORDS not in replica.spec.needs:
             recorder.tell(f"restarted {replica.term}", RESTARTED)
         recorder.again(Restarted())
     # The note comes last, so that no log has it together with the record that was to be dropped.
-    recorder.note(LAST_RUN, name, is_urgent=True)
+    recorder.note(LAST_RUN, run_name, is_urgent=True)
     if must_drop:
         with suppress(NotLeadingError):
             await recorder.flushed()

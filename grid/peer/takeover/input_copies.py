@@ -56,8 +56,8 @@ async def keep_inputs(
 
     The task counts as started once the listed blobs are tracked.
     """
-    others = named(replica.spec)
-    packs = {blob: size for blob, size in replica.info.blobs if blob not in others}
+    spec_blobs = named(replica.spec)
+    packs = {blob: size for blob, size in replica.info.blobs if blob not in spec_blobs}
     is_large = sum(packs.values()) > SMALL_INPUTS_BYTES_MAX
     for blob, size in replica.info.blobs:
         if is_large and blob in packs:

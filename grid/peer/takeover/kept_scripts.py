@@ -107,5 +107,5 @@ class KeptScripts:
             return True
         if run is not None or entry is None:
             return run is not None and run.is_ending
-        leaders = {each for each in entry.announcement.leaders if each[0] != jobs.me}
-        return not leaders <= kept.start.others
+        other_leaders = {each for each in entry.announcement.leaders if each[0] != jobs.me}
+        return not other_leaders <= kept.start.others

@@ -33,10 +33,10 @@ async def await_claims(
     stages: Iterable[StageRecord], helpers: Helpers, machines: ListPeers
 ) -> None:
     """Wait for the claims of `machines`, at most for as long as any helper may be silent."""
-    awaited = list(filter(_is_worth_waiting, stages))
+    long_stages = list(filter(_is_worth_waiting, stages))
     with trio.move_on_after(LEASE_S):
         while not all(map(helpers.has_heard, machines())):
-            if all(_is_claimed(stage, helpers.scheduler.claims) for stage in awaited):
+            if all(_is_claimed(stage, helpers.scheduler.claims) for stage in long_stages):
                 return
             await trio.sleep(HEARTBEAT_S / 10)
 
@@ -55,9 +55,9 @@ def _unfinished(stage: StageRecord) -> int:
 
 def _is_claimed(stage: StageRecord, claims: ClaimTable) -> bool:
     unclaimed = stage.declared.copy()
-    held = (claims.held(peer, stage.index) for peer in claims.holders())
+    claimed_ranges = (claims.held(peer, stage.index) for peer in claims.holders())
     done = RangeSet((each.lo, each.hi) for each in stage.results.all())
-    for tasks in (done, stage.failed, stage.cancelled_ranges, *held):
+    for tasks in (done, stage.failed, stage.cancelled_ranges, *claimed_ranges):
         for lo, hi in tasks:
             unclaimed.remove(lo, hi)
     return not unclaimed

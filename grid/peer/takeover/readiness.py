@@ -92,9 +92,9 @@ def trial_key(spec: JobSpec) -> Hashable:
     """Return a value that is equal for jobs whose trials test the same things."""
     software = spec.python, spec.lock, spec.wheels, spec.needs, spec.platforms
     # The `argv` of a batch job lists their programs.
-    own = spec.argv if kind_of(spec) is JobKind.COMMANDS else (spec.code, spec.inputs)
+    program = spec.argv if kind_of(spec) is JobKind.COMMANDS else (spec.code, spec.inputs)
     sandbox = spec.options.network, spec.options.tags, spec.in_place
-    return spec.submitter, software, own, sandbox
+    return spec.submitter, software, program, sandbox
 
 
 def _cancel_trial(job: JobId, record: _StartAttempts) -> None:
@@ -157,7 +157,7 @@ class Readiness:
             and trio.current_time() >= record.retry_at_s
         ):
             record.trial = trio.CancelScope()
-            self.nursery.start_soon(self._try, job, spec, key, record, record.trial)
+            self.nursery.start_soon(self._run_trial, job, spec, key, record, record.trial)
         return record.answer
 
     def is_in_doubt(self, job: JobId) -> bool:
@@ -191,7 +191,7 @@ class Readiness:
         if job in self._records and (entry is None or not entry.live):
             _cancel_trial(job, self._records.pop(job))
 
-    async def _try(
+    async def _run_trial(
         self, job: JobId, spec: JobSpec, key: bytes, record: _StartAttempts, scope: trio.CancelScope
     ) -> None:
         try:
@@ -210,13 +210,15 @@ class Readiness:
 
         async def holders(blob: bytes) -> list[PeerId]:
             entry = self.jobs.board.get(job)
-            known: Sequence[PeerId] = (
+            listed_holders: Sequence[PeerId] = (
                 entry.holders[: limits.HOLDERS_MAX] if entry is not None else ()
             )
             # Large inputs are spread over all machines, and not only over the replicas.
             is_pack = data.inputs is not None and blob in data.inputs.manifest.packs
             others = self.connected() if is_pack else ()
-            return [peer for peer in dict.fromkeys([*known, *others]) if peer != services.me]
+            return [
+                peer for peer in dict.fromkeys([*listed_holders, *others]) if peer != services.me
+            ]
 
         data = JobData(job, services.store, services.fetcher, holders, services.count_slots)
         # This peer might be running tasks of the job in another workspace. Files are pinned
