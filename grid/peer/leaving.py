@@ -82,6 +82,7 @@ class Leaving:
             forget_grid(self.home)
 
     async def _hand_over_work(self, note: SendNote) -> None:
+        """Transfer the leadership of jobs, return the tasks, and send the usage records."""
         with trio.move_on_after(HAND_OVER_S):
             for run in list(self.hosted.jobs.led.values()):
                 if (
@@ -94,6 +95,7 @@ class Leaving:
             await self.hosted.given_up()
             await self.hosted.replicas.await_successors()
         self.profile.slots.draining = True
+        # The helper is the part of this peer that runs tasks for the jobs' leaders.
         helper = self.hosted.helper
         if jobs_with_tasks := dict.fromkeys([*helper.jobs, *helper.retired.values()]):
             await note(

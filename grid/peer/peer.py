@@ -202,6 +202,7 @@ class Peer:
         the next peer itself. Files in grid:// stay here, because the machine is back in seconds.
         Raises ControlError if a job would be lost, unless the parameter "force" is set.
         """
+        # The second list from `stranded` has the `grid.connect()` jobs, which can't be resumed.
         if (connected_runs := self.jobs.stranded()[1]) and not call.params.get("force"):
             names = ", ".join(run.spec.name for run in connected_runs)
             text = f"a restart would end {names}, whose script runs here with grid.connect()"

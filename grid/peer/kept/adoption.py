@@ -78,6 +78,8 @@ class Adoption:
         """Wait up to `CLOSING_S` until each job that has ended here is archived with its files."""
         hosted = self._jobs.hosted.values()
         with trio.move_on_after(CLOSING_S):
+            # `sorting` counts the ended jobs whose blobs are not archived yet. A job in `hosted`
+            # that has an outcome has ended, but is still open.
             while self.hosted.held_files.sorting or any(each.output.outcome for each in hosted):  # noqa: ASYNC110
                 await trio.sleep(CHECK_S)
 
@@ -85,6 +87,7 @@ class Adoption:
 
     def size_of(self, ended: ArchivedJob, name: bytes) -> int:
         """Return the size of a part that this machine has."""
+        # The job's id, in place of a blob's, names the record.
         if name == ended.job:
             return ended.outcome.stdout_bytes + ended.outcome.stderr_bytes
         return self._store.size(BlobId(name)) or 0
@@ -161,6 +164,7 @@ class Adoption:
     async def _archive(self, job: JobId, spec: JobSpec, sender: PeerId, request: Adopt) -> None:
         """Archive a job without its output and files. Raises ControlError, CodecError, OSError."""
         description, outcome = await self.hosted.held_files.outcome(job, sender)
+        # Check again, because the job may have been archived or removed during the download.
         if self._should_adopt(job, spec, request.age_s):
             since_s = time.time() - request.age_s
             self._jobs.adopt(job, request.spec, spec, outcome, description, since_s)
@@ -174,6 +178,7 @@ class Adoption:
         job, output = ended.job, ended.output
         if proof := lineage.prove(proof, job, ended.spec, self._jobs.me):
             write_file(self._jobs.folder / job.hex() / folders.LINEAGE, codec.encode(proof))
+        # Filling is the background download of the printed output that this machine lacks.
         self.hosted.begin_filling(job, output, bytes.fromhex(ended.shown.branch or ""), sender)
         while output.filling is not None:  # noqa: ASYNC110  # The sender's timeout ends the wait.
             await trio.sleep(CHECK_S)

@@ -86,6 +86,7 @@ class Holdings:
         job, name = part
         if name == job:
             entry, hosted = self.jobs.archived.entries.get(job), self.jobs.hosted.get(job)
+            # A job that has just ended is not archived yet, but already has its record.
             if entry is None:
                 return KEPT if hosted is not None and hosted.output.outcome else ABSENT
             return KEPT if entry.has_record else ABSENT
@@ -125,6 +126,7 @@ class Holdings:
         return self.mesh.supports(peer, features.KEEPING)
 
     async def _ask_connected(self, parts: Sequence[Part]) -> Census:
+        """Ask this machine and each connected one that supports it, in batches of parts."""
         census = Census({part: {} for part in parts})
 
         async def ask(peer: PeerId) -> None:

@@ -26,7 +26,10 @@ if TYPE_CHECKING:
 async def unshared(
     job: JobId, more: Collection[bytes], jobs: JobRegistry, store: BlobStore
 ) -> list[bytes]:
-    """Return the job's input blobs, and `more`, except those of other kept or running jobs."""
+    """Return the job's input blobs, except those that other kept or running jobs use.
+
+    `more` lists further input blobs of the job, which another machine has named.
+    """
     inputs_by_job = {
         job_id: inputs_of(entry.spec) for job_id, entry in jobs.board.entries() if entry.live
     }
@@ -44,6 +47,7 @@ async def unshared(
 async def _with_packs(inputs: tuple[bytes, ...], store: BlobStore) -> list[bytes]:
     """Extend a result of `inputs_of` by the packs in its manifest, if this machine has that."""
     with suppress(OSError, *BLOB_ERRORS):
+        # `inputs` is (code,) or (code, manifest).
         if len(inputs) > 1 and (path := await store.path(BlobId(inputs[1]))):
             return [*inputs, *(await store.disk.run(Manifest.read, path)).packs]
     return list(inputs)
@@ -51,6 +55,7 @@ async def _with_packs(inputs: tuple[bytes, ...], store: BlobStore) -> list[bytes
 
 def free(blobs: Iterable[bytes], store: BlobStore) -> None:
     """Delete each of these blobs as soon as nothing has it pinned."""
+    # The store deletes by the owner of a pin, so the blobs first get a common owner.
     for blob in filter(store.has, map(BlobId, blobs)):
         store.pin("forgotten", blob)
     delete_pinned(store, "forgotten")

@@ -101,6 +101,7 @@ class OwnerRequests:
                 removed_from.append(peer)
             except ControlError as error:
                 if error.code == "leader-unreachable":
+                    # The other peers were asked only in case they have the job.
                     if peer in known_holders:
                         why_kept[peer] = "it can't be reached"
                 elif error.code not in (REMOVED, "unknown-job"):
@@ -124,6 +125,7 @@ class OwnerRequests:
         )
 
     async def _forget_on(self, peer: PeerId, job: JobId, order: Notice) -> None:
+        """Have one machine remove the job. Raises ControlError if it doesn't."""
         if peer != self.jobs.me and not self.removals.holdings.understands(peer):
             # First find out whether the peer has the job. We use the "credentials" request for
             # that, because peers of every release answer it if they have the job. The request also
@@ -142,6 +144,7 @@ class OwnerRequests:
         The job counts as fetched once the command has also downloaded those files.
         """
         self._missing[job] = {file.blob for file in files if file.whole}
+        # No blob has this id. The call sends "fetched" at once if there is nothing to download.
         self.blob_sent(job, "")
 
     def blob_sent(self, job: JobId, blob: str) -> None:

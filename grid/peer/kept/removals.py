@@ -87,6 +87,11 @@ class Removals:
     # ---- passing notices on ----
 
     def _notices(self, peer: PeerId, wanted: NoticesWanted) -> Notices:
+        """Return the notices about the jobs that a peer still has.
+
+        For a job that the peer believes to be running, any notice counts. For one that it has
+        archived, only an order does.
+        """
         archive = self._jobs.archived
         ended = filter(archive.__contains__, map(JobId, wanted.running))
         notices = [
@@ -115,6 +120,7 @@ class Removals:
                 jobs += [job for job in batch if job in without_notice]
 
     async def _take(self, notice: Notice, peer: PeerId) -> None:
+        """Obey an order, or process the announcement of an end. Failures are only logged."""
         try:
             if notice.order is not None:
                 await self.obey(notice)
@@ -168,6 +174,7 @@ class Removals:
             raise ControlError(REMOVED, f"no job {short_id(job, 12)} is kept here")
 
     def _check(self, notice: Notice) -> None:
+        """Raise one of `INVALID` unless the job's owner has signed the order for this job."""
         if notice.order is None:
             raise RefusedError("the request to forget a job has no signed order")
         job, certificate = JobId(notice.job), self.membership.check(notice.chain, time.time())

@@ -61,6 +61,7 @@ class Goal(NamedTuple):
 
     copies: int
     counts_borrowed: bool
+    """False if only the copies on machines that are not borrowed count."""
 
     def machines(self, census: Census) -> list[PeerId]:
         """Return the machines whose copies count."""
@@ -78,6 +79,7 @@ class Goal(NamedTuple):
 
 
 SAFE: Final = (Goal(1, counts_borrowed=False), Goal(FILE_COPIES, counts_borrowed=True))
+"""The normal goals: one copy on a machine that stays, and `FILE_COPIES` in all."""
 HANDED_OVER: Final = (Goal(1, counts_borrowed=True),)
 """The goal of a leaving machine, whose own copies don't count. The new holders do the rest."""
 
@@ -91,6 +93,7 @@ class Repair:
     adoption: Adoption
     access: Access
     _due: dict[JobId, None] = field(default_factory=dict, init=False)
+    """The jobs to check in the next round, as an ordered set."""
     _under_replicated: dict[JobId, None] = field(default_factory=dict, init=False)
     """The jobs that lacked copies after their last check."""
     _holders: dict[PeerId, None] = field(default_factory=dict, init=False)
@@ -143,13 +146,14 @@ class Repair:
         return len(self._holders) < count
 
     async def hand_over(self, note: SendNote, strict: bool) -> None:
-        """Have other machines keep all that only this one has, and tell `note` of any rest.
+        """Have other machines keep all that only this one has, and report losses to `note`.
 
         With `strict`, raise ControlError if output files would be lost. The caller must set
         `Holdings.is_leaving` first.
         """
         await self.adoption.settled()
         only_here = await self._meet(HANDED_OVER, list(self.jobs.archived), note)
+        # A part that is named by its job's id is the outcome, and holds no output files.
         file_parts = [(job, blob) for job, blob in only_here if blob != job]
         on_older_releases = await self.holdings.on_earlier_peers([blob for _, blob in file_parts])
         jobs_at_risk = dict.fromkeys(
@@ -208,6 +212,7 @@ class Repair:
         for job, states in lacking.items():
             if (ended := self.jobs.archived.get(job)) is None:
                 continue
+            # A rank is (is borrowed, is the submitter), and lower is better.
             ranks = {
                 peer: (census.is_borrowed[peer], peer == first_leader(ended.spec))
                 for peer in goal.machines(census)
@@ -230,17 +235,20 @@ class Repair:
         for peer in counted:
             plan.up(peer)
         for part in goal.unmet(census):
+            # A part is (job, name).
             size = self.adoption.size_of(ended, part[1])
             sources = census.states[part]
             plan.add(part[1], size, goal.copies, vital=True, spread=True, unconfirmed=sources)
         # The plan is always given the time 0, so its retry delays never expire, and a machine that
-        # has refused a part is not asked again.
+        # has refused a part is not asked again. A negative `wake_s` means that the plan has not
+        # scanned all parts yet.
         while (orders := plan.plan(0.0)) or plan.wake_s() < 0:
             await for_each(partial(self._send, ended, plan, census), orders)
             if job not in self.jobs.archived or (self.holdings.is_leaving and me in counted):
                 return
 
     async def _send(self, ended: ArchivedJob, plan: CopyPlan, census: Census, order: Order) -> None:
+        """Ask one machine to keep some parts, and enter its answer in `plan` and `census`."""
         names = [name for name, _ in order.blobs]
         kept = names if order.peer == self.jobs.me else await self.adoption.ask(ended, order)
         if kept is None:

@@ -88,6 +88,7 @@ class Admission:
     _lookups: int = field(default=0, init=False)
 
     def __post_init__(self) -> None:
+        # Invites that this machine signed with a former key are dropped.
         saved = aside.read(self.path.parent, self.path, lambda data: decode(data, list[Grant]))
         self._grants = [
             grant for grant in saved or () if grant.chain[-1].key == self.membership.identity.public
@@ -169,6 +170,7 @@ class Admission:
                 )
 
     def _open(self) -> list[Grant]:
+        """Return the terms of this peer's invites that can still be used."""
         return [grant for grant in self._grants if self.is_open(grant)]
 
     def uses(self, grant: Grant) -> list[Admitted]:
@@ -251,6 +253,8 @@ class Admission:
             raise RemoteError(
                 "refused", "the joining machine has not signed its request to use this invite"
             )
+        # Look for the terms among this peer's own invites, then in the DHT records that it stores,
+        # and only then on the network.
         grant = next(
             (
                 replace(own_grant, chain=self.membership.chain)
@@ -266,6 +270,7 @@ class Admission:
         if grant is None:
             raise RemoteError("unknown", f"no reachable peer knows this invite: {ASK_AGAIN}")
         if self.is_open(grant):
+            # Another member may just have recorded a use or a withdrawal of this invite.
             await self.sync.catch_up()
         try:
             return self._admit(grant, hello.claim)

@@ -48,6 +48,7 @@ def useful(
     """
     by_subnet: dict[object, Address] = {}
     for host, port in offered[advertised:]:
+        # The first address is the main one, which is kept even if it is on a bridge.
         if not (by_subnet and is_bridge(host)):
             by_subnet.setdefault(_subnet(host), (host, port))
     detected = list(by_subnet.values())
@@ -59,6 +60,7 @@ def useful(
 
 
 def _subnet(host: str) -> object:
+    """Return the /64 network of an IPv6 address. Any other host is returned unchanged."""
     try:
         return IPv6Network((host, 64), strict=False)
     except ValueError:
@@ -71,6 +73,7 @@ def _other_members(node: Node, mesh: Mesh, network: Network) -> list[Address]:
     A member that we have dialled accepts connections. If it is outside our own subnets, it probably
     accepts them from anywhere.
     """
+    # Each value is (certificate chain, address, whether we have dialled the member).
     members = {
         contact.id: (node.chain_of(contact.key), contact.address, False)
         for contact in node.contacts()
@@ -78,6 +81,8 @@ def _other_members(node: Node, mesh: Mesh, network: Network) -> list[Address]:
     for channel in mesh.channels():
         if address := likely_address(channel):
             members[channel.peer] = channel.hello.chain, address, channel.path.way is Way.DIALLED
+    # Loopback addresses come last. Otherwise the order is: dialled and outside our subnets, dialled
+    # and inside, not dialled and inside, not dialled and outside.
     ranked = sorted(
         (is_loopback(address[0]), not dialled, network.is_near(address[0]) == dialled, address)
         for peer, (chain, address, dialled) in members.items()

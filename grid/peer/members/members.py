@@ -130,6 +130,8 @@ class Members:
         self.directory.met(hello)
         self.node.expect(hello.chain)
         owner = hello.chain[-1].owner
+        # An owner is a person, identified by the id of their first machine. That machine's user
+        # name overrides the names from their other machines (see `grid.peer.owners`).
         if peer == owner or owner.hex() not in self.jobs.owners.users:
             self.supervisor.start_soon(self._ask_for_user, peer)
 
@@ -149,6 +151,7 @@ class Members:
         return owners.label(owner.hex(), user(), self.jobs.me.hex())
 
     async def _ask_for_user(self, peer: PeerId) -> None:
+        """Ask a member which user runs it. `Owners.label` stores that as its owner's name."""
         with suppress(OSError, Unanswered, CodecError):
             if (contact := await self.node.locate(peer)) is not None:
                 row = read_any_info(await self.node.ask_info(contact))
@@ -192,6 +195,7 @@ class Members:
             )
 
     def _revoked_machines(self) -> dict[PeerId, str]:
+        """Return the name of each revoked machine. The grid's root key is not a machine."""
         names = dict.fromkeys(
             sorted(self.membership.amendments.revoked - {self.membership.grid}), ""
         )
@@ -203,6 +207,7 @@ class Members:
         return {peer_id(key): name for key, name in names.items()}
 
     def _end_if_revoked(self, job: JobId) -> None:
+        """If a job's submitter is revoked, stop its tasks here, and cancel it if we lead it."""
         entry = self.jobs.board.get(job)
         if entry is not None and entry.live and self.membership.amendments.is_revoked(entry.chain):
             self.stop_helping(job)

@@ -301,7 +301,7 @@ def role_despite(home: Home, invite_text: str) -> str:
 
 
 def save(home: Home, membership: Membership, known: list[Address]) -> None:
-    """Write the membership to disk durably. Raises OSError."""
+    """Durably write the membership and other members' addresses (`known`). Raises OSError."""
     write_file(home.membership, codec.encode((membership.grid, membership.chain, tuple(known))))
 
 

@@ -70,6 +70,7 @@ class Poll(Generic[T]):
         """
         now_s = trio.current_time()
         self._entries = {peer: self._entries.get(peer) or _Entry() for peer in peers}
+        # Each item is (the event for a question's end, the time until which to wait for it).
         awaited = []
         for peer, entry in self._entries.items():
             pause_s = max(age_s, RETRY_S) if entry.has_failed else age_s

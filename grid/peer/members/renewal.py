@@ -82,6 +82,8 @@ class Renewal:
         certificate = member.check(message.chain, now_s)
         if peer_id(certificate.key) != peer or not worth_asking(message.chain, member.chain):
             raise MembershipError("this peer has no better chain to offer to the requesting peer")
+        # A repeated request gets the chain that this peer has already issued for it. In the record
+        # of a renewal, `sponsor` is the replaced chain, and there is no invite (`grant`).
         for admission in self.sync.roster.all(Admitted):
             if (
                 admission.sponsor == message.chain

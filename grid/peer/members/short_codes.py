@@ -103,6 +103,8 @@ class ShortCodes:
         ControlError if the code expires or the guess is wrong.
         """
         bound_host, port = self.profile.listening
+        # Announce only addresses that the socket listens on. "::" covers all of them, and "0.0.0.0"
+        # those of IPv4.
         hosts = [
             own_host
             for own_host in (self.profile.hosts() if self.profile.options.discovery else ())

@@ -174,6 +174,8 @@ class RosterSync:
         """Pull from a peer until this peer has fetched that peer's latest roster, or the connection
         ends.
         """
+        # The digests can still differ after a complete pull, for example if we have more
+        # statements. The same digest is therefore not pulled twice in a row.
         pulled_digest = None
         try:
             while (peer_digest := self._peer_digests.get(peer)) not in (
@@ -192,6 +194,7 @@ class RosterSync:
         """
         rejected_names: list[bytes] = []
         while len(rejected_names) < REFUSED_MAX and (hello := self.mesh.hello(peer)) is not None:
+            # Rejected statements are listed as if we had them, so that they aren't sent again.
             wanted = RosterWanted((*rejected_names, *self.roster.statements)[:NAMES_MAX])
             answer = await try_request(self.mesh, peer, wanted, ASK_S, RosterPage)
             if answer is None:

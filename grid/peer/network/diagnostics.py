@@ -107,6 +107,7 @@ class Diagnostics:
         near: list[PeerId] = []
         far: list[PeerId] = []
         for peer, link in self.mesh.paths.routes.links.items():
+            # A path is repeatable if it was simply dialled, without a relay or hole punching.
             if (path := link.channel.path).repeatable:
                 (near if self.network.is_near(path.address[0]) else far).append(peer)
         return near[:WITNESSES_MAX], far[:WITNESSES_MAX]
@@ -123,6 +124,7 @@ class Diagnostics:
     # ---- reporting ----
 
     def _reach(self, incompatible: set[PeerId]) -> Check:
+        """Return the line that counts the known, connected and unreachable members."""
         connected, unreachable = self.mesh.connected(), self.links.unreachable()
         contacts = [contact.id for contact in self.node.contacts()]
         members = {*contacts, *connected, *unreachable} - {self.mesh.id}
@@ -147,6 +149,10 @@ class Diagnostics:
     def _inbound_check(
         self, answers: dict[PeerId, DialledBack], is_near: bool, command: str
     ) -> Check:
+        """Return the line that says whether the near or the far members can dial this machine.
+
+        `command` is the shell command that opens the port in this machine's firewall, or "".
+        """
         where = "on this network" if is_near else "from outside"
         able_to_dial = [peer for peer, answer in answers.items() if not answer.error]
         peer = next(iter(able_to_dial or answers))
@@ -165,6 +171,7 @@ class Diagnostics:
         host, port = answers[peer].endpoint
         path = self.mesh.path(peer)
         hint = f"allow TCP and UDP port {port} in the firewall of the network or cloud provider"
+        # If the member sees another address than our socket has, there is a NAT in between.
         if path is not None and path.local_host != host:
             local_address = format_address((path.local_host, self._port))
             hint = (

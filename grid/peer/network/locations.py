@@ -97,6 +97,7 @@ async def publish(node: Node, mesh: Mesh, relays: Relays) -> None:
             tuple((peer, path.address) for peer in relays.chosen if (path := mesh.path(peer))),
         ).checked()
         value = codec.encode(location)
+        # A record that was published once must be kept current, even if it would not be needed now.
         is_needed = published_value or location.relays or len(location.addresses) > 1
         is_due = value != published_value or trio.current_time() > renew_at_s
         if is_needed and is_due and len(value) <= VALUE_BYTES_MAX and node.contacts():

@@ -178,6 +178,7 @@ class Access:
         self._peers[peer] = self._peers[peer][0], message.policy
 
     def _of(self, peer: PeerId) -> tuple[Certificate, Policy] | None:
+        """Return (certificate, policy) of this peer or a connected one, or None for any other."""
         if peer == self.jobs.me:
             return self.membership.certificate, self.trust.policy
         return self._peers.get(peer) or (
@@ -284,6 +285,8 @@ class Access:
             or _is_storage(message)
         ):
             return
+        # The remaining cases depend on the job: its submitter needs no work role, and a runner's
+        # policy must accept it.
         spec = self._spec_of(message)
         if not policy.has_role(cert_and_policy[0], spec) or (
             allowed is Who.RUNNER and spec is not None and not self.runs(peer, spec)
@@ -329,6 +332,7 @@ class Access:
         ):
             return False
         if peer != entry.leader and peer not in entry.helpers:
+            # Each item is (peer, epoch). `entry.helpers` caches the peers whose proof was valid.
             leaders = *entry.announcement.leaders, (entry.leader, entry.announcement.epoch)
             if trio.current_time() - entry.heard_s > limits.JOB_FORGET_S or not was_granted(
                 peer, grants, job, leaders

@@ -63,6 +63,7 @@ class Quarantine:
         self._post = post
         self._connected = connected
         self._kept: dict[tuple[bytes, PeerId], tuple[Finding, Evidence]] = {}
+        """Maps (the judge's owner, the accused peer) to the finding and its evidence."""
         for evidence in (
             aside.read(path.parent, path, lambda data: codec.decode(data, list[Evidence])) or ()
         ):
@@ -126,6 +127,7 @@ class Quarantine:
         finding = check_evidence(
             evidence, lambda chain: self._membership.check(chain, now_s), now_s
         )
+        # Count the findings that share this one's allowance (see `FINDINGS_MAX`).
         allowance_used = sum(
             (stored.owner == owner) == (finding.owner == owner) for stored in self.findings()
         )

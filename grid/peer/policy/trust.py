@@ -61,6 +61,7 @@ class TrustList:
         self._grid = membership.grid.hex()
         self._sandbox = sandbox
         self._network = network
+        # The owner's id differs from this machine's if it joined with `--same-owner`.
         initial = {OWNER: GROUPS[OWNER]} if membership.owner != membership.identity.id else {}
         existed = path.exists()
         saved = aside.read(

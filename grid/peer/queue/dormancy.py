@@ -124,6 +124,7 @@ class Dormancy:
             elif now_s > woken_s + CHECK_S and _follows_leader(other):
                 # The job may be at the front of that leader's queue.
                 del self._checks[job]
+        # An urgent check competes only with those that began within `CHECK_S`.
         since_s = now_s - CHECK_S if is_urgent else -math.inf
         if sum(woken_s > since_s for woken_s in self._checks.values()) < CHECKS_MAX:
             self._checks[held.job] = now_s
@@ -143,6 +144,7 @@ class Dormancy:
 
 
 def _follows_leader(held: HostedJob) -> bool:
+    """Return True if the replica hears from a leader whose history is not provisional."""
     replica = held.replica
     if replica is None or held.life.role is not Role.FOLLOWER:
         return False

@@ -14,6 +14,11 @@ scheduling *round* runs:
 3. It wakes the first `AWAKE_JOBS` jobs, and puts all other waiting jobs to sleep.
 
 A round looks at all open replicas, but only at a few of the dormant ones, which may be thousands.
+That gradual scan is the *sweep*.
+
+In this file, `held` is this peer's record of a job of which it has a replica, and `run` is a job
+that it leads. A *waiter* is a run that is blocked in `admit`. A job's *note* is the entry in its
+Raft log that records its phase in the queue and the time that counts towards `--timeout`.
 """
 
 from __future__ import annotations
@@ -85,6 +90,8 @@ class JobQueue:
         """A cache of the machines that fit each job."""
         self._unswept: list[JobId] = []
         """The dormant jobs that have yet to be looked at, with the first of the queue last."""
+        # These are the times of the sweep's next step, of the last sorting of `_unswept`, of the
+        # last search for more machines, and of the last plan for the whole queue.
         self._next_sweep_s = self._sorted_s = self._widened_s = self._planned_s = -math.inf
         self._changed = trio.Event()
 
@@ -98,6 +105,7 @@ class JobQueue:
 
     def must_queue(self, run: ReplicatedRun) -> bool:
         """Return True if `admit` would wait for a reservation."""
+        # `next_stage` is nonzero if the job has already submitted tasks.
         is_exempt = run.replica.job_state.next_stage or self._placer.services.is_local_grid
         return queueing.queues(run.spec) and not is_exempt
 
@@ -231,6 +239,7 @@ class JobQueue:
         """Enter a job into the queue with the machines that could start it, if there are any."""
         job, spec = held.job, held.spec
         any_machine_fits, machines = self._machines_for(held)
+        # A missing offer could change where a detached job goes, or whether any machine fits.
         if (spec.placement or not machines) and not self._offers.are_complete:
             self._unswept.clear()  # Later jobs must not enter before this one.
             return
@@ -245,6 +254,7 @@ class JobQueue:
                 self._decide(held, Phase.QUEUED)
             return
         self._entries.pop(job, None)
+        # Some machines are large enough, but all of them have failed to start such a job.
         if any_machine_fits:
             self.starts.begin_unreserved(held)
         if job not in self.starts.under_way:
@@ -264,6 +274,7 @@ class JobQueue:
     def _machines_for(self, held: HostedJob) -> tuple[bool, tuple[PeerId, ...]]:
         """Return whether any machine fits the job, and those that could start it."""
         now_s, cached = trio.current_time(), self._matches.pop(held.job, None)
+        # A match expires when the machines change, or at an age that grows with the queue.
         stale_s = max(self._offers.resized_s, now_s - MATCH_S_PER_JOB * len(self._matches))
         if cached is None or cached.at_s <= stale_s:
             fitting = self._placer.fitting(held.spec)
@@ -297,6 +308,7 @@ class JobQueue:
         """Ask the machines for reservations, and return the jobs at the front of the queue."""
         queue = in_order(self._entries_to_plan())
         plan = make_plan(queue, self._offers.latest, self.starts.budget)
+        # Jobs that are starting must stay in the requests, or they would lose their reservations.
         for job, start in self.starts.under_way.items():
             if start.machine is not None:
                 plan.requests[start.machine].insert(0, job)
@@ -325,6 +337,7 @@ class JobQueue:
         Only the job's leader can write to its log or end it. A dormant job is woken for that only
         if it has a `--timeout`.
         """
+        # A machine that is not connected yet may have room for the job.
         if trio.current_time() > self._widened_s + WIDEN_S:
             self._widened_s = trio.current_time()
             self._dormancy.hosted.nursery.start_soon(self._placer.candidates.connect_widely)
@@ -372,6 +385,7 @@ class JobQueue:
 
 
 def _note(before: QueueNote, phase: Phase, machine: bytes) -> Noted:
+    """Return the log entry for a new phase, which carries over the elapsed time of `before`."""
     now_s = time.time()
     note = QueueNote(phase, now_s, before.elapsed_s(now_s), machine)
     return Noted(queueing.NOTE, codec.encode(note))

@@ -34,6 +34,8 @@ ANSWER_S: Final = 3.0
 
 
 class _Asked(NamedTuple):
+    """The latest request to a machine, and the times at which it was first and last asked."""
+
     message: Reserve
     first_s: float
     last_s: float
@@ -126,12 +128,14 @@ class Offers:
 
     def _is_due(self, peer: PeerId, asked: _Asked, now_s: float) -> bool:
         """Return True if an unchanged request must be repeated."""
+        # An empty request only asks for the offer, so it is repeated only after a new `refresh`.
         if not asked.message.jobs and self._refreshed_s <= asked.last_s:
             return False
         interval_s = REPEAT_S if self.takes_reservations(peer) else limits.HEARTBEAT_S
         return now_s >= asked.last_s + interval_s
 
     def _ask(self, peer: PeerId, asked: _Asked) -> None:
+        """Send a request. A peer below the minimum version counts as offering nothing."""
         self._asked[peer] = asked
         if self.takes_reservations(peer):
             self.send(peer, asked.message)

@@ -86,6 +86,7 @@ class Placer:
             return Placement(services.me)
         if script_on == "any":
             return Placement()
+        # If leaders are distrusted or there is no sandbox here, the script is tied to one machine.
         if spec.options.distrusts_leaders or not self.neighbours.profile.trust.policy.sandbox:
             # In a group of two, the other machine takes a job over when its user detaches.
             other = PeerId(spec.replicas[-1])
@@ -128,6 +129,7 @@ class Placer:
 
     def preferred(self, peers: Iterable[PeerId], spec: JobSpec) -> tuple[PeerId, ...]:
         """Return those of `peers` that have not failed to start such a job, the best one first."""
+        # Jobs with the same `trial_key` need the same software and sandbox to start.
         submitter, key, now_s = first_leader(spec), trial_key(spec), trio.current_time()
 
         def order(peer: PeerId) -> tuple[int, ...]:
@@ -155,6 +157,7 @@ class Placer:
 
 
 def _meets(peer: PeerId, offer: Offer, placement: Placement) -> bool:
+    """Return True if a machine is the one that `placement` names, or else has all it asks for."""
     if placement.on:
         return peer == placement.on
     has_shares = all(_has_share(offer, share) for share in placement.shares)

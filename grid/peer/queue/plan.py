@@ -33,6 +33,7 @@ class Entry(NamedTuple):
     """A job in the queue. Entries sort by their place among their owner's jobs."""
 
     rank: tuple[int, float]
+    """The negated priority, and the time of submission."""
     job: JobId
     owner: bytes
     needs: Resources
@@ -84,6 +85,7 @@ class _Planner:
         self._awaited: set[Hashable] = set()
         """Each item is a machine, an owner, and a resource for which a job of theirs waits."""
         self._known = {job for each in offers.values() for job in (*each.pending, *each.granted)}
+        """The jobs that already have a pending or granted request on some machine."""
 
     def keep(self, entry: Entry) -> None:
         """Repeat a job's existing requests, and add no new ones.
@@ -103,6 +105,7 @@ class _Planner:
         Failing that, it is requested on the full machines, except where an earlier job of its owner
         already waits for the same resource.
         """
+        # This maps each full machine to the item that a request there would add to `_awaited`.
         wait_keys: dict[PeerId, Hashable] = {}
         is_requested = False
         for peer in entry.machines:

@@ -38,6 +38,8 @@ LEASE_S: Final = 20.0
 
 @dataclass
 class _Request:
+    """The jobs that one peer has asked for, the end of its lease, and the last offer it got."""
+
     jobs: tuple[bytes, ...]
     until_s: float
     answer: Offer | None = None
@@ -101,6 +103,7 @@ class Reserving:
         self._report()
 
     async def _run(self) -> None:
+        """At each heartbeat, drop the lapsed requests and send the offer where it has changed."""
         while True:
             if not self._requests:
                 await self._asked.park()
@@ -116,6 +119,7 @@ class Reserving:
             self._report()
 
     def _report(self, *, to_all: bool = False) -> None:
+        """Send a changed offer to the peers that need it now, or with `to_all` to all askers."""
         self._states = [each.state for each in self.services.slots.reservations.by_job.values()]
         offer = self._offer()
         for peer, request in self._requests.items():

@@ -111,6 +111,8 @@ class Starts:
             return False
         if kind_of(spec) is not JobKind.COMMANDS:
             return True
+        # A batch job's commands can run there without its leader, so the job moves only to a
+        # machine that is likely to stay available.
         is_submitter = machine == first_leader(spec)
         is_reluctant = placer.neighbours.reluctance(machine, spec)
         return placer.may_lead(machine, spec) and not (is_submitter or is_reluctant)
@@ -204,6 +206,7 @@ class Starts:
             if machine in replica.voters:
                 await run.hand_over([machine])
             else:
+                # Only a voter can lead, so have the machine added to the Raft group first.
                 replica.recruit = machine
                 replica.upkeep.unpark_all()
             await pause()
@@ -224,6 +227,7 @@ class Starts:
         that has not used the grid yet (`is_independent`) keeps it through an election.
         """
         pause, is_script = _pauses(), kind_of(run.spec) is not JobKind.COMMANDS
+        # `run.search` is set while the job, having failed to start, looks for another leader.
         while run.search is None and not _has_slot(run):
             # After an election, a new run on this peer may have adopted the same process.
             next_run = self.dormancy.hosted.jobs.led.get(run.job)

@@ -85,6 +85,7 @@ class Departure:
                 nursery.cancel_scope.cancel()
         log.warning("this machine leaves the grid, because it was only borrowed")
         rest(Reason("it is leaving"))
+        # Files get about half of the remaining time at most, so that the jobs get the rest.
         with trio.move_on_after(min(FILES_S, max(CHECK_S, (self.until_s - self.wall_s()) / 2))):
             copy_until_s = trio.current_time()
             if self.hurry.is_set() and has_jobs():

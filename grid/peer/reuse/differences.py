@@ -33,6 +33,7 @@ def in_tarballs(
     """
     old_files, new_files = _files(old, old_spec), _files(new, new_spec)
     scripts = _name(old_spec.script, old_spec), _name(new_spec.script, new_spec)
+    # `scripts` is (old name, new name). A renamed script is compared under its new name.
     if scripts[0] not in new_files and scripts[1] not in old_files and scripts[0] in old_files:
         old_files[scripts[1]] = old_files.pop(scripts[0])
     differing = [

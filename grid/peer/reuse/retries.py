@@ -7,6 +7,9 @@ A job with `--in-place` has no copies of its files. Their times show which have 
 job ended. The commands that name such a file run again. Any command might have read a file that
 none names, so the user must then confirm with `--keep-finished` that the finished commands are
 still valid.
+
+`pins` is the name under which a request pins its blobs, so that the store doesn't evict them. A
+`Book` describes the earlier job's results, and how the new job differs from it.
 """
 
 from __future__ import annotations
@@ -96,6 +99,7 @@ class Retries:
         request = {**submission, "reuse": submission["retry"]}
         if spec.in_place:
             spec = replace(spec, needs=tuple(sorted({*spec.needs, features.LATE_INPUTS})))
+            # "kept" is set by `--keep-finished`.
             if not submission["kept"]:
                 request["edited"] = await self._edited_in_place(old, paths, pins)
         spec, book = await self.reuse.prepare(spec, request, pins)
@@ -128,7 +132,10 @@ class Retries:
     async def _edited_in_place(
         self, old: Kept, paths: Mapping[bytes, Path], pins: str
     ) -> list[str]:
-        """Return `Book.edited`. Raises ControlError if a file that no command names has changed."""
+        """Return the files in the job's folder that have changed since its results were made.
+
+        Raises ControlError if one of them is named by no command.
+        """
         # Imported here because it would slow down each peer's start.
         from grid.packing.in_place import named_by_commands
 
@@ -172,6 +179,8 @@ def _edited_since_submission(spec: JobSpec, paths: Mapping[bytes, Path], folder:
         member.name: member.mtime for _, member in members(paths[spec.code.id]) if member.isreg()
     }
     for name, file in Manifest.read(paths[spec.inputs.id]).files.items() if spec.inputs else ():
+        # Names with these two prefixes are relative to the working folder, and plain names to the
+        # script's folder. Other names that start with "@/" are not files in `folder`.
         bare_name = name.removeprefix(patterns.COMMAND_FILES).removeprefix(patterns.SLURM_SCRIPTS)
         if not bare_name.startswith("@/"):
             base = posixpath.dirname(spec.script) if bare_name == name else spec.cwd

@@ -86,6 +86,7 @@ class Inheritance:
             else:
                 self._files[_joined(self._script_folder, plain_name(file.name))] = file
         self._links: dict[str, str] = {}
+        """The target of each symbolic link, by the link's path."""
         self._folders: dict[str, None] = {}
         self._removed: set[str] = set()
         self._writers: dict[str, str] = {}
@@ -99,6 +100,7 @@ class Inheritance:
             self._add_warning(UNKNOWN_REMOVALS, folder)
         elif ended.removed:
             self._remove({_joined(folder, name) for name in ended.removed}, ended)
+        # This dependency has waited for these jobs, so overwriting their files is no conflict.
         predecessors = {dependency.id for dependency in ended.shown.after or ()}
         for file in ended.files:
             path, mode = _joined(folder, file.name), file.mode or 0o644
@@ -163,6 +165,7 @@ class Inheritance:
                 self._add_warning(DANGLING, link)
         rows = [_row(file.name, file) for file in self._unplaced]
         for path, file in (self._files | copies).items():
+            # A file without a name is already in the tarball, and needs no row.
             if file.name or path in copies:
                 name = manifest_name(posixpath.relpath(f"/{path}", f"/{self._script_folder}"))
                 rows.append(_row(name, file))
@@ -223,6 +226,7 @@ def _in_tarball(spec: JobSpec, tarball: Path) -> Iterator[tuple[str, InputFile]]
 
 
 def _kind(path: str) -> tuple[str, str]:
+    """Return a path's folder and extension."""
     return posixpath.dirname(path), posixpath.splitext(path)[1]
 
 
@@ -243,6 +247,7 @@ def _joined(*parts: str) -> str:
 
 
 def _row(name: str, file: InputFile) -> list[object]:
+    """Return a file's entry in the manifest."""
     mode_and_mtime = file.mode, min(max(file.changed_s, 0), TIME_MAX - 1)
     size_blob_offset = file.size, file.pack.hex(), file.offset
     return [name, *size_blob_offset, mode_and_mtime, file.digest.hex(), file.pack_bytes]

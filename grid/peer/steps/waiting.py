@@ -5,7 +5,7 @@ dependencies' output files as further inputs (see `inheritance.py`).
 
 - The job fails as soon as a dependency that must succeed has failed or was cancelled, or if a
   dependency has been removed. It never fails because a machine can't be reached. It then waits, and
-  says for what.
+  says for what in `run.held_up`, which users see.
 - A dependency that has failed in a minority partition may still be running on the other side (see
   `grid.replication.minority`). The job then keeps waiting, unless it is in a minority partition
   too. In that case it may fail, because its own failure can be withdrawn in the same way.
@@ -198,6 +198,7 @@ class _Wait:
         return [(dependency, *outcomes[dependency]) for dependency in run.spec.after]
 
     async def _outcome(self, dependency: Step) -> tuple[Description, Outcome]:
+        """Wait for one dependency's final outcome. Raises DependencyFailed."""
         run, job = self._run, JobId(dependency.job)
         while True:
             while recently_live(self._holdings.jobs.board.get(job)):
@@ -224,8 +225,10 @@ class _Wait:
             return None
         description, data = await self._queries.ask(job, "outcome", {})
         outcome = codec.decode(data, Outcome)
+        # `alone_in` is set for a failure in a minority partition, which may be withdrawn.
         is_final = outcome.alone_in is None
         if dependency.must_succeed and outcome.state != FINISHED:
+            # `unmet` is nonempty if this job is in a minority partition itself.
             if is_final or minority.unmet(run.replica, run.replica.voters):
                 how = "has failed" if outcome.state == FAILED else "was cancelled"
                 raise DependencyFailed(
@@ -272,6 +275,7 @@ class _Wait:
         which of the files that were sent are left from such a job.
         """
         warnings, dependency_ids = [], {description.id for _, description, _ in dependencies}
+        # Of several dependencies with the same name, only the last is considered.
         for dependency, description, _ in {each[0].name: each for each in dependencies}.values():
             earlier_runs = [
                 row
@@ -302,6 +306,11 @@ class _Wait:
         return []
 
     async def _files_of(self, outcome: Outcome) -> list[File]:
+        """Return a job's output files.
+
+        A long list is stored in blobs, called pages. The outcome then has a placeholder with a
+        nonzero `start` for each page.
+        """
         files = []
         for file in outcome.files:
             if file.name != listing.PLACEHOLDER:
@@ -348,6 +357,7 @@ class _Wait:
             unseen = [blob for blob in missing if blob not in holders]
             for blob, peer in (await self._holdings.on_earlier_peers(unseen)).items():
                 holders[blob] = [peer]
+            # A later leader doesn't wait, so it also registers the blobs without a known holder.
             for blob in [*(holders if is_first else missing)]:
                 copies.spread(blob, missing.pop(BlobId(blob)), holders.get(blob, ()))
             if missing:

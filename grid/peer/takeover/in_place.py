@@ -73,6 +73,7 @@ async def await_other_leaders(marker: Marker, me: bytes = b"") -> None:
     while leaders := [
         lease.name for lease in await marker.holders() if lease.leads and lease.peer != me
     ]:
+        # `read` returns a file's content and its time.
         new_times = {name: (await marker.read(name))[1] for name in leaders}
         if new_times != lease_times:
             lease_times, changed_s = new_times, trio.current_time()
@@ -89,6 +90,8 @@ async def take_folder(
     If the log's results have to be dropped, this peer logs that and resigns, which cancels the
     call. The script then starts in the next term.
     """
+    # A roll call checks the other machines' leases in the folder. With `starts_afresh`, it revokes
+    # them all.
     fence, recorder = Fence(scheduler, lease), scheduler.recorder
     starts_afresh = always_starts_afresh(replica.spec)
     await fence.roll_call(starts_afresh)
@@ -98,6 +101,7 @@ async def take_folder(
         await fence.roll_call(starts_afresh)
     run_name = secrets.token_bytes(NAME_BYTES)
     await lease.marker.write(LAST_RUN, run_name)
+    # There is a replayer if the log has recorded work from an earlier leader.
     must_drop = starts_afresh and scheduler.replayer is not None
     if must_drop:
         if features.RECORDS not in replica.spec.needs:

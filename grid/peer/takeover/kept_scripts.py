@@ -47,6 +47,7 @@ class LastStart(NamedTuple):
     def of(cls, replica: Replica) -> LastStart:
         """Read the committed part of a log."""
         leaders = recorded_leaders(replica, first_leader(replica.spec))
+        # Each item is (peer, epoch).
         others = frozenset(each for each in leaders if each[0] != replica.node.peer)
         return cls(replica.job_state.notes.get(NOTE, b""), others)
 
@@ -71,6 +72,7 @@ class KeptScripts:
     def keep(self, replica: Replica, script: Script, began_s: float) -> None:
         """Take the script of an abandoned run, and kill it unless a later run adopts it."""
         kept = self.by_job[replica.job] = Kept(script, LastStart.of(replica), began_s)
+        # The tenancy keeps the script's workspace (its folder and processes) open between runs.
         script.tenancy.pass_on()
         self.services.nursery.start_soon(self._watch, replica.job, replica.spec, kept)
 
@@ -81,6 +83,7 @@ class KeptScripts:
         state, written = replica.job_state, kept.script.written
         start = LastStart.of(replica)
         is_latest = start.note == kept.start.note and start.others <= kept.start.others
+        # `next_stage` is nonzero if the log has tasks, and `written` is the script's output.
         if is_latest and not state.next_stage and written and written.can_continue(state):
             return kept
         await self.kill(replica.job)
@@ -92,6 +95,7 @@ class KeptScripts:
             await kept.script.tenancy.aclose()
 
     async def _watch(self, job: JobId, spec: JobSpec, kept: Kept) -> None:
+        """Kill a kept script once it can't be adopted, or at the latest after `LEADERLESS_S`."""
         deadline_s = trio.current_time() + LEADERLESS_S
         while self.by_job.get(job) is kept:
             must_go = self.profile.leaving or self.services.refusal(spec)

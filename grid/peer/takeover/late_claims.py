@@ -42,6 +42,7 @@ async def await_claims(
 
 
 def _is_worth_waiting(stage: StageRecord) -> bool:
+    """Return True if a stage has unfinished tasks that may be long or have side effects."""
     # Nested calls end with their parents' workers.
     if stage.parent is not None or not _unfinished(stage):
         return False
@@ -54,6 +55,7 @@ def _unfinished(stage: StageRecord) -> int:
 
 
 def _is_claimed(stage: StageRecord, claims: ClaimTable) -> bool:
+    """Return True if each task of the stage has ended or is claimed by a machine."""
     unclaimed = stage.declared.copy()
     claimed_ranges = (claims.held(peer, stage.index) for peer in claims.holders())
     done = RangeSet((each.lo, each.hi) for each in stage.results.all())

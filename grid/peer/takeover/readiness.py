@@ -91,7 +91,7 @@ class _StartAttempts:
 def trial_key(spec: JobSpec) -> Hashable:
     """Return a value that is equal for jobs whose trials test the same things."""
     software = spec.python, spec.lock, spec.wheels, spec.needs, spec.platforms
-    # The `argv` of a batch job lists their programs.
+    # The `argv` of a batch job lists the programs of its commands.
     program = spec.argv if kind_of(spec) is JobKind.COMMANDS else (spec.code, spec.inputs)
     sandbox = spec.options.network, spec.options.tags, spec.in_place
     return spec.submitter, software, program, sandbox
