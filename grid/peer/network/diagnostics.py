@@ -154,13 +154,11 @@ class Diagnostics:
         `command` is the shell command that opens the port in this machine's firewall, or "".
         """
         where = "on this network" if is_near else "from outside"
-        able_to_dial = [peer for peer, answer in answers.items() if not answer.error]
-        peer = next(iter(able_to_dial or answers))
+        passed = [peer for peer, answer in answers.items() if not answer.error]
+        peer = next(iter(passed or answers))
         address = format_address(answers[peer].endpoint)
-        if able_to_dial:
-            text = (
-                f"TCP {where}: {self.links.names(able_to_dial)} can dial this machine at {address}"
-            )
+        if passed:
+            text = f"TCP {where}: {self.links.names(passed)} can dial this machine at {address}"
             return Check("inbound", ok=True, text=text)
         text = (
             f"TCP {where}: {self.links.names(list(answers))} can't dial this machine at {address} "

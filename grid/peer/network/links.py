@@ -200,9 +200,9 @@ class Links:
                     self._tested_s[peer] = trio.current_time()
                     nursery.start_soon(self._test, peer)
                 for obstacle, peers in self.obstacles().items():
-                    if unreported := [peer for peer in peers if peer not in already_reported]:
+                    if new_peers := [peer for peer in peers if peer not in already_reported]:
                         self.tell(
-                            f"can't reach {self.names(unreported)}: {obstacle.why}. See: grid doctor"
+                            f"can't reach {self.names(new_peers)}: {obstacle.why}. See: grid doctor"
                         )
                 already_reported = self.unreachable()
 

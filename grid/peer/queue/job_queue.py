@@ -273,16 +273,16 @@ class JobQueue:
 
     def _machines_for(self, held: HostedJob) -> tuple[bool, tuple[PeerId, ...]]:
         """Return whether any machine fits the job, and those that could start it."""
-        now_s, cached = trio.current_time(), self._matches.pop(held.job, None)
+        now_s, match = trio.current_time(), self._matches.pop(held.job, None)
         # A match expires when the machines change, or at an age that grows with the queue.
         stale_s = max(self._offers.resized_s, now_s - MATCH_S_PER_JOB * len(self._matches))
-        if cached is None or cached.at_s <= stale_s:
+        if match is None or match.at_s <= stale_s:
             fitting = self._placer.fitting(held.spec)
-            cached = _Match(self._placer.preferred(fitting, held.spec), now_s)
-            if len(cached.machines) < len(fitting):
-                return True, cached.machines  # The others are passed over only for a while.
-        self._matches[held.job] = cached
-        return bool(cached.machines), cached.machines
+            match = _Match(self._placer.preferred(fitting, held.spec), now_s)
+            if len(match.machines) < len(fitting):
+                return True, match.machines  # The others are passed over only for a while.
+        self._matches[held.job] = match
+        return bool(match.machines), match.machines
 
     def _take_grants(self) -> None:
         """Start each job that has a reservation, on the best machine that has granted one."""

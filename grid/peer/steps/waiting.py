@@ -288,11 +288,11 @@ class _Wait:
                 continue
             total = sum(stage.total for stage in description.stages)
             row = next((each for each in earlier_runs if each.total > total), earlier_runs[0])
-            missing_names = merged.compare(dependency, await self._listed_files(row.id))
-            if missing_names and row.total > total:
+            missing = merged.compare(dependency, await self._listed_files(row.id))
+            if missing and row.total > total:
                 warnings.append(
                     f"{dependency.label} has run {total:,} of the {row.total:,} items of an "
-                    f"earlier job of that name, so this job lacks {first_few(missing_names, SHOWN_MAX)}. "
+                    f"earlier job of that name, so this job lacks {first_few(missing, SHOWN_MAX)}. "
                     "To get those too, write: "
                     f"--dependency afterany:{row.id[:8]},afterok:{description.id[:8]}"
                 )
