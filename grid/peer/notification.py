@@ -44,4 +44,6 @@ def load(path: Path) -> Notification | None:
     except FileNotFoundError:
         return None
     except (OSError, ValueError, TypeError):
-        return Notification("", FAILED, f"is lost, because {path} can't be read")
+        return Notification(
+            "", FAILED, f"is lost, because {path} can't be read: run it yourself if needed"
+        )

@@ -110,7 +110,12 @@ class MessageRouter:
             log.debug("a message from %s was dropped: %s", short_id(peer), error)
         # Either this machine's disk has failed, or the job has ended here in the meantime.
         except OSError as error:
-            log.warning("a message from %s could not be handled: %s", self._name(peer), error)
+            log.warning(
+                "a message from %s could not be handled: %s. "
+                "If this repeats, check the disk with: grid doctor",
+                self._name(peer),
+                error,
+            )
         # Any other exception is a bug in peergrid. The connection also serves other jobs, so it
         # stays open and only this message is lost.
         except Exception as error:

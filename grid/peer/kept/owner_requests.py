@@ -132,7 +132,10 @@ class OwnerRequests:
             # opens a connection, whose handshake shows which features the peer has.
             await self.queries.request_unproved(peer, job, "credentials", {})
             if not self._supports_forget(peer):
-                raise ControlError("too-old", "it runs an older release, which can't forget jobs")
+                raise ControlError(
+                    "too-old",
+                    "it runs an older release, which can't forget jobs: update peergrid there",
+                )
         await self.queries.ask_peer(peer, job, "forget", {"notice": codec.encode(order).hex()})
 
     def _supports_forget(self, peer: PeerId) -> bool:
@@ -193,7 +196,7 @@ class OwnerRequests:
         certificate = self.membership.certificate
         if asker != self.jobs.me:
             if (hello := self.queries.mesh.hello(asker)) is None:
-                raise ControlError("refused", "the requesting peer is not connected")
+                raise ControlError("refused", "the requesting peer is not connected", "try again")
             certificate = hello.chain[-1]
         if certificate.owner.hex() != owner:
             label = self.jobs.owners.label(owner, owner_name)

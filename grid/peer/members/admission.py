@@ -149,7 +149,11 @@ class Admission:
             self._grants = [*closed[-INVITES_MAX:], *still_open, grant]
             write_file(self.path, encode(self._grants))
         except (MembershipError, InviteError, OSError) as error:
-            raise ControlError("refused", f"this peer can't make that invite: {error}") from None
+            raise ControlError(
+                "refused",
+                f"this peer can't make that invite: {error}",
+                "check this machine with: grid doctor, or make the invite on an admin's machine",
+            ) from None
         await self._publish(grant)
         return invite.encode()
 
@@ -248,10 +252,16 @@ class Admission:
         The transport has already verified that the machine holds the invite that `hello` names.
         """
         if not self.membership.roles & Role.INVITE:
-            raise RemoteError("unknown", "the peer at that address is not allowed to admit others")
+            raise RemoteError(
+                "unknown",
+                "the peer at that address is not allowed to admit others: "
+                "start the peer of the machine that made the invite, and join again",
+            )
         if hello.claim is None or hello.claim.key != hello.public:
             raise RemoteError(
-                "refused", "the joining machine has not signed its request to use this invite"
+                "refused",
+                "the joining machine has not signed its request to use this invite: "
+                "update peergrid on it, and join again",
             )
         # Look for the terms among this peer's own invites, then in the DHT records that it stores,
         # and only then on the network.
@@ -276,7 +286,9 @@ class Admission:
             return self._admit(grant, hello.claim)
         except (MembershipError, OSError) as error:
             raise RemoteError(
-                "refused", f"the peer at that address can't accept this invite: {error}"
+                "refused",
+                f"the peer at that address can't accept this invite: {error}. "
+                "Type grid doctor there, or ask for a new invite",
             ) from None
 
     async def _look_up(self, invite: bytes, terms: bytes) -> Grant | None:

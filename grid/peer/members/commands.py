@@ -177,4 +177,8 @@ def _recording() -> Iterator[None]:
     try:
         yield
     except (MembershipError, OSError) as error:
-        raise ControlError("refused", f"this peer can't record the change: {error}") from None
+        raise ControlError(
+            "refused",
+            f"this peer can't record the change: {error}",
+            "check this machine with: grid doctor, and then run the command again",
+        ) from None

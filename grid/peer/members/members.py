@@ -162,7 +162,10 @@ class Members:
     def _changed(self) -> None:
         """Act on a change of the roster."""
         if self.membership.amendments.is_revoked(self.membership.chain):
-            self.presence.tell("this machine was revoked from the grid, so its peer is stopping")
+            self.presence.tell(
+                "this machine was revoked from the grid, so its peer is stopping. "
+                "To rejoin, ask for a new invite"
+            )
             # Running commands look for the reason as soon as their connections close, so it must
             # be saved before the peer stops.
             with suppress(ConfigError):

@@ -349,7 +349,9 @@ class Access:
         """
         cert_and_policy = self._of(by)
         if cert_and_policy is None:
-            raise ControlError("refused", "the peer that asked to cancel the job is not connected")
+            raise ControlError(
+                "refused", "the peer that asked to cancel the job is not connected", "try again"
+            )
         if not cert_and_policy[0].roles & Role.SUBMIT:
             raise ControlError(
                 "role",

@@ -49,7 +49,8 @@ DANGLING: Final = (
     "send its target with --file, or use the target's own path"
 )
 UNKNOWN_REMOVALS: Final = (
-    "an earlier job in {} has removed too many files to list, so this job may still see them"
+    "an earlier job in {} has removed too many files to list, so this job may still see them: "
+    "if that matters, have this job remove them first"
 )
 LEFT_OVER: Final = (
     "the job gets {} from your folder, beside the files that an earlier job has written there: "

@@ -116,7 +116,10 @@ class Dependencies:
             await trio.sleep_forever()
         except (OSError, StoreFull) as error:
             # Another machine may have room for the lists of files.
-            run.held_up = f"the earlier jobs' files can't be listed on this machine: {error}"
+            run.held_up = (
+                f"the earlier jobs' files can't be listed on this machine: {error}. "
+                "The job will try again. Check the disk of its leader with: grid doctor"
+            )
             await trio.sleep(limits.JOB_FORGET_S)
             run.replica.resign()
             await trio.sleep_forever()
@@ -209,7 +212,10 @@ class _Wait:
                     return result
             except (ControlError, codec.CodecError) as error:
                 _fail_if_removed(dependency, error)
-                run.held_up = f"can't get the state of {dependency.label}: {error}"
+                run.held_up = (
+                    f"can't get the state of {dependency.label}: {error}. "
+                    "The job keeps asking: switch on a machine that has that job"
+                )
             await trio.sleep(AGAIN_S)
 
     async def _final_outcome(self, dependency: Step) -> tuple[Description, Outcome] | None:
@@ -259,7 +265,10 @@ class _Wait:
             inputs = await self._store(await in_thread(merged.manifest))
             await in_thread(Manifest.read, await self._path(inputs))
         except (ValueError, RefusedError) as error:
-            raise DependencyFailed(f"the earlier jobs' files can't be merged: {error}") from None
+            raise DependencyFailed(
+                f"the earlier jobs' files can't be merged: {error}. "
+                "Download them with grid result JOB -o DIR, and submit the job without --after"
+            ) from None
         rerun_warnings = await self._partial_rerun_warnings(dependencies, merged)
         if notice := self._run.notice(NOTE, [*merged.warnings(), *rerun_warnings]):
             await self._run.commit(notice)

@@ -92,7 +92,8 @@ async def until_durable(jobs: JobRegistry, job: JobId, report_missing: Report) -
         return LEAVE_ON + f"the other machines have no room for {copy} of all the job's files"
     if len(replica.voters) == 2 and replica.spec.options.strict:
         return (
-            "only two machines have the job, so with --strict it pauses while either of them is off"
+            "only two machines have the job, so with --strict it pauses while either of them is "
+            "off: leave both on"
         )
     return ""
 

@@ -49,7 +49,8 @@ QUIET_S: Final = 5.0
 systems keep times in steps of two seconds.
 """
 OTHER_LEADER: Final = (
-    "the job waits, because an unreachable machine is still running it in its folder"
+    "the job waits, because an unreachable machine is still running it in its folder. "
+    "Nothing needs to be done: the wait ends when that machine stops or is reachable again"
 )
 ENDED_ELSEWHERE: Final = (
     "the job's marker is gone, so the job has probably ended on the machines that can't be "

@@ -166,7 +166,12 @@ class Readiness:
 
     def failed(self, job: JobId, reason: str) -> None:
         """Record that the job could not be started here, and postpone the next trial."""
-        log.warning("job %s can't start here: %s", short_id(job), reason)
+        log.warning(
+            "job %s can't start here: %s. For the job's state, type: grid explain %s",
+            short_id(job),
+            reason,
+            short_id(job),
+        )
         self._valid_until_s.clear()
         record = self._records.setdefault(job, _StartAttempts())
         record.answer = unable(reason)
