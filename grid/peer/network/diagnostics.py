@@ -173,8 +173,8 @@ class Diagnostics:
         if path is not None and path.local_host != host:
             local_address = format_address((path.local_host, self._port))
             hint = (
-                f"on the router, forward TCP and UDP port {port} to {local_address}. On a cloud VM, allow "
-                "that port in the provider's firewall"
+                f"on the router, forward TCP and UDP port {port} to {local_address}. "
+                "On a cloud VM, allow that port in the provider's firewall"
             )
         return Check("inbound", None, text, f"{hint}. Here: {command}" if command else hint)
 
