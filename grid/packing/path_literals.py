@@ -166,21 +166,21 @@ def join(left: str, right: str) -> str:
     )
 
 
-def _paths_of_table(place: str) -> list[str]:
-    """Return the paths that `grid.sql` reads for the table at `place`.
+def _paths_of_table(location: str) -> list[str]:
+    """Return the paths that `grid.sql` reads for the table at `location`.
 
-    For a table in a SQLite database, that is the database. If `place` names one version of a
+    For a table in a SQLite database, that is the database. If `location` names one version of a
     Delta or Iceberg table, the table's whole folder is returned.
     """
-    if found := re.fullmatch(
-        r"(?:sqlite:/{0,3})?(.*\.(?:sqlite3?|db3?))(?:/[^/]+)?|sqlite:/{0,3}(.*)/[^/]+", place
+    if sqlite_match := re.fullmatch(
+        r"(?:sqlite:/{0,3})?(.*\.(?:sqlite3?|db3?))(?:/[^/]+)?|sqlite:/{0,3}(.*)/[^/]+", location
     ):
-        file = found[1] or found[2]
+        file = sqlite_match[1] or sqlite_match[2]
         # Data warehouses have folders with names such as sales.db/, which are not SQLite files.
         if not os.path.isdir(file):
             return [file]
     return [
-        re.sub(r"(/metadata/[^/]*\.metadata\.json)?(\?(version|snapshot|as_of)=.*)?$", "", place)
+        re.sub(r"(/metadata/[^/]*\.metadata\.json)?(\?(version|snapshot|as_of)=.*)?$", "", location)
     ]
 
 
@@ -198,22 +198,22 @@ class _Reader:
         self._known: dict[ast.expr, _Values] = {}
         for node in ast.walk(tree):
             self._bind(node)
-        self._read_variables(tree)
+        self._report_env_variables(tree)
         stack: list[ast.AST] = [tree]
         while stack:
             stack.extend(reversed(self._visit(stack.pop())))
 
-    def _read_variables(self, tree: ast.Module) -> None:
+    def _report_env_variables(self, tree: ast.Module) -> None:
         """Report the environment variables that the module may read.
 
         Every "$NAME" in a string literal is reported. If the module uses `os.environ` or `getenv`,
         any word in a string literal could be a variable's name, so all those words are reported.
         """
         texts = strings_in(tree)
-        searched = [SHELL_VARIABLE]
+        patterns = [SHELL_VARIABLE]
         if not ENVIRONMENT.isdisjoint(map(last_name, ast.walk(tree))):
-            searched.append(re.compile(r"\w+"))
-        for pattern in searched:
+            patterns.append(re.compile(r"\w+"))
+        for pattern in patterns:
             self._finder.variables.update(
                 dict.fromkeys(name for text in texts for name in pattern.findall(text))
             )
@@ -259,8 +259,8 @@ class _Reader:
         if node not in self._known:
             # This dummy entry ends the recursion in an assignment such as `path = path + "/x"`.
             self._known[node] = (UNKNOWN,)
-            found = tuple(dict.fromkeys(self._evaluate(node, depth + 1)))
-            self._known[node] = found if 0 < len(found) <= VALUES_MAX else (UNKNOWN,)
+            values = tuple(dict.fromkeys(self._evaluate(node, depth + 1)))
+            self._known[node] = values if 0 < len(values) <= VALUES_MAX else (UNKNOWN,)
         return self._known[node]
 
     def _evaluate(self, node: ast.expr, depth: int) -> Iterable[str]:
@@ -289,7 +289,11 @@ class _Reader:
             case ast.Name(id="__file__"):
                 return (ROOTED + str(self._path),)
             case ast.Name(id=name):
-                return [text for bound in self._bound.get(name, [None]) for text in values(bound)]
+                return [
+                    text
+                    for assigned_value in self._bound.get(name, [None])
+                    for text in values(assigned_value)
+                ]
             case ast.Attribute(value=inner, attr="parent"):
                 return map(_parent, values(inner))
             case ast.Subscript(
@@ -312,9 +316,9 @@ class _Reader:
                 return self._call(node, depth)
         return (UNKNOWN,)
 
-    def _elements(self, many: ast.expr | None, depth: int) -> Iterable[str]:
-        """Return the strings that iterating over the expression `many` may produce."""
-        match many:
+    def _elements(self, iterable: ast.expr | None, depth: int) -> Iterable[str]:
+        """Return the strings that iterating over the expression `iterable` may produce."""
+        match iterable:
             case (
                 ast.List(elts=parts)
                 | ast.Tuple(elts=parts)
@@ -325,8 +329,8 @@ class _Reader:
             case ast.Name(id=name) if depth < DEPTH_MAX:
                 return [
                     text
-                    for bound in self._bound.get(name, [None])
-                    for text in self._elements(bound, depth + 1)
+                    for assigned_value in self._bound.get(name, [None])
+                    for text in self._elements(assigned_value, depth + 1)
                 ]
             case ast.Call(func=function, args=[inner, *_]) if last_name(function) in (
                 "sorted",
@@ -337,7 +341,7 @@ class _Reader:
             ):
                 return self._elements(inner, depth + 1)
             case ast.Call(func=function) if last_name(function) in GLOBBING:
-                return self._values(many, depth)
+                return self._values(iterable, depth)
         return (UNKNOWN,)
 
     def _call(self, call: ast.Call, depth: int) -> Iterable[str]:
@@ -373,7 +377,7 @@ class _Reader:
         if name in PATH_PRESERVING:
             return arguments[0] if arguments else self._values(receiver, depth)
         if receiver is not None:
-            return _method(name, self._values(receiver, depth), arguments)
+            return _evaluate_method(name, self._values(receiver, depth), arguments)
         return (UNKNOWN,)
 
     # ---- uses ----
@@ -398,10 +402,10 @@ class _Reader:
                 ast.Assign(targets=[target], value=value)
                 | ast.AugAssign(target=target, value=value)
             ) if _is_search_path(target):
-                self._add_search(value)
+                self._add_search_folders(value)
             case ast.Call():
-                if (rest := self._visit_call(node)) is not None:
-                    return rest
+                if (unvisited_nodes := self._visit_call(node)) is not None:
+                    return unvisited_nodes
         if (
             isinstance(node, ast.expr)
             and self._is_partly_known(node)
@@ -431,8 +435,8 @@ class _Reader:
         if name == "addsitedir" or (
             name in ("append", "insert", "extend") and _is_search_path(receiver)
         ):
-            for word in call.args:
-                self._add_search(word)
+            for argument in call.args:
+                self._add_search_folders(argument)
             return []
         if name == "files" and (receiver is None or last_name(receiver) == "grid"):
             for text in self._values(call.args[0]) if call.args else ("**",):
@@ -441,56 +445,62 @@ class _Reader:
                 )
             return []
         if name == "sql" and last_name(receiver) == "grid":
-            given = [*call.args, *(word.value for word in call.keywords)]
+            arguments = [*call.args, *(argument.value for argument in call.keywords)]
             for text in (
-                text for word in given for text in self._values(word) if text.strip(UNKNOWN)
+                text
+                for argument in arguments
+                for text in self._values(argument)
+                if text.strip(UNKNOWN)
             ):
-                for place in re.findall("'([^']+)'", text) or [text]:
-                    for path in _paths_of_table(place):
+                for location in re.findall("'([^']+)'", text) or [text]:
+                    for path in _paths_of_table(location):
                         self._finder.take(path, self._near, is_input=True)
-            return [word for word in given if not isinstance(word, ast.Constant)]
+            return [argument for argument in arguments if not isinstance(argument, ast.Constant)]
         if name in DOTENV and not call.args:
             self._finder.take(".env", self._near)
-        target = self._written(call, name, receiver)
+        output_path = self._output_path(call, name, receiver)
         if name in ASKING:
             if self._is_partly_known(receiver):
-                looked_at = self._values(receiver)
+                tested_paths = self._values(receiver)
             else:
-                looked_at = self._values(call.args[0] if call.args else None)
+                tested_paths = self._values(call.args[0] if call.args else None)
             if not name.endswith("file"):
                 # Every folder must be taken, so the search doesn't stop at the first.
                 are_taken = [
                     self._finder.take_folder(text, self._near)
-                    for text in looked_at
+                    for text in tested_paths
                     if UNKNOWN not in text
                 ]
                 if any(are_taken):
                     return []
-            composed = [
-                text for text in looked_at if UNKNOWN in text and text.strip(UNKNOWN + "/.")
+            partial_paths = [
+                text for text in tested_paths if UNKNOWN in text and text.strip(UNKNOWN + "/.")
             ]
             self._take(
                 join(self._here, join(ANYWHERE if text.startswith(UNKNOWN) else "", text))
-                for text in composed
+                for text in partial_paths
             )
-        if target is None:
+        if output_path is None:
             return None
-        for text in self._values(target):
+        for text in self._values(output_path):
             self._finder.take_folder(
                 text if name in ("makedirs", "mkdir", "rmtree") else _parent(text),
                 self._near,
             )
         parts: list[ast.AST | None] = [receiver, *call.args, *call.keywords]
-        return [part for part in parts if part is not None and part is not target]
+        return [part for part in parts if part is not None and part is not output_path]
 
-    def _written(self, call: ast.Call, name: str, receiver: ast.expr | None) -> ast.expr | None:
+    def _output_path(self, call: ast.Call, name: str, receiver: ast.expr | None) -> ast.expr | None:
         """Return the expression for the path that the call only writes to, or None."""
         if name in ("write_text", "write_bytes", "touch"):
             return receiver
         is_method = self._is_partly_known(receiver)
         if name == "open":
-            words = call.args if is_method else call.args[1:]
-            modes = [*words[:1], *(word.value for word in call.keywords if word.arg == "mode")]
+            args_after_path = call.args if is_method else call.args[1:]
+            modes = [
+                *args_after_path[:1],
+                *(keyword.value for keyword in call.keywords if keyword.arg == "mode"),
+            ]
             mode = modes[0].value if modes and isinstance(modes[0], ast.Constant) else ""
             if not isinstance(mode, str) or not mode.startswith(("w", "x")):
                 return None
@@ -500,13 +510,13 @@ class _Reader:
             return receiver
         return call.args[0] if call.args else None
 
-    def _add_search(self, node: ast.expr) -> None:
+    def _add_search_folders(self, node: ast.expr) -> None:
         parts = node.elts if isinstance(node, ast.List | ast.Tuple) else [node]
         if isinstance(node, ast.BinOp) and not self._is_partly_known(node):
             parts = [node.left, node.right]
         for part in parts:
             if isinstance(part, ast.List | ast.Tuple):
-                self._add_search(part)
+                self._add_search_folders(part)
             else:
                 self.named.search.update(
                     dict.fromkeys(text for text in self._values(part) if UNKNOWN not in text)
@@ -518,7 +528,7 @@ def _receiver(call: ast.Call) -> ast.expr | None:
     return call.func.value if isinstance(call.func, ast.Attribute) else None
 
 
-def _method(name: str, receiver: _Values, arguments: list[_Values]) -> Iterable[str]:
+def _evaluate_method(name: str, receiver: _Values, arguments: list[_Values]) -> Iterable[str]:
     if name == "joinpath":
         return _joined([receiver, *arguments])
     if name == "format":

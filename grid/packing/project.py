@@ -119,27 +119,35 @@ def environments(project: Project | None) -> list[PythonEnvironment]:
     These are the activated environment, the nearest `.venv` at or above the project or the working
     folder, and the environment that peergrid itself runs in.
     """
-    own = PythonEnvironment(
+    running_environment = PythonEnvironment(
         Path(sys.prefix),
         Path(sys.executable),
         sysconfig.get_python_version(),
         tuple(entry for entry in sys.path if entry.endswith(("site-packages", "dist-packages"))),
     )
     prefixes = []
-    active = os.environ.get("VIRTUAL_ENV") or os.environ.get("CONDA_PREFIX")
-    if active:
+    active_prefix = os.environ.get("VIRTUAL_ENV") or os.environ.get("CONDA_PREFIX")
+    if active_prefix:
         # If the activated environment has its own `grid`, then either we are that program, or the
         # user has passed it over on purpose by typing the path of another.
-        prefixes.append(own.prefix if os.path.exists(f"{active}/bin/grid") else Path(active))
+        prefixes.append(
+            running_environment.prefix
+            if os.path.exists(f"{active_prefix}/bin/grid")
+            else Path(active_prefix)
+        )
     owners = project.owners if project else {0, os.getuid()}
-    near = (folder / ".venv" for folder in _upwards(project.root if project else Path.cwd()))
-    prefixes += [prefix for prefix in near if _owner(prefix) in owners][:1]
-    prefixes.append(own.prefix)
-    found = (
-        own if prefix.resolve() == own.prefix.resolve() else _environment(prefix)
+    venv_folders = (
+        folder / ".venv" for folder in _upwards(project.root if project else Path.cwd())
+    )
+    prefixes += [prefix for prefix in venv_folders if _owner(prefix) in owners][:1]
+    prefixes.append(running_environment.prefix)
+    candidates = (
+        running_environment
+        if prefix.resolve() == running_environment.prefix.resolve()
+        else _environment(prefix)
         for prefix in prefixes
     )
-    return list(dict.fromkeys(filter(None, found)))
+    return list(dict.fromkeys(filter(None, candidates)))
 
 
 def read_toml(path: Path) -> TomlTable:

@@ -76,26 +76,26 @@ def describe(
     """
     if "dry-run" in submission.options:
         return sorted(f"  {collector.shown(path)}" for path in scan.sent)
-    is_whole = "as-is" in submission.options
-    scripts = () if submission.kind is JobKind.COMMANDS else SCRIPTS
-    parts = [f"sent with the job: {', '.join(sent)}"] if sent and not is_whole else []
+    is_whole_project = "as-is" in submission.options
+    ignored_suffixes = () if submission.kind is JobKind.COMMANDS else SCRIPTS
+    parts = [f"sent with the job: {', '.join(sent)}"] if sent and not is_whole_project else []
     ranks: dict[str, _Rank] = {}
-    count, is_partial = 0, False
-    for path, shown, rank in _ranked(scan, collector):
-        if FOR_READERS.search(path) or path.endswith(scripts) or path in item_lists:
+    count, is_count_partial = 0, False
+    for path, shown_path, rank in _ranked(scan, collector):
+        if FOR_READERS.search(path) or path.endswith(ignored_suffixes) or path in item_lists:
             continue
-        if is_whole and (rank > _Rank.MENTIONED or whole_project.is_secret(path)):
+        if is_whole_project and (rank > _Rank.MENTIONED or whole_project.is_secret(path)):
             continue
         # A partly sent folder has no name to show, and what is too large has a note of its own.
-        if not (shown.endswith("/") or path in scan.oversized or shown in scan.oversized):
-            ranks[shown] = min(rank, ranks.get(shown, rank))
+        if not (shown_path.endswith("/") or path in scan.oversized or shown_path in scan.oversized):
+            ranks[shown_path] = min(rank, ranks.get(shown_path, rank))
         if path.endswith("/"):
-            is_partial = True
+            is_count_partial = True
         else:
             count += 1
     if options := _options(ranks):
-        amount = plural(min(count, unsent.NAMES_MAX) if is_partial else count, "file")
-        if is_partial:
+        amount = plural(min(count, unsent.NAMES_MAX) if is_count_partial else count, "file")
+        if is_count_partial:
             amount = f"more than {amount}" if count else "some files"
         parts.append(f"not sent: {amount}. If the job needs any, add {options}")
     return ["; ".join(parts)] if parts else []
@@ -109,8 +109,8 @@ def _ranked(scan: unsent.Scan, collector: FileCollector) -> Iterator[tuple[str, 
     dotfiles count.
     """
     script, top = collector.script, os.path.commonpath(collector.bases)
-    homes = f"{collector.cwd}/", f"{collector.cwd if collector.module else script.parent}/"
-    stems = {_stem(path) for path in scan.sent - {str(script)} if not path.endswith(".py")}
+    main_folders = f"{collector.cwd}/", f"{collector.cwd if collector.module else script.parent}/"
+    input_stems = {_stem(path) for path in scan.sent - {str(script)} if not path.endswith(".py")}
     for path in dict.fromkeys([*scan.missing, *filter(scan.lacks, collector.hidden)]):
         if OF_TOOLS.search(path, len(top)):
             continue
@@ -118,11 +118,11 @@ def _ranked(scan: unsent.Scan, collector: FileCollector) -> Iterator[tuple[str, 
         if path in collector.hidden:
             yield path, path, _Rank.MENTIONED
         elif is_hidden(name, is_file=True):
-            if path.startswith(homes):
+            if path.startswith(main_folders):
                 yield path, path, _Rank.DOTFILE if path == outermost else _Rank.OTHER
-        elif _stem(outermost) in stems:
+        elif _stem(outermost) in input_stems:
             yield path, outermost, _Rank.COMPANION
-        elif path.startswith(homes):
+        elif path.startswith(main_folders):
             is_mentioned = {name, os.path.basename(outermost)} & collector.words
             yield path, outermost, _Rank.MENTIONED if is_mentioned else _Rank.OTHER
 
@@ -149,17 +149,17 @@ def _options(ranks: dict[str, _Rank]) -> str:
         else:
             by_rank[rank] += paths
     options: list[str] = []
-    rest = ""
+    ending = ""
     for rank, paths in by_rank.items():
-        most = COMPANIONS_MAX if rank is _Rank.COMPANION else OTHERS_MAX
-        offered = paths
+        limit = COMPANIONS_MAX if rank is _Rank.COMPANION else OTHERS_MAX
+        suggestions = paths
         if rank in (_Rank.COMPANION, _Rank.OTHER):
             # All members could read a key, so its mere presence is no reason to suggest it.
-            offered = [*islice(filterfalse(whole_project.is_secret, paths), most + 1)]
-        options += map(_option, offered[:most])
-        if len(offered) > most:
-            rest = " and so on"
-    return " ".join(options) + rest
+            suggestions = [*islice(filterfalse(whole_project.is_secret, paths), limit + 1)]
+        options += map(_option, suggestions[:limit])
+        if len(suggestions) > limit:
+            ending = " and so on"
+    return " ".join(options) + ending
 
 
 def _option(path: str) -> str:

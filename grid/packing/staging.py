@@ -112,8 +112,8 @@ def stage(submission: Submission, found: InputPaths, staging: Path, recipient: R
             for pack in packs:
                 pack.hashes = cache.get(pack.states) or b""
             index.write_bytes(b"".join(dict.fromkeys(pack.blob for pack in packs)))
-            kept = {*names_in(recipient.stock(index, _total(packs)))}
-            missing = [pack for pack in packs if pack.blob not in kept]
+            stored_blobs = {*names_in(recipient.stock(index, _total(packs)))}
+            missing = [pack for pack in packs if pack.blob not in stored_blobs]
             _Copier(folder).run(missing, recipient.show)
             for pack in missing:
                 cache.put(pack.states, pack.hashes, pack.began_ns)
@@ -133,50 +133,52 @@ def _total(packs: list[_Pack]) -> int:
     return sum({pack.blob or pack.states: pack.size for pack in packs}.values())
 
 
-def _is_users(file: _File, generated: str) -> bool:
-    """Return whether a file is the user's own, and not a model's or one below `generated`.
+def _is_user_file(file: _File, staging_prefix: str) -> bool:
+    """Return whether a file is the user's own, and not a model's or one below `staging_prefix`.
 
     The copy of a database counts as the user's, because it has the original's mode and time.
     """
-    if file.path.startswith(generated):
-        return file.path.startswith(f"{generated}{databases.FOLDER}/")
+    if file.path.startswith(staging_prefix):
+        return file.path.startswith(f"{staging_prefix}{databases.FOLDER}/")
     return not file.name.startswith(MODELS)
 
 
-def _group(found: InputPaths, generated: str) -> Iterator[list[_File]]:
+def _group(found: InputPaths, staging_prefix: str) -> Iterator[list[_File]]:
     """Yield the files of each pack.
 
     A model's file is always alone, so that its blob is the same in every job. So is a file that was
     generated for this job, because its pack would otherwise never count as unchanged.
     """
-    small: list[_File] = []
+    small_files: list[_File] = []
     for name in sorted(found):
         file = _File(name, found[name], FileState.of(os.stat(found[name])))
-        if file.state.size < PACK_BYTES and _is_users(file, generated):
-            small.append(file)
+        if file.state.size < PACK_BYTES and _is_user_file(file, staging_prefix):
+            small_files.append(file)
         else:
             yield [file]
-    weights = (max(file.state.size, PACK_BYTES // PACK_FILES_MAX) for file in small)
-    for run in borders.split((file.name for file in small), weights, PACK_BYTES):
-        yield small[run]
+    weights = (max(file.state.size, PACK_BYTES // PACK_FILES_MAX) for file in small_files)
+    for pack_slice in borders.split((file.name for file in small_files), weights, PACK_BYTES):
+        yield small_files[pack_slice]
 
 
-def _write_manifest(path: Path, packs: list[_Pack], generated: str) -> None:
+def _write_manifest(path: Path, packs: list[_Pack], staging_prefix: str) -> None:
     rows: dict[str, str] = {}
     has_digests = sum(len(pack.files) for pack in packs) <= DIGESTS_MAX
     encode = json.JSONEncoder(separators=(",", ":")).encode
     for pack in packs:
         blob, offset = pack.blob.hex(), 0
         digests = names_in(pack.hashes[BLOB_ID_BYTES:], DIGEST_BYTES) if has_digests else []
-        for at, (name, _, state) in enumerate(pack.files):
+        for index, (name, _, state) in enumerate(pack.files):
             row: list[object] = [name, state.size, blob, offset]
             # The time of a generated file would make the manifest differ in every run.
-            if _is_users(pack.files[at], generated):
+            if _is_user_file(pack.files[index], staging_prefix):
                 row.append((state.mode & 0o777, max(0, state.mtime_ns) / 10**9))
-            rows[name] = encode(row + [digest.hex() for digest in digests[at : at + 1]])
+            rows[name] = encode(row + [digest.hex() for digest in digests[index : index + 1]])
             offset += state.size
     names = sorted(rows)
-    texts = [f"{',' if at else '['}{rows.pop(name)}" for at, name in enumerate(names)] or ["["]
+    texts = [f"{',' if index else '['}{rows.pop(name)}" for index, name in enumerate(names)] or [
+        "["
+    ]
     texts[-1] += "]"
     borders.write_aligned(path, names or [""], texts)
 
@@ -221,15 +223,15 @@ class _Copier:
 
     def _write(self, pack: _Pack) -> None:
         pack.began_ns = time.time_ns()
-        path, whole, digests = self._folder / f"{id(pack)}.new", blake3(), []
+        path, pack_hasher, digests = self._folder / f"{id(pack)}.new", blake3(), []
         with path.open("w+b", buffering=0) as target:
-            for at, file in enumerate(pack.files):
+            for index, file in enumerate(pack.files):
                 # A file that is alone in its pack needs no digest of its own.
-                own = [blake3()] if len(pack.files) > 1 else []
-                state = self._append(pack, file.path, target.fileno(), [whole, *own])
-                pack.files[at] = file._replace(state=state)
-                digests += [hasher.digest(DIGEST_BYTES) for hasher in own]
-        pack.hashes = b"".join([whole.digest(), *digests])
+                file_hashers = [blake3()] if len(pack.files) > 1 else []
+                state = self._append(pack, file.path, target.fileno(), [pack_hasher, *file_hashers])
+                pack.files[index] = file._replace(state=state)
+                digests += [hasher.digest(DIGEST_BYTES) for hasher in file_hashers]
+        pack.hashes = b"".join([pack_hasher.digest(), *digests])
         path.replace(self._folder / pack.blob.hex())
 
     def _append(self, pack: _Pack, path: str, target: int, hashers: list[blake3]) -> FileState:
@@ -264,9 +266,9 @@ class _Copier:
 
 def _begins_with(source: int, target: int, start: int, size: int) -> bool:
     """Return whether `source` begins with the `size` bytes at `start` in `target`."""
-    for at in range(0, size, COPY_BYTES):
-        length = min(COPY_BYTES, size - at)
-        data = os.pread(source, length, at)
-        if len(data) < length or data != os.pread(target, length, start + at):
+    for offset in range(0, size, COPY_BYTES):
+        length = min(COPY_BYTES, size - offset)
+        data = os.pread(source, length, offset)
+        if len(data) < length or data != os.pread(target, length, start + offset):
             return False
     return True

@@ -55,18 +55,18 @@ GRID_OUTPUT: Final = re.compile(r"grid-([0-9a-f]{8}(-\d+)?|versions|outside)|slu
 
 def _linked(paths: Iterable[str]) -> list[str]:
     """Return the files that are symbolic or hard links, or to which another of `paths` leads."""
-    found: set[str] = set()
+    linked_paths: set[str] = set()
     first_paths: dict[tuple[int, int], str] = {}
     for path in paths:
         with contextlib.suppress(OSError):
             status = os.lstat(path)
             if stat.S_ISLNK(status.st_mode) or status.st_nlink > 1:
-                found.add(path)
+                linked_paths.add(path)
                 status = os.stat(path)
             first = first_paths.setdefault((status.st_dev, status.st_ino), path)
             if first != path:
-                found.update((first, path))
-    return sorted(found)
+                linked_paths.update((first, path))
+    return sorted(linked_paths)
 
 
 class Scan:
@@ -96,7 +96,7 @@ class Scan:
         self._snapshot = snapshot
         self._names: list[tuple[str, str, str]] = []
         """The prefix, the absolute path and the suffix of each entry of the list."""
-        self._empty: list[str] = []
+        self._empty_folders: list[str] = []
         self._bases = dict.fromkeys(map(str, bases))
         self._occupied = _with_parents([*map(os.path.dirname, self.sent), *self._bases])
         """The base folders, and the folders of which something is sent."""
@@ -115,8 +115,8 @@ class Scan:
         The empty folders below the base folders are added to the snapshot instead of the list.
         """
         snapshot = self._snapshot
-        snapshot.folders.update(map(Path, self._empty))
-        created = _with_parents(self._empty)
+        snapshot.folders.update(map(Path, self._empty_folders))
+        created = _with_parents(self._empty_folders)
         names = [
             prefix + snapshot.name(Path(path)) + suffix
             for prefix, path, suffix in self._names
@@ -150,33 +150,35 @@ class Scan:
         subfolders, breadth first, and last the job's other folders.
         """
         folders = self._folders_of_job(root)
-        near = dict.fromkeys(filter(self._is_near, folders))
-        for folder in near:
+        near_folders = dict.fromkeys(filter(self._is_near, folders))
+        for folder in near_folders:
             self._scan_present(folder, "")
         while self._waiting:
             self._scan_absent(self._waiting.popleft())
         for folder in reversed(folders):
-            if folder not in near:
+            if folder not in near_folders:
                 self._scan_present(folder, "./")
         self.missing += [path + suffix for _, path, suffix in self._names if suffix]
 
     def _folders_of_job(self, root: str) -> list[str]:
         """Return the folders of the job's copy whose entries may be listed, with parents first."""
-        found = {root: None, **self._bases}
+        folders = {root: None, **self._bases}
         for path in sorted(self._folders):
             parent, name = os.path.split(path)
             if (
-                parent in found
+                parent in folders
                 and not name.startswith((".", "__pycache__"))
                 and not is_private(path)
             ):
-                found[path] = None
-        return [folder for folder in found if folder != root or folder in self._bases]
+                folders[path] = None
+        return [folder for folder in folders if folder != root or folder in self._bases]
 
     def _is_near(self, folder: str) -> bool:
         """Return whether a folder lies in a base folder, and not in one that is too large."""
-        above = _with_parents([folder])
-        return not above.isdisjoint(self._bases) and not any(p in self.oversized for p in above)
+        ancestors = _with_parents([folder])
+        return not ancestors.isdisjoint(self._bases) and not any(
+            p in self.oversized for p in ancestors
+        )
 
     def _has_room(self) -> bool:
         return len(self._names) < NAMES_MAX and self._read < ENTRIES_MAX
@@ -196,7 +198,7 @@ class Scan:
         if self._has_room() and len(entries := self._entries(folder, NAMES_MAX + 1)) <= NAMES_MAX:
             self._add(entries, "")
             if not entries:
-                self._empty.append(folder)
+                self._empty_folders.append(folder)
         else:
             self._names.append(("", folder, "/"))
 
@@ -216,8 +218,8 @@ class Scan:
     def _entries(self, folder: str, most: int) -> list[os.DirEntry[str]]:
         """Return at most `most` of a folder's unsent entries without a dot, sorted by name."""
         entries: list[os.DirEntry[str]] = []
-        with contextlib.suppress(OSError), os.scandir(folder) as found:
-            for entry in filter(self._is_unsent, found):
+        with contextlib.suppress(OSError), os.scandir(folder) as listing:
+            for entry in filter(self._is_unsent, listing):
                 self._read += 1
                 is_dotted = entry.name.startswith(".")
                 if (is_dotted or len(entries) < NAMES_MAX) and entry.is_file():
@@ -241,13 +243,13 @@ class Scan:
 
 def _with_parents(paths: Iterable[str]) -> set[str]:
     """Return these absolute paths and all folders above them."""
-    found: set[str] = set()
+    all_paths: set[str] = set()
     for start in paths:
         path = start
-        while path not in found:
-            found.add(path)
+        while path not in all_paths:
+            all_paths.add(path)
             path = os.path.dirname(path)
-    return found
+    return all_paths
 
 
 def is_private(folder: str) -> bool:

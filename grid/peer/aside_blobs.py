@@ -62,17 +62,17 @@ class AsideBlobs:
         paths = [Path(item.path) for item in aside.unreadable(self._home)]
         if paths == self._searched:
             return
-        named = await self._store.disk.run(_blob_ids, paths)
+        referenced_blobs = await self._store.disk.run(_blob_ids, paths)
         for blob in self._store.pinned_by(OWNER):
-            if blob not in named:
+            if blob not in referenced_blobs:
                 self._store.unpin(OWNER, blob)
-        for blob in filter(self._store.has, named):
+        for blob in filter(self._store.has, referenced_blobs):
             self._store.pin(OWNER, blob)
         self._searched = paths
 
 
 def _blob_ids(paths: list[Path]) -> dict[BlobId, None]:
-    found: dict[BlobId, None] = {}
+    blob_ids: dict[BlobId, None] = {}
     for path in paths:
         for file in (path, *sorted(path.rglob("*"))):
             with suppress(OSError, ValueError):  # An empty file can't be mapped.
@@ -81,5 +81,5 @@ def _blob_ids(paths: list[Path]) -> dict[BlobId, None]:
                         file.open("rb") as source,
                         mmap.mmap(source.fileno(), 0, access=mmap.ACCESS_READ) as data,
                     ):
-                        found.update(dict.fromkeys(map(BlobId, _BLOB_ID.findall(data))))
-    return found
+                        blob_ids.update(dict.fromkeys(map(BlobId, _BLOB_ID.findall(data))))
+    return blob_ids

@@ -54,45 +54,50 @@ def of_project(
         return resolver.resolve(request)
 
     def unlocked(versions: Sequence[Package], *options: str) -> Packages:
-        file = main.pyproject_path
-        words = (each.replace("--group=", f"--group={file}:") for each in options)
-        found = compiled(file, versions, *words)
-        if not main.name or "build-system" not in main.pyproject:
-            return found
-        own = Package({"name": main.name, "directory": {"path": str(main.root)}})
-        return [*(each for each in found if each.name != own.name), own]
+        file = main_project.pyproject_path
+        uv_options = (each.replace("--group=", f"--group={file}:") for each in options)
+        packages = compiled(file, versions, *uv_options)
+        if not main_project.name or "build-system" not in main_project.pyproject:
+            return packages
+        project_package = Package(
+            {"name": main_project.name, "directory": {"path": str(main_project.root)}}
+        )
+        return [*(each for each in packages if each.name != project_package.name), project_package]
 
     def locked(*options: str) -> Packages:
         # uv writes paths relative to the workspace's root.
-        member = ["--package", main.name] if main.name else []
-        export = partial(resolver.export, lock.parent, *member, *options)
-        resolver.logins += settings.logins_in([main.pyproject_path])
-        with contextlib.suppress(PackError), without_build_artifacts([main.root]):
-            return export(*chosen, "--locked")
+        member_options = ["--package", main_project.name] if main_project.name else []
+        export = partial(resolver.export, lock.parent, *member_options, *options)
+        resolver.logins += settings.logins_in([main_project.pyproject_path])
+        with contextlib.suppress(PackError), without_build_artifacts([main_project.root]):
+            return export(*group_options, "--locked")
         # The settings may demand another version of uv, and an outdated lock may lack the extras.
-        frozen = export("--frozen", "--no-config")
-        if not main.name:
-            return frozen
-        selected = chosen if options else chosen + dev
-        return unlocked(frozen, *selected)
+        locked_versions = export("--frozen", "--no-config")
+        if not main_project.name:
+            return locked_versions
+        selected = group_options if options else group_options + dev_options
+        return unlocked(locked_versions, *selected)
 
     def unreadable() -> Packages:
         read_toml(project.pyproject_path)
         return []
 
-    main = declaring(project)
-    lock = settings.workspace(main).root / "uv.lock"
-    groups = main.pyproject.get("dependency-groups") or ()
-    chosen = _options_for(main, names)
-    dev = ["--group=dev"] if "dev" in groups else []
+    main_project = declaring(project)
+    lock = settings.workspace(main_project).root / "uv.lock"
+    groups = main_project.pyproject.get("dependency-groups") or ()
+    group_options = _options_for(main_project, names)
+    dev_options = ["--group=dev"] if "dev" in groups else []
     # `uv run` also installs the tools for development, but few scripts need them.
-    if PYPROJECT in main.files and main.pyproject and lock.is_file():
+    if PYPROJECT in main_project.files and main_project.pyproject and lock.is_file():
         yield Source(lock, partial(locked, "--no-default-groups"))
         yield Source(lock, locked)
-    elif main.name:
-        yield Source(main.pyproject_path, partial(unlocked, preferred, *chosen))
-        if dev:
-            yield Source(main.pyproject_path, partial(unlocked, preferred, *chosen, *dev))
+    elif main_project.name:
+        yield Source(main_project.pyproject_path, partial(unlocked, preferred, *group_options))
+        if dev_options:
+            yield Source(
+                main_project.pyproject_path,
+                partial(unlocked, preferred, *group_options, *dev_options),
+            )
     elif PYPROJECT in project.files:
         yield Source(project.pyproject_path, unreadable)
     for each in [each for each in project.outwards if REQUIREMENTS in each.files][:1]:
@@ -102,26 +107,32 @@ def of_project(
 
 def declaring(project: Project) -> Project:
     """Return the project that `uv run` would use: the nearest with a name or with members."""
-    found = (each for each in project.outwards if each.name or "workspace" in settings.table(each))
-    return next(found, project)
+    candidates = (
+        each for each in project.outwards if each.name or "workspace" in settings.table(each)
+    )
+    return next(candidates, project)
 
 
 def _options_for(project: Project, names: Collection[str]) -> list[str]:
     """Return uv's options for the first extra or group that lists each of these packages."""
     table = project.table if project.name else {}
     lists = [("", "", table.get("dependencies"))]
-    for option, found in (
+    for option, lists_by_name in (
         ("--extra", table.get("optional-dependencies")),
         ("--group", project.pyproject.get("dependency-groups")),
     ):
-        if isinstance(found, dict):
-            lists += [(option, *item) for item in found.items()]
-    left, options = {*names}, []
-    for option, name, texts in lists:
-        listed = {name_of(str(text)) for text in texts} if isinstance(texts, list) else set()
-        if option and listed & left:
+        if isinstance(lists_by_name, dict):
+            lists += [(option, *item) for item in lists_by_name.items()]
+    unlisted_names, options = {*names}, []
+    for option, name, requirements in lists:
+        listed_names = (
+            {name_of(str(text)) for text in requirements}
+            if isinstance(requirements, list)
+            else set()
+        )
+        if option and listed_names & unlisted_names:
             options.append(f"{option}={name}")
-        left -= listed
+        unlisted_names -= listed_names
     return options
 
 

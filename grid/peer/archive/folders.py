@@ -156,10 +156,10 @@ def stamp(folder: str) -> int:
     modified.
     """
     try:
-        found = os.stat(folder), os.stat(f"{folder}/spec"), os.stat(f"{folder}/outcome")
+        statuses = os.stat(folder), os.stat(f"{folder}/spec"), os.stat(f"{folder}/outcome")
     except OSError:
         return 0
-    return sum(each.st_mtime_ns + each.st_size for each in found) % (1 << 62)
+    return sum(status.st_mtime_ns + status.st_size for status in statuses) % (1 << 62)
 
 
 def disk_bytes(folder: str) -> int:

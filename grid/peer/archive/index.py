@@ -82,7 +82,7 @@ class Index:
         # failed.
         self._lines: dict[JobId, int | bytes] = {}
         # This counts all lines in the file, including the outdated ones.
-        self._written = 0
+        self._line_count = 0
 
     def load(self) -> None:
         """Read the entries of all intact lines."""
@@ -94,7 +94,7 @@ class Index:
                     job = JobId(entry.job)
                     self.entries[job], self._lines[job] = entry, offset
                 offset += len(line)
-                self._written += 1
+                self._line_count += 1
 
     def put(self, records: Iterable[tuple[Entry, object]], durable: bool = False) -> None:
         """Add or replace the entries and details of some jobs. If `durable`, also sync the file."""
@@ -115,7 +115,7 @@ class Index:
             file.flush()
             if durable:
                 sync(file.fileno())
-            self._written += len(lines)
+            self._line_count += len(lines)
             for job, line in lines.items():
                 self._lines[job] = offset
                 offset += len(line)
@@ -133,7 +133,7 @@ class Index:
 
     def compact(self) -> None:
         """Rewrite the file if most of its lines are outdated."""
-        if self._written - len(self.entries) < max(OUTDATED_LINES_MIN, len(self.entries)):
+        if self._line_count - len(self.entries) < max(OUTDATED_LINES_MIN, len(self.entries)):
             return
         offsets = dict[JobId, int | bytes]()
         with contextlib.suppress(OSError):
@@ -143,7 +143,7 @@ class Index:
                     file.write(line)
                 file.flush()
                 sync(file.fileno())
-            self._lines, self._written = offsets, len(offsets)
+            self._lines, self._line_count = offsets, len(offsets)
 
     def _read(self, jobs: Iterable[JobId]) -> Iterator[tuple[JobId, bytes]]:
         """Yield each job with its line, skipping damaged lines.

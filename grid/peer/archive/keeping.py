@@ -84,18 +84,18 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
         return []
     epochs = [epoch for _, epoch in recorded_leaders(replica, first_leader(spec))]
     variables = env_encryption.decrypt_env(spec, replica.key)
-    found = replace(earlier.extract(replica.job, state, epochs), variables=tuple(variables))
+    call_index = replace(earlier.extract(replica.job, state, epochs), variables=tuple(variables))
     key = replica.key and blake3(replica.key, derive_key_context=KEY_DOMAIN).digest()
     kept = Kept(
-        codec.encode(found),
+        codec.encode(call_index),
         env_digest(variables, key),
         env_encryption.wrap(key, replica.job + KEY_DOMAIN.encode(), identity),
         (encode_state(state), tuple(epochs)) if state.compacted_history.volumes else None,
     )
     blobs: BlobSizes = {}
-    if kept.sealed or any(stage.key and stage.results for stage in found.stages):
+    if kept.sealed or any(stage.key and stage.results for stage in call_index.stages):
         blobs = {ref.id: ref.size for ref in (spec.code, spec.inputs) if ref is not None}
-        blobs |= {part.blob: part.blob_size for part in earlier.parts_of(found)}
+        blobs |= {part.blob: part.blob_size for part in earlier.parts_of(call_index)}
     inputs = {blob: size for blob, size in replica.info.blobs if store.has(BlobId(blob))}
     is_small = sum(inputs.values()) <= SMALL_INPUTS_BYTES_MAX
     if is_small and unpack_outcome(state.outcome).state != FINISHED:

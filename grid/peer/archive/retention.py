@@ -104,47 +104,49 @@ class Retention:
         expired = (
             job for job, entry in archive.entries.items() if entry.since_s + archive.keep_s <= now_s
         )
-        if due := list(islice(filter(may_go, expired), REMOVALS_MAX)):
-            archive.remove(due, EXPIRED)
+        if expired_batch := list(islice(filter(may_go, expired), REMOVALS_MAX)):
+            archive.remove(expired_batch, EXPIRED)
         # Results that can never fit go at once, even if their job is safe from eviction.
-        for entry in [each for each in self._counted() if each.blob_bytes > share]:
+        for entry in [each for each in self._counted_entries() if each.blob_bytes > share]:
             if entry.is_reusable and stored_bytes(self._store, entry.blobs) > share:
                 archive.drop_reusable(JobId(entry.job), self._store.trim)
-        if len(due) < REMOVALS_MAX and (victims := self._victims(now_s, may_go)):
-            if spare := self._reusable(victims):
-                for job in spare:
+        if len(expired_batch) < REMOVALS_MAX and (victims := self._victims(now_s, may_go)):
+            if reusable_jobs := self._oldest_reusable(victims):
+                for job in reusable_jobs:
                     archive.drop_reusable(job, self._store.trim)
             else:
                 archive.remove(victims, NO_ROOM)
 
-    def _counted(self) -> list[Entry]:
+    def _counted_entries(self) -> list[Entry]:
         """Return the jobs that count against the share."""
         return [
             each for each in self._archive.entries.values() if each.fetched or not each.is_spread
         ]
 
-    def _reusable(self, victims: list[JobId]) -> list[JobId]:
+    def _oldest_reusable(self, victims: list[JobId]) -> list[JobId]:
         """Return the oldest jobs of the victims' owners that keep results for `--reuse`.
 
         Those results can be computed again, so they go before any job's output does.
         """
         entries = self._archive.entries
         owners = {entries[job].owner for job in victims}
-        found = (each for each in entries.values() if each.is_reusable and each.owner in owners)
-        oldest = heapq.nsmallest(len(victims), found, key=lambda entry: entry.since_s)
+        candidates = (
+            each for each in entries.values() if each.is_reusable and each.owner in owners
+        )
+        oldest = heapq.nsmallest(len(victims), candidates, key=lambda entry: entry.since_s)
         return [JobId(entry.job) for entry in oldest]
 
-    def _victims(self, now_s: float, may_go: Callable[[JobId], bool]) -> list[JobId]:
+    def _victims(self, now_s: float, is_removable: Callable[[JobId], bool]) -> list[JobId]:
         """Return the jobs to evict, in order."""
-        entries, least = self._counted(), self.share_bytes // KEPT_JOBS_MAX
+        entries, job_bytes_min = self._counted_entries(), self.share_bytes // KEPT_JOBS_MAX
         if (
-            sum(max(entry.folder_bytes, least) + entry.blob_bytes for entry in entries)
+            sum(max(entry.folder_bytes, job_bytes_min) + entry.blob_bytes for entry in entries)
             <= self.share_bytes
         ):
             # Even this cheap overestimate fits, so the exact sum is not needed.
             return []
-        total = _Usage(self._store, least)
-        by_owner: dict[bytes, _Usage] = defaultdict(lambda: _Usage(self._store, least))
+        total = _Usage(self._store, job_bytes_min)
+        by_owner: dict[bytes, _Usage] = defaultdict(lambda: _Usage(self._store, job_bytes_min))
         queues: dict[bytes, deque[Entry]] = defaultdict(deque)
         # The newest job is kept until it has been fetched. Otherwise a result that is larger than
         # the whole share could never be downloaded.
@@ -154,7 +156,7 @@ class Retention:
         ):
             total.count(entry, 1)
             by_owner[entry.owner].count(entry, 1)
-            if (entry.fetched or entry is not latest) and may_go(JobId(entry.job)):
+            if (entry.fetched or entry is not latest) and is_removable(JobId(entry.job)):
                 queues[entry.owner].append(entry)
         victims: list[JobId] = []
         while total.size > self.share_bytes and len(victims) < REMOVALS_MAX:
@@ -177,15 +179,15 @@ class _Usage:
     def __init__(self, store: BlobStore, least_bytes: int) -> None:
         self.size = 0
         self._store, self._least_bytes = store, least_bytes
-        self._users: Counter[bytes] = Counter()
+        self._reference_counts: Counter[bytes] = Counter()
 
     def count(self, entry: Entry, step: int) -> None:
         """Add a job to the set if `step` is 1, or remove it if `step` is -1."""
         self.size += step * max(entry.folder_bytes, self._least_bytes)
         for blob in entry.blobs:
-            before = self._users[blob]
-            self._users[blob] += step
-            if not before or not self._users[blob]:
+            old_count = self._reference_counts[blob]
+            self._reference_counts[blob] += step
+            if not old_count or not self._reference_counts[blob]:
                 self.size += step * stored_bytes(self._store, [blob])
 
 
