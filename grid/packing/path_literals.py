@@ -347,8 +347,8 @@ class _Reader:
     def _call(self, call: ast.Call, depth: int) -> Iterable[str]:
         name, receiver = last_name(call.func), _receiver(call)
         arguments = [
-            (UNKNOWN,) if isinstance(word, ast.Starred) else self._values(word, depth)
-            for word in call.args
+            (UNKNOWN,) if isinstance(argument, ast.Starred) else self._values(argument, depth)
+            for argument in call.args
         ]
         module = last_name(receiver)
         if name in ("cwd", "getcwd", "getcwdb"):
@@ -363,15 +363,17 @@ class _Reader:
             is_function = receiver is None or (
                 isinstance(receiver, ast.Name) and receiver.id in ("os", "glob", "shutil")
             )
-            start = [] if is_function else [self._values(receiver, depth)]
+            folder_parts = [] if is_function else [self._values(receiver, depth)]
             if name in LISTING:
-                return _joined([(self._here,), *(start or arguments[:1]), ("**",)])
-            start = start or [
-                self._values(word.value, depth) for word in call.keywords if word.arg == "root_dir"
+                return _joined([(self._here,), *(folder_parts or arguments[:1]), ("**",)])
+            folder_parts = folder_parts or [
+                self._values(argument.value, depth)
+                for argument in call.keywords
+                if argument.arg == "root_dir"
             ]
             if name == "rglob":
-                start.append(("**",))
-            return _joined([(self._here,), *start, *arguments[:1]])
+                folder_parts.append(("**",))
+            return _joined([(self._here,), *folder_parts, *arguments[:1]])
         if name == "dirname" and arguments:
             return map(_parent, arguments[0])
         if name in PATH_PRESERVING:
@@ -422,8 +424,8 @@ class _Reader:
         """Pass these strings to the finder, and return whether any of them refers to a file."""
         texts = [text for text in texts if text.strip(UNKNOWN)]
         self.named.modules.update(dict.fromkeys(texts))
-        found = [self._finder.take(text, self._near) for text in texts]
-        return any(found)
+        are_files = [self._finder.take(text, self._near) for text in texts]
+        return any(are_files)
 
     def _visit_call(self, call: ast.Call) -> list[ast.AST] | None:
         """Report the paths in a call with a special meaning, such as `grid.files(...)`.

@@ -127,7 +127,7 @@ class _Client:
         self._reading = trio.CancelScope()
         self._stopped_reading = trio.Event()
         self._buffered_bytes = 0
-        self._gone = False
+        self._is_disconnected = False
         self._taken = False
         self._open_requests = 0
 
@@ -170,12 +170,12 @@ class _Client:
             await call.finish(await self._handler(call.method)(call))
         # A fault in one command's handler must not stop the peer.
         except Exception as error:
-            if not self._gone:
+            if not self._is_disconnected:
                 with contextlib.suppress(*UNREACHABLE):
                     await call.fail(_as_control_error(call.method, error))
         finally:
             self._open_requests -= 1
-            if self._gone:
+            if self._is_disconnected:
                 connection.cancel()
 
     def _handler(self, method: str) -> Handler:
@@ -199,7 +199,7 @@ class _Client:
                 if len(body) >= RECEIVE_BYTES:
                     await self._stream.send_all(body)
             except BaseException:
-                self._gone = True
+                self._is_disconnected = True
                 self._stream.socket.close()
                 raise
 
@@ -293,16 +293,16 @@ async def _dismiss(stream: trio.SocketStream, error: Error) -> None:
 
 def _as_control_error(method: str, error: BaseException) -> ControlError:
     """Return the error to send to the client for a handler's exception, and log unexpected ones."""
-    found = error
+    cause = error
     # A nursery in the handler may have wrapped a ControlError in an exception group.
-    while isinstance(found, BaseExceptionGroup) and len(found.exceptions) == 1:
-        found = found.exceptions[0]
-    if isinstance(found, ControlError):
-        return found
+    while isinstance(cause, BaseExceptionGroup) and len(cause.exceptions) == 1:
+        cause = cause.exceptions[0]
+    if isinstance(cause, ControlError):
+        return cause
     log_fault(f"the command {method!r}", error)
     return ControlError(
         "internal",
-        f"{method} failed inside the peer: {type(found).__name__}: {found}",
+        f"{method} failed inside the peer: {type(cause).__name__}: {cause}",
         "see the peer's log, which is on its terminal, in "
         "peer.log in its home, or for a service: journalctl --user -u 'peergrid*'",
     )

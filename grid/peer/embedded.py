@@ -119,7 +119,7 @@ async def _serve(
     folder: Path,
     nursery: trio.Nursery,
 ) -> None:
-    scripts_limit = descriptors.raise_limit()
+    script_open_files_max = descriptors.raise_limit()
     job = JobId(secrets.token_bytes(32))
     store = BlobStore(folder / "blobs", int(shutil.disk_usage(folder).free * STORE_SHARE))
     slots = await _start_slots(nursery)
@@ -149,7 +149,7 @@ async def _serve(
     environment = Environment.caller(
         origin["python"], origin["path"], origin["prefix"], origin["flags"], origin["started_with"]
     )
-    environment = replace(environment, open_files_max=scripts_limit)
+    environment = replace(environment, open_files_max=script_open_files_max)
     try:
         processes = await slots.pool.open_job(
             setup=setup, environment=environment, gpu_variables=gpu_variables
@@ -163,8 +163,8 @@ async def _serve(
     runner = scheduler.runner = OnlyRunner(
         driver, slots, processes, spool, scheduler, nursery, fetch, data.serve, Party()
     )
-    place = Workspace(job, folder, spool, data, processes, runner, setup)
-    extensions = start_extensions(scheduler, place, nursery)
+    workspace = Workspace(job, folder, spool, data, processes, runner, setup)
+    extensions = start_extensions(scheduler, workspace, nursery)
     for extension in extensions:
         for task in extension.tasks:
             nursery.start_soon(task)
@@ -180,9 +180,9 @@ async def _serve(
             )
         )
     nursery.start_soon(scheduler.watch)
-    broken = await serve_driver(driver, scheduler, place, nursery, extensions)
-    if broken:
-        _tell(broken)
+    problem = await serve_driver(driver, scheduler, workspace, nursery, extensions)
+    if problem:
+        _tell(problem)
     runner.closed = True
     await processes.aclose()
 

@@ -143,11 +143,11 @@ class HostedJob:
             return
         is_running = False
         if self.replica is not None:
-            log, entry = self.replica.job_state, self._registry.board.get(self.job)
+            job_state, entry = self.replica.job_state, self._registry.board.get(self.job)
             is_announced = entry is not None and entry.announcement.state == RUNNING
             # A job that queues may have output from an earlier start.
-            has_output = any(log.output_length.values()) and not queueing.queues(self.spec)
-            is_running = is_announced or has_output or log.next_stage > 0
+            has_output = any(job_state.output_length.values()) and not queueing.queues(self.spec)
+            is_running = is_announced or has_output or job_state.next_stage > 0
         event = Event.SCRIPT_STARTED if is_running else queueing.noted_event(self.spec, self.notes)
         self.output.advance(event)
 
@@ -195,22 +195,27 @@ class HostedJob:
 
     def describe(self) -> Description:
         """Return the job's description, built from its log."""
-        known = Description(epoch=0, replicas=[self._registry.me.hex()])
+        description = Description(epoch=0, replicas=[self._registry.me.hex()])
         if (replica := self.replica) is not None:
-            known = logged_progress(replica.job_state)
-            known.epoch, known.leader = replica.term, (replica.leader or b"").hex()
-            known.replicas = [peer.hex() for peer in replica.voters]
-            known.branch, known.needs = replica.branch.name.hex(), list(replica.job_state.needs)
-        elif (record := self.dormant) is not None:
-            known.epoch, known.leader = record.term, (record.leader or b"").hex()
-            known.replicas = [peer.hex() for peer in record.members]
-        known.phase = self.life.phase.value
-        known.waits_for = [dependency.label for dependency in self.pending_dependencies()]
-        if (final := self.shown) is not None:
-            known = replace(
-                final, needs=final.needs or known.needs, branch=final.branch or known.branch
+            description = logged_progress(replica.job_state)
+            description.epoch, description.leader = replica.term, (replica.leader or b"").hex()
+            description.replicas = [peer.hex() for peer in replica.voters]
+            description.branch, description.needs = (
+                replica.branch.name.hex(),
+                list(replica.job_state.needs),
             )
-        return describe(self.job, self.spec, self.state, self.output.outcome, known)
+        elif (record := self.dormant) is not None:
+            description.epoch, description.leader = record.term, (record.leader or b"").hex()
+            description.replicas = [peer.hex() for peer in record.members]
+        description.phase = self.life.phase.value
+        description.waits_for = [dependency.label for dependency in self.pending_dependencies()]
+        if (final := self.shown) is not None:
+            description = replace(
+                final,
+                needs=final.needs or description.needs,
+                branch=final.branch or description.branch,
+            )
+        return describe(self.job, self.spec, self.state, self.output.outcome, description)
 
 
 KnownJob: TypeAlias = JobRun | ArchivedJob | HostedJob
@@ -362,10 +367,10 @@ class JobRegistry:
         """Move an ended job to the archive. `shown` is its final description for `grid show`."""
         run, hosted = self.led.pop(job, None), self.hosted.get(job)
         self.closed.unpark_all()
-        known = self.archived.get(job)
+        archived_job = self.archived.get(job)
         # If the job is already archived, its description is replaced only if this peer led the job,
         # because the leader's description is more complete.
-        if known is not None and shown.leader != self.me.hex():
+        if archived_job is not None and shown.leader != self.me.hex():
             return
         shown = replace(shown, leader=shown.leader or self.me.hex(), errors=self.errors(job))
         folder = self.folder / job.hex()
@@ -382,7 +387,7 @@ class JobRegistry:
                 spec.name,
                 error,
             )
-        source = run or hosted or known
+        source = run or hosted or archived_job
         self._write_end(job)
         self.archived.add(
             ArchivedJob(
@@ -476,8 +481,8 @@ class JobRegistry:
 
     def has_ended(self, job: JobId) -> bool:
         """Return True if this peer knows that a job has ended, or has been removed."""
-        held, entry = self.hosted.get(job), self.board.get(job)
-        if (held and held.life.phase is Phase.ENDED) or (entry and not entry.live):
+        hosted, entry = self.hosted.get(job), self.board.get(job)
+        if (hosted and hosted.life.phase is Phase.ENDED) or (entry and not entry.live):
             return True
         return job in self.archived or self.archived.was_removed(job)
 
@@ -489,15 +494,17 @@ class JobRegistry:
 
     def awaited(self) -> dict[bytes, dict[JobId, JobSpec]]:
         """Map each dependency of a job that has yet to start to the jobs that wait for it."""
-        pending = {job: held.spec for job, held in self.hosted.items() if held.state == PENDING}
+        pending = {
+            job: hosted.spec for job, hosted in self.hosted.items() if hosted.state == PENDING
+        }
         for job, entry in self.board.entries():
             if entry.announcement.state == PENDING:
                 pending[job] = entry.spec
-        found: dict[bytes, dict[JobId, JobSpec]] = {}
+        dependents: dict[bytes, dict[JobId, JobSpec]] = {}
         for job, spec in pending.items():
             for dependency in spec.after:
-                found.setdefault(dependency.job, {})[job] = spec
-        return found
+                dependents.setdefault(dependency.job, {})[job] = spec
+        return dependents
 
     def get(self, job: JobId) -> KnownJob | None:
         """Return the most informative record of a job that is led, archived or hosted here."""
@@ -507,23 +514,25 @@ class JobRegistry:
         """Return the owner of a job that this peer has, had or has heard of, and otherwise None."""
         if (entry := self.archived.entry_of(job)) is not None:
             return entry.owner
-        known = self.get(job) or self.board.get(job)
-        return None if known is None else known.spec.owner
+        record = self.get(job) or self.board.get(job)
+        return None if record is None else record.spec.owner
 
     def describe(self, job: JobId) -> Description:
         """Return a job's description, which is empty if `get` doesn't find the job."""
         source, entry = self.get(job), self.board.get(job)
         if source is None:
             return Description()
-        found = source.describe()
+        description = source.describe()
         if source.output.outcome is not None:
-            found.kept_until_s = self.archived.kept_until_s(job, source.output.outcome.ended_s)
+            description.kept_until_s = self.archived.kept_until_s(
+                job, source.output.outcome.ended_s
+            )
         if entry is not None and entry.conflict is not None:
-            found.conflicts = [
+            description.conflicts = [
                 Conflict(each.branch.hex(), each.state, each.leader.hex())
                 for each in entry.conflicts
             ]
-        return found
+        return description
 
     def credentials(self, job: JobId) -> bytes:
         """Return the proof that this peer stores, or once stored, a replica of the job's log.
@@ -538,8 +547,10 @@ class JobRegistry:
         """Return the traceback of a failed task, or "" if no failure of that task is known."""
         if (ended := self.archived.get(job)) is not None:
             return ended.errors.get(f"{stage}:{index}", "")
-        found = (each for each in self._failures(job) if (each.stage, each.index) == (stage, index))
-        return next(map(_text_of, found), "")
+        failures = (
+            each for each in self._failures(job) if (each.stage, each.index) == (stage, index)
+        )
+        return next(map(_text_of, failures), "")
 
     def errors(self, job: JobId) -> dict[str, str]:
         """Return the tracebacks of a job's first failed tasks, keyed by "stage:index"."""
@@ -559,8 +570,8 @@ class JobRegistry:
 
         The archive may be very large, so only its recent jobs and those in `also` are included.
         """
-        heard, recent = dict(self.board.entries()), self.archived.newest(RECENT_JOBS)
-        return self.rows(dict.fromkeys((*heard, *recent, *also, *self.hosted, *self.led)))
+        announced_jobs, recent = dict(self.board.entries()), self.archived.newest(RECENT_JOBS)
+        return self.rows(dict.fromkeys((*announced_jobs, *recent, *also, *self.hosted, *self.led)))
 
     def rows(self, jobs: Collection[JobId]) -> dict[JobId, JobRow]:
         """Return the rows of those of `jobs` that this peer knows, by job id, newest first.
@@ -569,20 +580,22 @@ class JobRegistry:
         over the archive, and the archive over the job's announcement.
         """
         table: dict[JobId, JobRow] = {}
-        hosted = filter(None, map(self.hosted.get, jobs))
-        dormant = {held.job: row for held in hosted if (row := held.dormant_row)}
-        jobs = [job for job in jobs if job not in dormant]
+        hosted_jobs = filter(None, map(self.hosted.get, jobs))
+        dormant_rows = {
+            hosted_job.job: row for hosted_job in hosted_jobs if (row := hosted_job.dormant_row)
+        }
+        jobs = [job for job in jobs if job not in dormant_rows]
         for job in jobs:
             if (entry := self.board.get(job)) is None:
                 continue
             announcement = entry.announcement
-            holders = max(announcement.proof.voters, entry.spec.replicas, key=len)
-            heard = Description(
+            replicas = max(announcement.proof.voters, entry.spec.replicas, key=len)
+            description = Description(
                 epoch=announcement.epoch,
                 leader=entry.leader.hex(),
-                replicas=[peer.hex() for peer in holders],
+                replicas=[peer.hex() for peer in replicas],
             )
-            table[job] = summary(describe(job, entry.spec, announcement.state, None, heard))
+            table[job] = summary(describe(job, entry.spec, announcement.state, None, description))
             table[job].reachable = (
                 not entry.live or trio.current_time() - entry.heard_s <= limits.JOB_FORGET_S
             )
@@ -599,19 +612,19 @@ class JobRegistry:
                 )
             table[job] = row
         for job, row in table.items():
-            known = self.board.get(job)
-            row.conflict = known is not None and known.conflict is not None
+            board_entry = self.board.get(job)
+            row.conflict = board_entry is not None and board_entry.conflict is not None
         # The rows contain values from other peers, so malformed rows are dropped.
-        sound = [(job, row) for job, row in table.items() if answers.valid_row(row)]
-        sound += dormant.items()
-        return dict(sorted(sound, key=lambda item: -item[1].submitted_s))
+        valid_rows = [(job, row) for job, row in table.items() if answers.valid_row(row)]
+        valid_rows += dormant_rows.items()
+        return dict(sorted(valid_rows, key=lambda item: -item[1].submitted_s))
 
     def counted(self, job: JobId) -> tuple[int, int]:
         """Return a job's numbers of finished tasks and of all tasks, or (0, 0) if unknown."""
         # We prefer the replica's record to the leader's run. Just after this peer has taken over
         # the job, the replica's log knows of more tasks than the new run does.
-        known = self.hosted.get(job) or self.get(job)
-        stages = known.describe().stages if known is not None else ()
+        record = self.hosted.get(job) or self.get(job)
+        stages = record.describe().stages if record is not None else ()
         return sum(stage.done for stage in stages), sum(stage.total for stage in stages)
 
     def stranded(self, connected: Collection[PeerId] = ()) -> tuple[list[KnownJob], list[JobRun]]:
@@ -624,18 +637,18 @@ class JobRegistry:
         runs = [
             run for run in self.led.values() if run.output.outcome is None and not run.abandoned
         ]
-        alone: list[KnownJob] = [
+        sole_replica_jobs: list[KnownJob] = [
             run
             for run in runs
             if run.replica is not None and all(peer == self.me for peer in run.replica.voters)
         ]
         # The other members of a dormant group may all have left the grid since it closed.
-        alone += [
-            held
-            for held in self.hosted.values()
-            if held.dormant and not any(peer in connected for peer in held.dormant.members)
+        sole_replica_jobs += [
+            hosted
+            for hosted in self.hosted.values()
+            if hosted.dormant and not any(peer in connected for peer in hosted.dormant.members)
         ]
-        return alone, [run for run in runs if run.replica is None]
+        return sole_replica_jobs, [run for run in runs if run.replica is None]
 
 
 def _text_of(failure: TaskFailed) -> str:

@@ -114,7 +114,7 @@ class Leadership:
             supervisor,
             net.access,
             self.readiness,
-            Candidates(jobs, mesh, self._may_keep, lambda: self.submissions.connect_widely()),
+            Candidates(jobs, mesh, self._may_replicate, lambda: self.submissions.connect_widely()),
             self._await_turn,
             work.helper,
         )
@@ -198,10 +198,10 @@ class Leadership:
         The call is cancelled if the job moves to another leader meanwhile.
         """
         await self.dependencies.wait(run)
-        if kept := await self.led.kept.check(run.replica):
+        if running_script := await self.led.kept.check(run.replica):
             # The script's process from an earlier term is still running here and has kept its
             # reservation, so the job doesn't queue again. `--timeout` counts from that start.
-            run.began_s = kept.began_s
+            run.began_s = running_script.began_s
             return
         # Skip step 2 if the queue is about to choose the script's machine anyway.
         if run.spec.placement is None or not self.job_queue.must_queue(run):
@@ -255,7 +255,7 @@ class Leadership:
             admission=Admission(
                 check=lambda signed: open_spec(signed, self._check, local.membership.grid),
                 has_left=net.node.has_left,
-                runs=self._may_keep,
+                runs=self._may_replicate,
                 revoked=lambda: net.members.out,
                 needs=local.jobs.board.needs,
                 has_room=lambda: has_room(local.store),
@@ -270,7 +270,7 @@ class Leadership:
         """Return True if the peer may run the job's tasks."""
         return self._net.access.runs(peer, spec) and not self.quarantine.bars(spec.owner, peer)
 
-    def _may_keep(self, peer: PeerId, spec: JobSpec) -> bool:
+    def _may_replicate(self, peer: PeerId, spec: JobSpec) -> bool:
         """Return True if the peer may also keep the job's log, and so run its script."""
         access = self._net.access
         features = access.features_of(peer) or ()

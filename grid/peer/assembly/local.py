@@ -60,10 +60,10 @@ class Local:
         self.names = Names(me, name, self.directory.machines)
         quota = max(STORE_BYTES_MIN, int(shutil.disk_usage(home.blobs).free * STORE_SHARE))
         self.store = BlobStore(home.blobs, quota)
-        total = descriptors.fit_slots(slots_of(options), log.warning)
+        slot_count = descriptors.fit_slots(slots_of(options), log.warning)
         self.slots = Slots(
-            machine.pool(keeps_spares=total > 0),
-            total,
+            machine.pool(keeps_spares=slot_count > 0),
+            slot_count,
             options.tags or (),
             options.memory_bytes or resources.machine_bytes()[0],
             gpus,

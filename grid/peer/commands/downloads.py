@@ -83,13 +83,20 @@ class Holders:
         """Connect to all known machines that may have the blob, and return the connected peers."""
         async with self._searching:
             if trio.current_time() > self._searched_s + SEARCH_PAUSE_S:
-                known = [*self.queries.replicas(self.job), *(c.id for c in self.node.contacts())]
+                candidates = [
+                    *self.queries.replicas(self.job),
+                    *(c.id for c in self.node.contacts()),
+                ]
                 with suppress(ControlError):
-                    known += machines_in(await self.queries.show(self.job))
-                mesh, near = self.queries.mesh, self.connected()
+                    candidates += machines_in(await self.queries.show(self.job))
+                mesh, connected_peers = self.queries.mesh, self.connected()
                 await for_each(
                     lambda peer: try_request(mesh, peer, Fetching(blob), CONNECT_S, Chunks),
-                    [peer for peer in dict.fromkeys(known) if peer not in (mesh.id, *near)],
+                    [
+                        peer
+                        for peer in dict.fromkeys(candidates)
+                        if peer not in (mesh.id, *connected_peers)
+                    ],
                 )
                 self._searched_s = trio.current_time()
         return self.connected()
@@ -114,25 +121,27 @@ class Download:
     async def early(self) -> None:
         """Download the files that the job finishes, until it ends."""
         queries, job = self._holders.queries, self._holders.job
-        by, index = "", 0
+        list_author, index = "", 0
         async with trio.open_nursery() as nursery:
             with self.listing:
                 while True:
                     await next_tick(ASK_S)
                     try:
                         while True:
-                            told, _ = await queries.ask(job, "finished_files", {"index": index})
+                            answer, _ = await queries.ask(job, "finished_files", {"index": index})
                             # Each leader has its own list. Files that are already here cost little.
-                            if told.by != by:
-                                by, index = told.by, 0
+                            if answer.by != list_author:
+                                list_author, index = answer.by, 0
                                 continue
-                            if not told.files:
+                            if not answer.files:
                                 break
-                            index += len(told.files)
-                            for blob, size, peers in told.files:
+                            index += len(answer.files)
+                            for blob, size, peers in answer.files:
                                 holders = [peer_from_hex(peer) for peer in peers]
                                 await self._slots.acquire()
-                                nursery.start_soon(self._get, blob, size, holders, SPARE_BYTES)
+                                nursery.start_soon(
+                                    self._download_blob, blob, size, holders, SPARE_BYTES
+                                )
                     except ControlError:
                         await trio.sleep(RETRY_S)
 
@@ -142,7 +151,7 @@ class Download:
         Raises ControlError if the disk is full. After any other error of the disk, the blob is just
         absent from the folder. The command then asks for its content through the control socket.
         """
-        total = sum(size for _, size in blobs)
+        total_bytes = sum(size for _, size in blobs)
 
         async def download_all() -> None:
             async with trio.open_nursery() as nursery:
@@ -150,7 +159,7 @@ class Download:
                     await self._slots.acquire()
                     if self._is_full:
                         break
-                    nursery.start_soon(self._get, blob, size, (), 0)
+                    nursery.start_soon(self._download_blob, blob, size, (), 0)
             done.set()
 
         done = trio.Event()
@@ -160,13 +169,15 @@ class Download:
             while not done.is_set():
                 with trio.move_on_after(REPORT_S):
                     await done.wait()
-                begun = sum(written_bytes(self._folder / blob) for blob in self._active)
-                await call.event("copying", Copying(total - self._done_bytes - begun))
+                partial_bytes = sum(written_bytes(self._folder / blob) for blob in self._active)
+                await call.event("copying", Copying(total_bytes - self._done_bytes - partial_bytes))
         if self._is_full:
             raise ControlError("disk", f"the disk of {self._folder.parent} is full")
         return self._lost
 
-    async def _get(self, blob: str, size: int, known: Sequence[PeerId], spare_bytes: int) -> None:
+    async def _download_blob(
+        self, blob: str, size: int, known: Sequence[PeerId], spare_bytes: int
+    ) -> None:
         """Download one blob, record a failure, and release the slot that the caller has taken."""
         self._active[blob] = size
         holders = [peer for peer in self._holders.connected() if not known or peer in known]

@@ -52,7 +52,9 @@ class KnownMembers(Members):
 
     def all(self) -> Collection[PeerId]:
         amendments, now_s = self.membership.amendments, self.clock()
-        chains = [chain for each in self.directory.machines().values() for chain in each.chains]
+        chains = [
+            chain for machine in self.directory.machines().values() for chain in machine.chains
+        ]
         # The machine's own chain names the creator, even if the roster has not arrived yet.
         chains.append(self.membership.chain[:1])
         return {peer_id(chain[-1].key): None for chain in chains if amendments.holds(chain, now_s)}

@@ -89,35 +89,41 @@ class Notifications:
     async def _watch(self, job: str) -> None:
         """Run a job's command when it is due and record any failure, unless a task already does."""
         path = self.home / FOLDER / job
-        if job in self._watched or (found := load(path)) is None:
+        if job in self._watched or (notification := load(path)) is None:
             return
-        if found.state == FAILED:
+        if notification.state == FAILED:
             if path.stat().st_mtime < time.time() - FAILURES_KEPT_S:
                 path.unlink()
             return
         self._watched.add(job)
         try:
-            failure = await self._deliver(path, found) if found.state == WAITING else INTERRUPTED
+            failure = (
+                await self._deliver(path, notification)
+                if notification.state == WAITING
+                else INTERRUPTED
+            )
         except OSError as error:
             failure = f"could not start: {error.strerror}"
         if failure:
-            self.tell(f"--notify of {found.name} failed; see: grid status {job[:8]}")
-            await trio.to_thread.run_sync(store, path, Notification(found.name, FAILED, failure))
+            self.tell(f"--notify of {notification.name} failed; see: grid status {job[:8]}")
+            await trio.to_thread.run_sync(
+                store, path, Notification(notification.name, FAILED, failure)
+            )
         else:
             path.unlink(missing_ok=True)
         self._watched.remove(job)
 
     async def _deliver(self, path: Path, found: Notification) -> str:
         """Wait for the job's end and run the command. Return what went wrong, or ""."""
-        ending, shown = await self._ending(JobId(bytes.fromhex(path.name)))
+        ending, description = await self._ending(JobId(bytes.fromhex(path.name)))
         # A `grid submit` that shows the job holds this lock until it has saved the job's files.
         with suppress(OSError), path.open() as file, trio.move_on_after(DOWNLOAD_S_MAX):
             lock = partial(fcntl.flock, file.fileno(), fcntl.LOCK_SH)
             await trio.to_thread.run_sync(
                 lock, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
             )
-        name = shown.name or found.name
-        summary = summary_of(name, ending, shown)
+        name = description.name or found.name
+        summary = summary_of(name, ending, description)
         env = os.environ | found.env
         env |= {
             # The command must find `grid` even if the user typed its whole path.
@@ -142,20 +148,20 @@ class Notifications:
 
     async def _ending(self, job: JobId) -> tuple[Ending, Description]:
         """Wait until a job has ended. Its state is "unknown" if no machine has its outcome."""
-        known_s = trio.current_time()
+        last_known_s = trio.current_time()
         while True:
             # Announcements arrive anyway, so a running job costs no requests.
             while recently_live(self.queries.local.jobs.board.get(job)):
                 await trio.sleep(CHECK_S)
-                known_s = trio.current_time()
+                last_known_s = trio.current_time()
             try:
                 answer, _ = await self.queries.ask(job, "poll", {})
                 if answer.final and answer.outcome:
                     return answer.outcome, await self.queries.show(job)
             except ControlError as error:
                 if error.code != "unknown-job":
-                    known_s = trio.current_time()
-                if error.code == REMOVED or trio.current_time() - known_s > UNKNOWN_S_MAX:
+                    last_known_s = trio.current_time()
+                if error.code == REMOVED or trio.current_time() - last_known_s > UNKNOWN_S_MAX:
                     problem = Problem(error.code, error.message, "")
                     return Ending("unknown", None, None, problem), Description()
                 await trio.sleep(RETRY_S)
@@ -164,9 +170,9 @@ class Notifications:
 
 def summary_of(name: str, ending: Ending, shown: Description) -> str:
     """Return one printable line that says how a job ended."""
-    ways = {"finished": "finished", "cancelled": "was cancelled", "unknown": "is gone"}
+    verbs = {"finished": "finished", "cancelled": "was cancelled", "unknown": "is gone"}
     text = (
-        f"{name} {ways.get(ending.state, f'failed with exit status {status_of_outcome(ending)}')}"
+        f"{name} {verbs.get(ending.state, f'failed with exit status {status_of_outcome(ending)}')}"
     )
     if shown.ended_s:
         text += f" after {format_duration(shown.ended_s - shown.submitted_s)}"
@@ -185,7 +191,7 @@ async def _run(found: Notification, env: dict[str, str], text: str) -> str:
 
     # A pipe would keep us waiting for any process that the command leaves in the background.
     with tempfile.TemporaryFile() as stderr, trio.move_on_after(COMMAND_S_MAX):
-        done = await trio.run_process(
+        result = await trio.run_process(
             found.command,
             shell=True,
             stdin=text.encode(),
@@ -198,7 +204,9 @@ async def _run(found: Notification, env: dict[str, str], text: str) -> str:
             deliver_cancel=kill,
         )
         stderr.seek(max(stderr.seek(0, os.SEEK_END) - STDERR_BYTES_MAX, 0))
-        said = stderr.read(STDERR_BYTES_MAX).decode(errors="replace").strip()
-        status = done.returncode if done.returncode >= 0 else 128 - done.returncode
-        return f"failed with exit status {status}{said and ': '}{said}" if status else ""
+        stderr_tail = stderr.read(STDERR_BYTES_MAX).decode(errors="replace").strip()
+        status = result.returncode if result.returncode >= 0 else 128 - result.returncode
+        return (
+            f"failed with exit status {status}{stderr_tail and ': '}{stderr_tail}" if status else ""
+        )
     return f"was killed after {format_duration(COMMAND_S_MAX)}"

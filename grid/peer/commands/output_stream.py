@@ -111,54 +111,57 @@ class OutputStream:
         while True:
             quiet_s = max(QUIET_S, QUIET_SHARE * (trio.current_time() - self._last_activity_s))
             with trio.CancelScope(deadline=until_s) as scope:
-                last, body = await self._poll(
+                answer, body = await self._poll(
                     self._progress_version, min(quiet_s, limits.POLL_S_MAX)
                 )
             if scope.cancelled_caught:
                 return ending
-            ending = last.outcome or Ending(last.state, None, None, None)
-            moved = await self._leader_changed(last)
-            at = await self._forward_output(last, body)
+            ending = answer.outcome or Ending(answer.state, None, None, None)
+            has_new_leader = await self._leader_changed(answer)
+            body_offset = await self._forward_output(answer, body)
             # The new leader numbers its prints from 0, so the next poll must ask for them from
             # position 0.
-            if moved and self._print >= 0:
+            if has_new_leader and self._print >= 0:
                 self._print = 0
                 continue
-            for stage, index, fd, peer, length in last.prints:
-                details = Printed(stage, index, fd, peer, last.print_next, self._by)
-                await self._call.event("print", details, body[at : at + length])
-                at += length
-            self._print = last.print_next
-            if last.final:
-                await self._progress(last)
+            for stage, index, fd, peer, length in answer.prints:
+                details = Printed(stage, index, fd, peer, answer.print_next, self._by)
+                await self._call.event("print", details, body[body_offset : body_offset + length])
+                body_offset += length
+            self._print = answer.print_next
+            if answer.final:
+                await self._progress(answer)
                 return ending
-            if await self._progress(last) or body:
+            if await self._progress(answer) or body:
                 self._last_activity_s = trio.current_time()
                 # If the reports stop, a "waiting" event must withdraw their estimate.
-                self._must_clear = any(stage.left_s for stage in last.stages or ())
+                self._must_clear = any(stage.left_s for stage in answer.stages or ())
             else:
                 await self._explain()
 
     async def _leader_changed(self, answer: Poll) -> bool:
         """Return whether the answer is from a new leader or epoch. Tell the user of a move."""
-        by, last = answer.by, self._by
-        if not by or by == last:
+        leadership, old_leadership = answer.by, self._by
+        if not leadership or leadership == old_leadership:
             return False
-        self._by = by
+        self._by = leadership
         self._progress_version = -1
-        old, new = last.partition(":")[0], by.partition(":")[0]
-        if last and new != old:
+        old, new = old_leadership.partition(":")[0], leadership.partition(":")[0]
+        if old_leadership and new != old:
             old, new = (
                 self._queries.local.jobs.names([peer_from_hex(peer)]) for peer in (old, new)
             )
             await self._call.note(f"the job moved from {old} to {new}")
-        return bool(last)
+        return bool(old_leadership)
 
     async def _poll(self, seen: int, wait_s: float) -> tuple[Poll, bytes]:
         """Ask for the output after the positions reached, and for progress after version `seen`."""
-        shown = [*self._before, *(span for each in self._output.values() for span in each.spans())]
-        positions = {name: each.at for name, each in self._output.items()}
-        params = {**positions, "print": self._print, "history": self._history, "shown": shown}
+        shown_spans = [
+            *self._before,
+            *(span for transcript in self._output.values() for span in transcript.spans()),
+        ]
+        positions = {name: transcript.at for name, transcript in self._output.items()}
+        params = {**positions, "print": self._print, "history": self._history, "shown": shown_spans}
         return await self._queries.ask(self._job, "poll", params | {"seen": seen, "wait_s": wait_s})
 
     async def _forward_output(self, answer: Poll, body: bytes) -> int:
@@ -171,13 +174,15 @@ class OutputStream:
             self._held = not self._held
             if answer.held:
                 await self._call.note(answer.held)
-        at = 0
+        body_offset = 0
         for name, (offset, length) in (("stdout", answer.stdout), ("stderr", answer.stderr)):
             if length:
-                await self._call.event(name, Piece(offset), body[at : at + length])
-                self._output[name].add(body[at : at + length])
-            at += length
-        return at
+                await self._call.event(
+                    name, Piece(offset), body[body_offset : body_offset + length]
+                )
+                self._output[name].add(body[body_offset : body_offset + length])
+            body_offset += length
+        return body_offset
 
     async def _progress(self, answer: Poll) -> bool:
         """Send the job's progress if it has changed, and return whether it had."""
@@ -193,9 +198,11 @@ class OutputStream:
         with suppress(ControlError), trio.move_on_after(EXPLAIN_S):
             answer, _ = await self._queries.ask(self._job, "explain", {"for_progress": True})
             reasons = answer.reasons
-        runs = any(reason.code in RUNNING for reason in reasons)
-        text = "" if runs else "; ".join(reason.text for reason in reasons)[: limits.TEXT_MAX]
+        is_running = any(reason.code in RUNNING for reason in reasons)
+        text = "" if is_running else "; ".join(reason.text for reason in reasons)[: limits.TEXT_MAX]
         if text or self._must_clear:
             self._must_clear = bool(text)
-            for_s = trio.current_time() - self._last_activity_s
-            await self._call.event("waiting", Waiting(text, reasons[0].code if text else "", for_s))
+            quiet_s = trio.current_time() - self._last_activity_s
+            await self._call.event(
+                "waiting", Waiting(text, reasons[0].code if text else "", quiet_s)
+            )

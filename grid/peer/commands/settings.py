@@ -76,16 +76,16 @@ class Settings:
 
     async def _apply(self, change: Change, devices: tuple[str, ...]) -> None:
         services, slots = self.services, self.services.slots
-        changed = change.applied_to(self.profile.options)
-        self.home.settle(JoinOptions(**changed))
-        options = self.profile.options = msgspec.structs.replace(self.profile.options, **changed)
+        new_values = change.applied_to(self.profile.options)
+        self.home.settle(JoinOptions(**new_values))
+        options = self.profile.options = msgspec.structs.replace(self.profile.options, **new_values)
         services.limits = replace(services.limits, memory_bytes=options.memory_bytes or None)
         services.worker_bytes_max = worker_bytes_of(options)
-        total, memory_bytes = slots_of(options), options.memory_bytes or 0
-        slots.pool.reconfigure(memory_bytes, services.worker_bytes_max, keeps_spares=total > 0)
+        slot_count, memory_bytes = slots_of(options), options.memory_bytes or 0
+        slots.pool.reconfigure(memory_bytes, services.worker_bytes_max, keeps_spares=slot_count > 0)
         slots.given_tags, slots.gpus.devices = frozenset(options.tags or ()), devices
         await self.secrets_changed()
-        total = descriptors.fit_slots(total, log.warning)
-        slots.resize(total, memory_bytes or resources.machine_bytes()[0])
+        slot_count = descriptors.fit_slots(slot_count, log.warning)
+        slots.resize(slot_count, memory_bytes or resources.machine_bytes()[0])
         self.tell_others()
         self.helper.offer_changed()
