@@ -73,7 +73,7 @@ class Gossip:
     """A function that learns of each claim to run a job, even if the claim's branch has lost."""
     witnesses: Witnesses
     _neighbours: set[PeerId] = field(default_factory=set, init=False)
-    _corrected: BoundedTable[tuple[PeerId, JobId], float] = field(
+    _corrected_at_s: BoundedTable[tuple[PeerId, JobId], float] = field(
         default_factory=lambda: BoundedTable(CORRECTED_MAX), init=False
     )
 
@@ -112,18 +112,20 @@ class Gossip:
             # announcement says that the job has ended, we therefore check only the signatures of
             # the submitter's certificates, and ignore revocation and expiry. We also ignore both
             # for any announcement that this peer makes itself.
-            ending = by is None or announcement.state in FINAL
-            check = partial(verify_chain, self.grid, now_s=ANY_TIME) if ending else self.check
+            skips_membership = by is None or announcement.state in FINAL
+            check = (
+                partial(verify_chain, self.grid, now_s=ANY_TIME) if skips_membership else self.check
+            )
             job, spec = open_spec(announcement.spec, check, self.grid)
         if by is not None and (
             self.board.is_newer(job, announcement) or self.board.is_conflict(job, announcement)
         ):
-            known = self.board.get(job)
+            entry = self.board.get(job)
             check_announcement(
                 announcement,
                 spec,
-                known.voters if known else (),
-                known.announcement if known else None,
+                entry.voters if entry else (),
+                entry.announcement if entry else None,
             )
             self.witnesses.check(job, spec, announcement, by, partial(self._accept, job, spec, by))
         else:
@@ -133,23 +135,23 @@ class Gossip:
         self, job: JobId, spec: JobSpec, by: PeerId | None, announcement: Announcement
     ) -> None:
         """Store and forward a verified announcement, and correct its sender if it is outdated."""
-        before = self.board.get(job)
+        old_entry = self.board.get(job)
         end = (
-            before.announcement
-            if before is not None and before.announcement.state in FINAL
+            old_entry.announcement
+            if old_entry is not None and old_entry.announcement.state in FINAL
             else None
         )
-        fresh = self.board.hear(job, spec, announcement, trio.current_time())
+        is_new = self.board.hear(job, spec, announcement, trio.current_time())
         entry = self.board.get(job)
         # The announcement was not stored, because the board is full of more important jobs.
         if entry is None:
             return
-        if fresh and announcement.leader != self.me:
+        if is_new and announcement.leader != self.me:
             self.mesh.learn(PeerId(announcement.leader), [announcement.leader_address])
         self.heard(job, entry)
         if announcement.state not in FINAL:
             self.heard_running(job, PeerId(announcement.leader))
-        if fresh:
+        if is_new:
             for peer in self.mesh.neighbours():
                 if peer != by and peer != announcement.leader:
                     self.send(peer, announcement)
@@ -167,16 +169,16 @@ class Gossip:
 
         Corrections are rate-limited, because the neighbour's message may merely have been delayed.
         """
-        known = entry.announcement
+        current = entry.announcement
         if entry.live and (announcement.branch.name, announcement.epoch) == (
-            known.branch.name,
-            known.epoch,
+            current.branch.name,
+            current.epoch,
         ):
             return
         now_s = trio.current_time()
-        if now_s - self._corrected.get((by, job), -limits.ANNOUNCE_S) < limits.ANNOUNCE_S:
+        if now_s - self._corrected_at_s.get((by, job), -limits.ANNOUNCE_S) < limits.ANNOUNCE_S:
             return
-        self._corrected.renew((by, job), now_s)
+        self._corrected_at_s.renew((by, job), now_s)
         self.send(by, entry.announcement)
 
     def wanted(self, peer: PeerId) -> None:
@@ -210,9 +212,9 @@ class Gossip:
             contacts = {
                 contact.id: contact for contact in self.node.contacts() if contact.id != self.me
             }
-            gone = self._neighbours - set(contacts)
+            lost_neighbours = self._neighbours - set(contacts)
             if (
-                gone
+                lost_neighbours
                 or now_s - chosen_s >= RECHOOSE_S
                 or len(self._neighbours) < min(limits.NEIGHBOURS, len(contacts))
             ):
@@ -223,14 +225,19 @@ class Gossip:
             await next_tick(backoff.take())
 
     def _choose(self, peers: set[PeerId]) -> None:
-        own = int.from_bytes(self.me, "big")
-        near = sorted(peers, key=lambda peer: int.from_bytes(peer, "big") ^ own)[
+        own_number = int.from_bytes(self.me, "big")
+        nearest_peers = sorted(peers, key=lambda peer: int.from_bytes(peer, "big") ^ own_number)[
             : limits.NEIGHBOURS // 2
         ]
-        rest = sorted(peers - set(near))
-        chosen = {*near, *self.rng.sample(rest, min(len(rest), limits.NEIGHBOURS - len(near)))}
-        for peer in sorted(self._neighbours - chosen):
+        other_peers = sorted(peers - set(nearest_peers))
+        neighbours = {
+            *nearest_peers,
+            *self.rng.sample(
+                other_peers, min(len(other_peers), limits.NEIGHBOURS - len(nearest_peers))
+            ),
+        }
+        for peer in sorted(self._neighbours - neighbours):
             self.mesh.unkeep(peer)
-        for peer in sorted((chosen - self._neighbours).intersection(self.mesh.connected())):
+        for peer in sorted((neighbours - self._neighbours).intersection(self.mesh.connected())):
             self._greet(peer)
-        self._neighbours = chosen
+        self._neighbours = neighbours

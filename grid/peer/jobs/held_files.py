@@ -89,14 +89,14 @@ class HeldFiles:
             self._begin(job, entry)
 
     def _begin(self, job: JobId, end: Outcome | Entry) -> None:
-        """Pin the job's copies under a temporary name, and start `_sort` in the background."""
+        """Pin the job's copies under a temporary name, and start `_keep_output_copies`."""
         store, owner = self.copy_holder.store, f"ending:{job.hex()}:{id(end)}"
         for blob in (*store.pinned_by(owner_of(job)), *store.pinned_by(job.hex())):
             store.pin(owner, blob)
         self.sorting += 1
-        self.nursery.start_soon(self._sort, job, end, owner)
+        self.nursery.start_soon(self._keep_output_copies, job, end, owner)
 
-    async def _sort(self, job: JobId, end: Outcome | Entry, owner: str) -> None:
+    async def _keep_output_copies(self, job: JobId, end: Outcome | Entry, owner: str) -> None:
         """Keep the copies that are output files, and then drop the temporary pins named `owner`.
 
         `end` is the outcome if this peer has a replica. Otherwise it holds the announcement of the
@@ -126,13 +126,15 @@ class HeldFiles:
 
     async def _archive(self, job: JobId, entry: Entry, owner: str) -> None:
         """Archive a job without a replica here, if this machine has some of its spread files."""
-        shown, outcome = await self.outcome(job)
-        held = await self._held(job, outcome, owner) if features.OUTPUTS in shown.needs else {}
+        description, outcome = await self.outcome(job)
+        blob_sizes = (
+            await self._held(job, outcome, owner) if features.OUTPUTS in description.needs else {}
+        )
         # Meanwhile the job may have been forgotten, or its minority failure overruled.
-        if held and not (self.jobs.archived.was_removed(job) or entry.live):
+        if blob_sizes and not (self.jobs.archived.was_removed(job) or entry.live):
             if job not in self.jobs.hosted and job not in self.jobs.archived:
-                self.jobs.adopt(job, entry.announcement.spec, entry.spec, outcome, shown)
-            self._record(job, held)
+                self.jobs.adopt(job, entry.announcement.spec, entry.spec, outcome, description)
+            self._record(job, blob_sizes)
 
     async def outcome(self, job: JobId, *first: PeerId) -> tuple[Description, Outcome]:
         """Ask `first`, and then the job's replicas, for its description and outcome.
@@ -142,11 +144,11 @@ class HeldFiles:
         *others, last = [*first, *self.queries.holders(job)[:HOLDERS_ASKED]] or [self.jobs.me]
         for peer in others:
             with suppress(ControlError):
-                shown, data = await self.queries.request(peer, job, "outcome", {})
+                description, data = await self.queries.request(peer, job, "outcome", {})
                 break
         else:
-            shown, data = await self.queries.request(last, job, "outcome", {})
-        return shown, codec.decode(data, Outcome)
+            description, data = await self.queries.request(last, job, "outcome", {})
+        return description, codec.decode(data, Outcome)
 
     async def listed(self, job: JobId, outcome: Outcome, owner: str) -> list[File]:
         """Return the file entries of an outcome and of its pages.

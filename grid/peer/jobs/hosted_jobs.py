@@ -192,7 +192,7 @@ class HostedJobs:
                 await marker.create(has_records=features.RECORDS in spec.needs)
             for ref in blobs:
                 self.store.pin(owner_of(job), ref.id)  # type: ignore[arg-type]
-            held = self.jobs.host(job, signed, spec)
+            hosted = self.jobs.host(job, signed, spec)
             replica = await self.replicas.found(
                 signed, candidates, blobs=input_copies.listed(spec, blobs), key=key
             )
@@ -204,7 +204,7 @@ class HostedJobs:
             raise
         finally:
             self.store.unpin(pins)
-        while replica.leads() and job not in self.jobs.led and held.output.outcome is None:
+        while replica.leads() and job not in self.jobs.led and hosted.output.outcome is None:
             # Nothing wakes this loop if another peer becomes the leader, so it checks periodically.
             with trio.move_on_after(limits.HEARTBEAT_S):
                 await self.run_changed.park()
@@ -222,8 +222,8 @@ class HostedJobs:
 
     def copies(self, job: JobId) -> list[PeerId]:
         """Return the other peers that store a replica of a running job's log."""
-        held, replica = self.jobs.hosted.get(job), self.replicas.get(job)
-        if replica is None or (held is not None and held.output.outcome is not None):
+        hosted, replica = self.jobs.hosted.get(job), self.replicas.get(job)
+        if replica is None or (hosted is not None and hosted.output.outcome is not None):
             return []
         return [peer for peer in replica.voters if peer != self.jobs.me]
 
@@ -243,8 +243,8 @@ class HostedJobs:
 
     def closing(self, replica: Replica) -> None:
         """Record that a waiting job's replica is closing, and will miss further events."""
-        if held := self.jobs.hosted.get(replica.job):
-            held.output.advance(Event.PUT_TO_SLEEP)
+        if hosted := self.jobs.hosted.get(replica.job):
+            hosted.output.advance(Event.PUT_TO_SLEEP)
 
     def slept(self, record: Dormant) -> None:
         """Host a job whose replica is closed until it is needed."""
@@ -274,11 +274,11 @@ class HostedJobs:
         """Apply a committed event of the job's log to the job's output, blobs or outcome."""
         if _is_routine(event):
             return
-        held = self.jobs.hosted.get(replica.job)
-        if held is None or held.history != replica.branch.name:
+        hosted = self.jobs.hosted.get(replica.job)
+        if hosted is None or hosted.history != replica.branch.name:
             return
-        if type(event) is Noted or held.life.phase not in BEGUN:
-            held.follow()
+        if type(event) is Noted or hosted.life.phase not in BEGUN:
+            hosted.follow()
         match event:
             case RangeDone(result=where) | SegmentsCut(arguments=where):
                 if isinstance(where, Stored):
@@ -289,15 +289,15 @@ class HostedJobs:
             case Output(at=at, data=data) | Told(at=at, data=data):
                 fd = event.fd if isinstance(event, Output) else 2
                 try:
-                    self._write_output(held.output, fd, at, data)
+                    self._write_output(hosted.output, fd, at, data)
                 except OSError as error:
                     log.warning(
                         "the output of %s can't be written to disk: %s. See: grid doctor",
                         replica.spec.name,
                         error,
                     )
-                    held.output.log(fd).expect(at + len(data))
-                    self.begin_filling(held.job, held.output, held.history)
+                    hosted.output.log(fd).expect(at + len(data))
+                    self.begin_filling(hosted.job, hosted.output, hosted.history)
                     if run := self.jobs.led.get(replica.job):
                         run.disk_failed(error)
             case Checkpointed(blobs=named):
@@ -306,10 +306,10 @@ class HostedJobs:
             case _ if isinstance(event, NEW_VOLUME):
                 self._pin_if_stored(replica.job, event.blob)
             case Confirmed():
-                held.output.hold(None)
+                hosted.output.hold(None)
             case Ended(outcome, shown):
-                held.shown = unpack_shown(shown)
-                self._ended(held, replica, unpack_outcome(outcome), replica.branch.name)
+                hosted.shown = unpack_shown(shown)
+                self._ended(hosted, replica, unpack_outcome(outcome), replica.branch.name)
 
     def _write_output(self, output: JobOutput, fd: int, at: int, data: bytes) -> None:
         """Write this replica's copy of some output. Raises OSError.
@@ -334,10 +334,10 @@ class HostedJobs:
         """Sync the output files, because a snapshot is about to replace the log's output events."""
         # Large entries fragment the heap. Without this, a long job would slowly grow the peer.
         release_freed_memory()
-        held = self.jobs.hosted.get(replica.job)
-        if held is not None:
+        hosted = self.jobs.hosted.get(replica.job)
+        if hosted is not None:
             try:
-                held.output.sync()
+                hosted.output.sync()
             # The error is only logged. If a power cut later loses the unsynced output, this peer
             # fetches it from other replicas.
             except OSError as error:
@@ -353,35 +353,37 @@ class HostedJobs:
         The snapshot may replace events that this peer has never applied, and it may belong to
         another branch.
         """
-        held = self.jobs.hosted.get(replica.job)
+        hosted = self.jobs.hosted.get(replica.job)
         # Once this peer has an outcome, a snapshot from another branch doesn't change it.
-        if held is None or held.output.outcome is not None:
+        if hosted is None or hosted.output.outcome is not None:
             return
-        output, provisional = held.output, replica.job_state.provisional
-        if held.history != replica.branch.name:
-            same = provisional is not None and held.history == replica.branch.ancestors[-1]
-            held.enter(
+        output, provisional = hosted.output, replica.job_state.provisional
+        if hosted.history != replica.branch.name:
+            is_child_branch = (
+                provisional is not None and hosted.history == replica.branch.ancestors[-1]
+            )
+            hosted.enter(
                 replica.branch.name,
-                provisional.lengths if provisional is not None and same else (0, 0),
+                provisional.lengths if provisional is not None and is_child_branch else (0, 0),
             )
         output.hold(provisional.lengths if provisional is not None else None)
-        held.follow()
+        hosted.follow()
         self._restore_output(replica, output)
-        self.begin_filling(held.job, held.output, held.history)
+        self.begin_filling(hosted.job, hosted.output, hosted.history)
         for stored in replica.job_state.blobs():
             self._pin_if_stored(replica.job, stored.blob, stored.is_file)
         if replica.job_state.outcome is not None:
             self._ended(
-                held, replica, unpack_outcome(replica.job_state.outcome), replica.branch.name
+                hosted, replica, unpack_outcome(replica.job_state.outcome), replica.branch.name
             )
 
     def _restore_output(self, replica: Replica, output: JobOutput) -> None:
         """Write the output that the replica's state contains, and mark the rest as missing."""
         try:
             for fd, length in replica.job_state.output_length.items():
-                kept = bytes(replica.job_state.output[fd])
-                if kept:
-                    output.write_at(fd, 0, kept)
+                logged_output = bytes(replica.job_state.output[fd])
+                if logged_output:
+                    output.write_at(fd, 0, logged_output)
                 output.log(fd).expect(length)
         except OSError as error:
             log.warning(
@@ -405,7 +407,7 @@ class HostedJobs:
         """Fill the gaps in a job's stdout and stderr, from the local log or from other peers."""
         # The state of the replica here has the start of the output, even if the disk was full. That
         # may be the only copy, so it is held on to when the job ends and the replica is removed.
-        logged: Mapping[int, bytearray] = {}
+        logged_output: Mapping[int, bytearray] = {}
         try:
             for _ in range(FILLS_MAX):
                 # The fetch was called off, for example because the files have switched to another
@@ -414,15 +416,15 @@ class HostedJobs:
                     return
                 replica = self.replicas.get(job)
                 if replica is not None and replica.branch.name == history:
-                    logged = replica.job_state.output
+                    logged_output = replica.job_state.output
                 for fd in (1, 2):
-                    for lo, _ in output.log(fd).missing()[:1]:
+                    for gap_start, _ in output.log(fd).missing()[:1]:
                         # The disk may be full for a while, so a failed write is repeated too.
                         with suppress(OSError):
-                            if kept := logged.get(fd, b"")[lo:]:
-                                output.write_at(fd, lo, bytes(kept))
+                            if gap_data := logged_output.get(fd, b"")[gap_start:]:
+                                output.write_at(fd, gap_start, bytes(gap_data))
                                 continue
-                            if await self._fill_from(job, output, history, fd, lo, first):
+                            if await self._fill_from(job, output, history, fd, gap_start, first):
                                 continue
                         await trio.sleep(FILL_AGAIN_S)
                 if not output.has_gaps:
@@ -531,24 +533,24 @@ class HostedJobs:
         still running, switch to that replica. Otherwise stop hosting the job, and archive the job
         if it has ended.
         """
-        held = self.jobs.hosted.get(replica.job)
-        if held is None or held.replica is not replica:
+        hosted = self.jobs.hosted.get(replica.job)
+        if hosted is None or hosted.replica is not replica:
             return
         other = self.replicas.get(replica.job)
-        if other is not None and other is not replica and held.output.outcome is None:
-            held.replica = other
+        if other is not None and other is not replica and hosted.output.outcome is None:
+            hosted.replica = other
             # A replica that has applied nothing yet calls `restored` when it loads its snapshot.
             if other.applied_index:
                 self.restored(other)
             return
-        outcome = held.output.outcome
+        outcome = hosted.output.outcome
         files = [file.blob.id for file in outcome.files] if outcome is not None else []
-        if outcome is not None and held.history == replica.branch.name:
+        if outcome is not None and hosted.history == replica.branch.name:
             with contained(f"keeping the results of job {short_id(replica.job)}"):
-                files += keeping.keep(replica, held.folder, self.led.identity, self.store)
+                files += keeping.keep(replica, hosted.folder, self.led.identity, self.store)
         self.copy_holder.release(replica.job, files, final=outcome is not None)
         if outcome is not None and replica.job not in self.jobs.archived:
-            self.jobs.archive(replica.job, replica.spec, outcome, held.describe())
+            self.jobs.archive(replica.job, replica.spec, outcome, hosted.describe())
         self.jobs.release(
             replica.job, keep=replica.stop_reason in (StopReason.FAILED, StopReason.BROKEN)
         )
@@ -584,14 +586,16 @@ class HostedJobs:
         unless the sender is the job's leader.
         """
         job = JobId(message.job)
-        replica, helped = self.replicas.get(job), self.helper.jobs.get(job)
-        known = replica or self.jobs.board.get(job)
-        if known is None or known.leader != peer:
+        replica, helped_job = self.replicas.get(job), self.helper.jobs.get(job)
+        leader_record = replica or self.jobs.board.get(job)
+        if leader_record is None or leader_record.leader != peer:
             raise RefusedError("only a job's leader may ask a peer to release its blobs")
-        named = [stored.blob for stored in replica.job_state.blobs()] if replica is not None else []
-        self.copy_holder.trim(job, Needed(named, message.needed))
-        if helped is not None and helped.remote is not None and helped.ready.is_set():
-            helped.remote.handle(peer, message)
+        referenced_blobs = (
+            [stored.blob for stored in replica.job_state.blobs()] if replica is not None else []
+        )
+        self.copy_holder.trim(job, Needed(referenced_blobs, message.needed))
+        if helped_job is not None and helped_job.remote is not None and helped_job.ready.is_set():
+            helped_job.remote.handle(peer, message)
 
     def release_unknown(self) -> None:
         """Release the blobs of jobs for which this peer has no replica and no announcement."""
@@ -605,8 +609,8 @@ class HostedJobs:
         An announcement is a message, passed from peer to peer, with the job's leader and state.
         """
         announcement = entry.announcement
-        if (held := self.jobs.hosted.get(job)) and held.replica is not None:
-            held.follow()
+        if (hosted := self.jobs.hosted.get(job)) and hosted.replica is not None:
+            hosted.follow()
         # A machine that has missed a job's removal may run the job until it learns of that.
         if not (entry.live and self.jobs.archived.was_removed(job)):
             self.helper.heard(job, entry)
@@ -651,12 +655,16 @@ class HostedJobs:
         backoff = Backoff(FILL_AGAIN_S, REPLACE_PAUSE_S_MAX)
         try:
             for _ in range(REPLACEMENTS_MAX):
-                ended, entry = self.jobs.archived.get(job), self.jobs.board.get(job)
-                if ended is None or entry is None:
+                archived_job, entry = self.jobs.archived.get(job), self.jobs.board.get(job)
+                if archived_job is None or entry is None:
                     return
-                branch, mine = entry.announcement.branch, ended.shown.branch or ""
-                alone_in = ended.outcome.alone_in
-                if branch.name.hex() == mine or not (mine or alone_in) or not branch.is_shown:
+                branch, archived_branch = entry.announcement.branch, archived_job.shown.branch or ""
+                alone_in = archived_job.outcome.alone_in
+                if (
+                    branch.name.hex() == archived_branch
+                    or not (archived_branch or alone_in)
+                    or not branch.is_shown
+                ):
                     return
                 if entry.live:
                     if alone_in is None or not outlives(entry.standing, alone_in):
@@ -675,9 +683,9 @@ class HostedJobs:
         This peer can then become a replica again. The leader repeats its announcement, so nothing
         is lost if the failure has to stay for now.
         """
-        branch, failed = entry.announcement.branch, self.jobs.archived.get(job)
+        branch, failed_job = entry.announcement.branch, self.jobs.archived.get(job)
         answer = await self.replicas.survey(entry.leader, Survey(job, branch.name))
-        is_unchanged = self.jobs.archived.get(job) is failed and not self.jobs.is_open(job)
+        is_unchanged = self.jobs.archived.get(job) is failed_job and not self.jobs.is_open(job)
         if answer is None or not answer.led:
             return False
         if answer.incarnation and is_unchanged:
@@ -692,13 +700,17 @@ class HostedJobs:
         """Fetch the outcome of the branch `history` and archive it. Return True on success."""
         for peer in self.queries.holders(job)[:HOLDERS_ASKED]:
             with suppress(ControlError, CodecError, OSError):
-                shown, data = await self.queries.request(peer, job, "outcome", {})
-                new, old = codec.decode(data, Outcome), self.jobs.archived.get(job)
-                if old is None or (new.alone_in is not None and old.outcome.alone_in is None):
+                description, data = await self.queries.request(peer, job, "outcome", {})
+                new_outcome, archived_job = codec.decode(data, Outcome), self.jobs.archived.get(job)
+                if archived_job is None or (
+                    new_outcome.alone_in is not None and archived_job.outcome.alone_in is None
+                ):
                     continue
-                if (shown.branch or "") == history.hex():
-                    old.output.filling = None
-                    self.begin_filling(job, self.jobs.replace(job, new, shown).output, history)
+                if (description.branch or "") == history.hex():
+                    archived_job.output.filling = None
+                    self.begin_filling(
+                        job, self.jobs.replace(job, new_outcome, description).output, history
+                    )
                     return True
         return False
 
@@ -719,10 +731,10 @@ class HostedJobs:
         If `position` is given, a minority failure counts only if its history includes that
         position.
         """
-        known = self.jobs.archived.get(job) or self.jobs.hosted.get(job)
-        if known is None or known.output.outcome is None:
+        job_record = self.jobs.archived.get(job) or self.jobs.hosted.get(job)
+        if job_record is None or job_record.output.outcome is None:
             return self.jobs.archived.was_removed(job)
-        return position is None or _counts_at(known.output.outcome, position)
+        return position is None or _counts_at(job_record.output.outcome, position)
 
     async def learn_outcome(self, replica: Replica, peers: Sequence[PeerId]) -> bool:
         """Fetch the job's outcome from one of `peers` and record it. Return True on success.
@@ -730,12 +742,12 @@ class HostedJobs:
         Also return True if the job has been removed from those peers, provided that its leader has
         signed its end. A peer's word alone must not delete what may be the only replica.
         """
-        held, is_removed = self.jobs.hosted.get(replica.job), False
-        for peer in peers if held is not None else ():
+        hosted, is_removed = self.jobs.hosted.get(replica.job), False
+        for peer in peers if hosted is not None else ():
             try:
                 # A peer that has removed the job says so only to a question meant for a replica.
                 params = {"replica": True}
-                shown, data = await self.queries.request(peer, replica.job, "outcome", params)
+                description, data = await self.queries.request(peer, replica.job, "outcome", params)
                 outcome = codec.decode(data, Outcome)
             except (ControlError, CodecError) as error:
                 log.debug(
@@ -746,10 +758,10 @@ class HostedJobs:
                 )
                 is_removed |= isinstance(error, ControlError) and error.code == REMOVED
                 continue
-            assert held is not None
+            assert hosted is not None
             if _counts_at(outcome, replica.position):
-                held.shown = shown
-                self._ended(held, replica, outcome, bytes.fromhex(shown.branch or ""))
+                hosted.shown = description
+                self._ended(hosted, replica, outcome, bytes.fromhex(description.branch or ""))
                 return True
         entry = self.jobs.board.get(replica.job)
         return is_removed and entry is not None and not entry.live
@@ -758,14 +770,14 @@ class HostedJobs:
 
     async def _lead(self, replica: Replica, term: int) -> None:
         """Run the job once its previous run has finished, if this peer still leads in `term`."""
-        held = self.jobs.hosted.get(replica.job)
-        if held is None:
+        hosted = self.jobs.hosted.get(replica.job)
+        if hosted is None:
             return
         async with self._leading.setdefault(replica.job, trio.Lock()):
             if replica.leads() and replica.term == term:
                 if replica.job_state.outcome is None:
                     with contained(f"leading job {short_id(replica.job)}") as faults:
-                        await self._lead_now(held, replica, term)
+                        await self._lead_now(hosted, replica, term)
                     # A run normally records its errors as the job's outcome. An error that arrives
                     # here was not recorded. Stop this replica so that another peer takes over.
                     if faults:
@@ -773,7 +785,7 @@ class HostedJobs:
                 # The job has ended. The previous leader may have died before announcing the end, so
                 # announce it again.
                 else:
-                    self.led.announce_state(replica.info.signed, term, held.output, replica)
+                    self.led.announce_state(replica.info.signed, term, hosted.output, replica)
 
     async def _lead_now(self, held: HostedJob, replica: Replica, term: int) -> None:
         """Run the job until it ends or the leadership is lost, and archive it if it has ended.

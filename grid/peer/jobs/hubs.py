@@ -79,12 +79,12 @@ class Hubs:
         self._handlers = wiring.messages
         self.outgoing.divert = self._divert
         wiring.message(UseHub, self._accept)
-        wiring.message(Bundle, self._sort)
+        wiring.message(Bundle, self._receive_bundle)
         wiring.message(Numbered, self._take)
         wiring.on_down.append(lambda peer: self._detours.pop(peer, None))
         wiring.task(self.run)
 
-    def _takes_part(self, peer: bytes) -> bool:
+    def _supports_hubs(self, peer: bytes) -> bool:
         return self.mesh.supports(PeerId(peer), features.HUBS)
 
     # ---- choosing hubs ----
@@ -139,16 +139,16 @@ class Hubs:
         detour = self._detours.get(peer)
         if detour is None or not (message is _RECEIPT or isinstance(message, Ordered)):
             return () if message is _RECEIPT else (message,)
-        new = [] if message is _RECEIPT else [cast(Ordered, message)]
-        size = sum(len(messages.encode(each)) for each in new)
-        hub = detour.hub if self._takes_part(detour.hub) else b""
+        new_messages = [] if message is _RECEIPT else [cast(Ordered, message)]
+        size = sum(len(messages.encode(each)) for each in new_messages)
+        hub = detour.hub if self._supports_hubs(detour.hub) else b""
         # A helper runs out of tasks when a stage ends, and the script then waits for its results.
         is_awaited = isinstance(message, messages.Awaited) or (
             isinstance(message, messages.Completed) and self.has_idle_slots()
         )
         if is_awaited or not hub or not detour.admits(size):
-            return detour.directly(new, size, hub)
-        numbered = detour.by_hub(new, size, hub, trio.current_time())
+            return detour.directly(new_messages, size, hub)
+        numbered = detour.by_hub(new_messages, size, hub, trio.current_time())
         nonce = secrets.token_bytes(NONCE_BYTES)
         self._carry(PeerId(hub), detour.encrypt(self.mesh.id, peer, numbered, nonce))
         return ()
@@ -170,14 +170,14 @@ class Hubs:
 
     # ---- receiving ----
 
-    def _sort(self, peer: PeerId, bundle: Bundle) -> None:
+    def _receive_bundle(self, peer: PeerId, bundle: Bundle) -> None:
         """Open the letters for this peer, and pass on those that `peer` has written to others."""
         for letter in bundle.letters:
             sender = PeerId(letter.sender)
             if letter.to == self.mesh.id and (detour := self._detours.get(sender)):
                 with suppress(*SENDER_ERRORS):
                     self._handle(sender, detour.take(detour.open(letter), is_direct=False))
-            elif sender == peer and self._takes_part(letter.to):
+            elif sender == peer and self._supports_hubs(letter.to):
                 self._carry(PeerId(letter.to), letter)
 
     def _take(self, peer: PeerId, numbered: Numbered) -> None:

@@ -141,8 +141,12 @@ class JobAnswers:
         """
         if method == "snapshot":
             return await self.snapshot(job)
-        held = self.jobs.hosted.get(job)
-        if held and held.dormant and (self.may_be_behind(held) or method not in DORMANT_METHODS):
+        hosted = self.jobs.hosted.get(job)
+        if (
+            hosted
+            and hosted.dormant
+            and (self.may_be_behind(hosted) or method not in DORMANT_METHODS)
+        ):
             await self.wake(job)
         run, source = self.jobs.running(job), self.jobs.get(job)
         notice = params.get("notice", "") if method == "forget" else ""
@@ -208,38 +212,40 @@ class JobAnswers:
 
     def _show(self, job: JobId) -> Description:
         """Return a job's description, with names for the machines that the asker has never met."""
-        shown = self.jobs.describe(job)
-        shown.names = {peer.hex(): self.jobs.names([peer]) for peer in machines_in(shown)}
-        return shown
+        description = self.jobs.describe(job)
+        description.names = {
+            peer.hex(): self.jobs.names([peer]) for peer in machines_in(description)
+        }
+        return description
 
     async def _explain(self, run: JobRun, for_progress: bool) -> list[Reason]:
-        stalled = await self.why_stalled(run, for_progress)
+        share_reasons = await self.why_stalled(run, for_progress)
         if isinstance(run, ReplicatedRun):
-            reasons, held = run.why_waiting(), self.jobs.hosted.get(run.job)
-            if held and held.life.phase in WAITING and run.search is None and not run.is_ending:
-                reasons += why_queued(held, self.jobs, await self.machines(held, for_progress))
+            reasons, hosted = run.why_waiting(), self.jobs.hosted.get(run.job)
+            if hosted and hosted.life.phase in WAITING and run.search is None and not run.is_ending:
+                reasons += why_queued(hosted, self.jobs, await self.machines(hosted, for_progress))
             if reasons:
-                return stalled + reasons + self.refusing(run.spec)
-        here = self.jobs.names([self.jobs.me])
-        reasons = explain(run, here, self.jobs.names)
+                return share_reasons + reasons + self.refusing(run.spec)
+        own_name = self.jobs.names([self.jobs.me])
+        reasons = explain(run, own_name, self.jobs.names)
         if concerns_machines(reasons, for_progress):
             machines = await self.machines(run, for_progress)
             # Tasks may have started or ended while the machines were asked.
-            reasons = explain(run, here, self.jobs.names, machines)
+            reasons = explain(run, own_name, self.jobs.names, machines)
         if (
             run.replica is not None
             and not for_progress
             and (text := run.replica.explain_takeovers())
         ):
             reasons.append(Reason("takeovers", text))
-        return stalled + reasons + self.refusing(run.spec)
+        return share_reasons + reasons + self.refusing(run.spec)
 
     async def reply(self, peer: PeerId, message: Ask) -> Answer:
         """Return the answer to another peer's message. Raises ControlError, RefusedError."""
         try:
             if message.method == "jobs":
-                wanted = msgspec.json.decode(message.params, type=ListQuestion)
-                return Answer(await self._list(wanted))
+                list_question = msgspec.json.decode(message.params, type=ListQuestion)
+                return Answer(await self._list(list_question))
             question = msgspec.json.decode(message.params, type=Question)
             job = JobId(bytes.fromhex(question.job))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -257,17 +263,23 @@ class JobAnswers:
         """
         archive = self.jobs.archived
         matches = archive.matching(question.match, MATCHES_MAX) if question.match else ()
-        wanted = dict.fromkeys(matches)
+        matching_jobs = dict.fromkeys(matches)
         newest = archive.newest(LISTED_MAX) if question.older else ()
-        only = [JobId(bytes.fromhex(job)) for job in question.only[:LISTED_MAX]]
-        known = self.jobs.rows(only) if only else self.jobs.known([*wanted, *newest])
-        await self.reasons.add(known)
-        rows, room = [], LIST_BYTES_MAX
-        ordered = sorted(known, key=lambda job: known[job].state != RUNNING)
-        ordered.sort(key=lambda job: job not in wanted and known[job].state in (*FINAL, REMOVED))
+        requested_jobs = [JobId(bytes.fromhex(job)) for job in question.only[:LISTED_MAX]]
+        rows_by_job = (
+            self.jobs.rows(requested_jobs)
+            if requested_jobs
+            else self.jobs.known([*matching_jobs, *newest])
+        )
+        await self.reasons.add(rows_by_job)
+        rows, remaining_bytes = [], LIST_BYTES_MAX
+        ordered = sorted(rows_by_job, key=lambda job: rows_by_job[job].state != RUNNING)
+        ordered.sort(
+            key=lambda job: job not in matching_jobs and rows_by_job[job].state in (*FINAL, REMOVED)
+        )
         for job in ordered:
-            row = json.dumps(msgspec.to_builtins(known[job]), separators=(",", ":"))
-            if (room := room - len(row) - 1) < 0:
+            row = json.dumps(msgspec.to_builtins(rows_by_job[job]), separators=(",", ":"))
+            if (remaining_bytes := remaining_bytes - len(row) - 1) < 0:
                 break
             rows.append(row)
         return f"[{','.join(rows)}]".encode()
@@ -320,12 +332,16 @@ class JobAnswers:
         answer.final &= "history" not in params
         if source.output.held_from is not None and run is not None:
             answer.held = why_held(run, self.jobs.names)
-        shown = describe(STAGES_TOLD_MAX)
+        description = describe(STAGES_TOLD_MAX)
         if run is None or run.scheduler is not None:
-            answer.stages = shown.stages[-STAGES_TOLD_MAX:]
-            answer.peers = sum(1 for tally in shown.peers.values() if tally.executed)
-        answer.leader = shown.leader
-        answer.by = f"{shown.leader}:{shown.epoch}" if shown.leader == self.jobs.me.hex() else ""
+            answer.stages = description.stages[-STAGES_TOLD_MAX:]
+            answer.peers = sum(1 for tally in description.peers.values() if tally.executed)
+        answer.leader = description.leader
+        answer.by = (
+            f"{description.leader}:{description.epoch}"
+            if description.leader == self.jobs.me.hex()
+            else ""
+        )
         return _with_outcome(answer, source.output), body
 
     def _task_log(self, source: KnownJob, stage: int, index: int) -> Reply:
@@ -333,11 +349,11 @@ class JobAnswers:
 
         Raises ControlError if the job has no such task, or if only the job's leader could know.
         """
-        shown, task = source.describe(), f"{stage}:{index}"
+        description, task = source.describe(), f"{stage}:{index}"
         prints, error = source.output.prints, self.jobs.error_of(source.job, stage, index)
         if printed := prints.of_task(stage, index):
             return TaskLog(error), printed
-        if shown.leader != self.jobs.me.hex():
+        if description.leader != self.jobs.me.hex():
             text = (
                 "the tasks' output was stored only on the machine that ran the script, which "
                 "can't be reached"
@@ -346,20 +362,24 @@ class JobAnswers:
             raise ControlError(
                 "not-here", text, f"task {task} failed: {lines[-1]}" if lines else ""
             )
-        found = next((each for each in shown.stages if each.index == stage), None)
-        if found is None or index >= found.total:
-            what = (
+        stage_info = next((each for each in description.stages if each.index == stage), None)
+        if stage_info is None or index >= stage_info.total:
+            problem = (
                 f"no stage {stage}"
-                if found is None
-                else f"no task {task}: that stage has {found.total} tasks"
+                if stage_info is None
+                else f"no task {task}: that stage has {stage_info.total} tasks"
             )
-            if found is None and any(each.index > stage >= 0 for each in shown.stages):
-                what += " any more: only its latest stages are kept"
+            if stage_info is None and any(each.index > stage >= 0 for each in description.stages):
+                problem += " any more: only its latest stages are kept"
             raise ControlError(
-                "unknown-task", f"the job has {what}", "list its stages with: grid show JOB"
+                "unknown-task", f"the job has {problem}", "list its stages with: grid show JOB"
             )
-        whole = prints.whole and shown.epoch == 1
-        note = f"task {task} has printed nothing" if whole else f"no output of task {task} is kept"
+        has_all_prints = prints.whole and description.epoch == 1
+        note = (
+            f"task {task} has printed nothing"
+            if has_all_prints
+            else f"no output of task {task} is kept"
+        )
         return TaskLog(error, note), b""
 
     async def _cancel(self, run: JobRun) -> None:
@@ -439,7 +459,7 @@ async def _verify_shown_output(output: JobOutput, history: str, params: QueryPar
 def _check_here(output: JobOutput, params: QueryParams) -> None:
     """Raise ControlError if a requested position lies in a gap of this peer's output."""
     logs = ((output.stdout, params.get("stdout", -1)), (output.stderr, params.get("stderr", -1)))
-    if any(0 <= at < each.length and not each.readable(at) for each, at in logs):
+    if any(0 <= offset < stream.length and not stream.readable(offset) for stream, offset in logs):
         raise ControlError("not-here", "no reachable peer has that part of the job's output")
 
 
@@ -450,9 +470,9 @@ def _finished_files(run: JobRun | None, first: int) -> FinishedFiles:
     """
     if run is None or run.output.outcome is not None:
         return FinishedFiles("", [])
-    shown, files = run.describe(0), run.finished_files(max(first, 0), FINISHED_FILES_MAX)
+    description, files = run.describe(0), run.finished_files(max(first, 0), FINISHED_FILES_MAX)
     return FinishedFiles(
-        f"{shown.leader}:{shown.epoch}",
+        f"{description.leader}:{description.epoch}",
         [(blob.hex(), size, [peer.hex() for peer in holders]) for blob, size, holders in files],
     )
 

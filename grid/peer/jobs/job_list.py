@@ -67,9 +67,9 @@ class _Report(NamedTuple):
         4. The row has a later epoch (term of leadership).
         5. The sender is the job's leader.
         """
-        row, ended = self.row, self.row.state in FINAL
-        kept = ended and row.ended_s is not None
-        return kept, row.state == REMOVED, ended, row.epoch, row.leader == self.sender
+        row, has_ended = self.row, self.row.state in FINAL
+        is_archived = has_ended and row.ended_s is not None
+        return is_archived, row.state == REMOVED, has_ended, row.epoch, row.leader == self.sender
 
 
 @dataclass
@@ -98,19 +98,19 @@ class JobList:
         the peers are asked for as many jobs as they can send, and only those that have sent all are
         added to `answered`. The rows take at most `room` bytes.
         """
-        table = await self._elsewhere(leaders, answered, older=older)
-        known = self.jobs.known([JobId(bytes.fromhex(job)) for job in table])
-        await self.add_reasons(known)
-        for row in known.values():
-            own = _Report(row, self.jobs.me.hex())
-            if own.rank() >= table.get(row.id, own).rank():
-                table[row.id] = own
-        gone = {peer.hex() for peer in self.presence.gone()}
+        reports = await self._ask_other_peers(leaders, answered, older=older)
+        local_rows = self.jobs.known([JobId(bytes.fromhex(job)) for job in reports])
+        await self.add_reasons(local_rows)
+        for row in local_rows.values():
+            local_report = _Report(row, self.jobs.me.hex())
+            if local_report.rank() >= reports.get(row.id, local_report).rank():
+                reports[row.id] = local_report
+        departed_peers = {peer.hex() for peer in self.presence.gone()}
         rows = []
         # Take the first row of each peer's list, then the second row, and so on. If the reply
         # fills up, one peer's long list then can't crowd out the jobs of the other peers.
-        for row, _, _ in sorted(table.values(), key=lambda report: report.position):
-            self.name_machines(row, gone)
+        for row, _, _ in sorted(reports.values(), key=lambda report: report.position):
+            self.name_machines(row, departed_peers)
             if (room := room - len(answers.write(row))) < 0:
                 break
             rows.append(row)
@@ -151,16 +151,18 @@ class JobList:
         answered: list[PeerId] = []
         if not is_known_id:
             rows = await self.matching(text, answered)
-        if named := [row for row in rows if row.name == text]:
-            return self._by_name(named, len(answered))
-        found = [row.id for row in rows if row.id.startswith(text.lower())]
-        if len(found) > 1:
-            some = " or ".join(job[:12] for job in found[:4])
+        if name_matches := [row for row in rows if row.name == text]:
+            return self._by_name(name_matches, len(answered))
+        id_matches = [row.id for row in rows if row.id.startswith(text.lower())]
+        if len(id_matches) > 1:
+            examples = " or ".join(job[:12] for job in id_matches[:4])
             raise ControlError(
-                "ambiguous-job", f"{text!r} is ambiguous: it may be {some}", "type more of the id"
+                "ambiguous-job",
+                f"{text!r} is ambiguous: it may be {examples}",
+                "type more of the id",
             )
-        if found:
-            return Resolved(found[0])
+        if id_matches:
+            return Resolved(id_matches[0])
         raise ControlError(
             "unknown-job", f"no job {text!r} is known to this grid", "list jobs with: grid jobs"
         )
@@ -177,7 +179,7 @@ class JobList:
         # JSON can't hold lone surrogates, so we escape them with backslashes. The archive's index
         # of job names escapes them in the same way.
         match = text.encode(errors="backslashreplace").decode()
-        table = await self._elsewhere(answered=answered, match=match)
+        table = await self._ask_other_peers(answered=answered, match=match)
         rows = [report.row for report in table.values()]
         rows += [row for row in self._here(text) if row.id not in table]
         return sorted(rows, key=lambda row: -row.submitted_s)
@@ -197,7 +199,7 @@ class JobList:
             )
         return Resolved(row.id, "; ".join(warnings))
 
-    async def _elsewhere(
+    async def _ask_other_peers(
         self, leaders: set[str] | None = None, answered: list[PeerId] | None = None, **question: Any
     ) -> dict[str, _Report]:
         """Ask other peers for their lists, and return the best report for each job, by its id.
@@ -207,7 +209,7 @@ class JobList:
         contacts = [contact for contact in self.node.contacts() if contact.id != self.jobs.me]
         if leaders is not None:
             contacts = [contact for contact in contacts if contact.id.hex() in leaders]
-        found: dict[str, _Report] = {}
+        best_reports: dict[str, _Report] = {}
         request = encode(
             Ask(
                 "jobs",
@@ -227,10 +229,10 @@ class JobList:
             is_cut = len(rows) >= LISTED_MAX or len(answer.result) >= FULL_LIST_BYTES
             if answered is not None and not (is_cut and question.get("older")):
                 answered.append(peer)
-            for place, row in enumerate(rows):
-                report = _Report(row, peer.hex(), place)
-                if row.id not in found or report.rank() > found[row.id].rank():
-                    found[row.id] = report
+            for position, row in enumerate(rows):
+                report = _Report(row, peer.hex(), position)
+                if row.id not in best_reports or report.rank() > best_reports[row.id].rank():
+                    best_reports[row.id] = report
 
         await for_each(ask, [contact.id for contact in contacts[:PEERS_ASKED_MAX]], ASK_S)
-        return found
+        return best_reports

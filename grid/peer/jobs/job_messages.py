@@ -136,11 +136,11 @@ class JobMessages:
         lists those features.
         """
         job = JobId(message.job)
-        known = self.jobs.led.get(job) or self.jobs.board.get(job)
-        if known is None and job in self.helper.jobs:
+        job_record = self.jobs.led.get(job) or self.jobs.board.get(job)
+        if job_record is None and job in self.helper.jobs:
             # Without the job's description, we can't check that the peer may run the job.
             return Nothing()
-        needs = self.jobs.board.needs.of_helpers(known.spec) if known is not None else ()
+        needs = self.jobs.board.needs.of_helpers(job_record.spec) if job_record is not None else ()
         answer = await self._steal(job, peer, message)
         # A `bare` request asks only for the tasks' numbers, without their arguments. It comes from
         # the leader, which is taking tasks back. The leader already knows the needed features, so

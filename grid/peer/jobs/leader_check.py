@@ -87,8 +87,11 @@ class Witnesses:
         if not self._needs_witnesses(job, spec, claim):
             accept(claim)
         elif key in self._waiting:
-            first, waiting = self._waiting[key]
-            self._waiting[key] = first, max(waiting, claim, key=lambda each: each.version)
+            first_sender, pending_claim = self._waiting[key]
+            self._waiting[key] = (
+                first_sender,
+                max(pending_claim, claim, key=lambda each: each.version),
+            )
         elif sum(sender == by for sender, _ in self._waiting.values()) < PENDING_CLAIMS_MAX:
             self._waiting[key] = by, claim
             self.nursery.start_soon(self._investigate, job, spec, claim, accept)
@@ -99,11 +102,13 @@ class Witnesses:
         A branch is a separate history of the job. A new branch begins when the job continues after
         a majority of its voters was lost.
         """
-        first = {first_leader(spec), *spec.replicas}
+        initial_voters = {first_leader(spec), *spec.replicas}
         entry = self.board.get(job)
         if entry is None:
-            return b"", first
-        return entry.announcement.branch.name, set(entry.announcement.proof.voters) or first
+            return b"", initial_voters
+        return entry.announcement.branch.name, set(
+            entry.announcement.proof.voters
+        ) or initial_voters
 
     def _needs_witnesses(self, job: JobId, spec: JobSpec, claim: Announcement) -> bool:
         entry = self.board.get(job)
@@ -141,10 +146,12 @@ class Witnesses:
     async def _is_confirmed(self, job: JobId, spec: JobSpec, claim: Announcement) -> bool:
         """Ask the witnesses once, and return whether the claim may be accepted."""
         branch, voters = self._known(job, spec)
-        own = await self.survey(self.me, Survey(job, claim.branch.name))
-        if branch not in path(claim.branch) or (own is not None and _follows(own, claim)):
+        own_replica = await self.survey(self.me, Survey(job, claim.branch.name))
+        if branch not in path(claim.branch) or (
+            own_replica is not None and _follows(own_replica, claim)
+        ):
             return True
-        signed, objectors = voters & _signers(claim), set[bytes]()
+        signers, objectors = voters & _signers(claim), set[bytes]()
 
         async def ask(peer: PeerId) -> None:
             answer = await self.survey(peer, Survey(job, branch))
@@ -155,8 +162,8 @@ class Witnesses:
             ):
                 objectors.add(peer)
 
-        await for_each(ask, map(PeerId, sorted({self.me, *voters} - signed)))
-        return self.me not in objectors and len(objectors) < max(1, len(signed))
+        await for_each(ask, map(PeerId, sorted({self.me, *voters} - signers)))
+        return self.me not in objectors and len(objectors) < max(1, len(signers))
 
 
 def _signers(claim: Announcement) -> set[bytes]:

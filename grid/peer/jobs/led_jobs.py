@@ -128,7 +128,7 @@ class LedJobs:
                 run.replica.resign(self.access.runners(run.replica.voters, run.spec))
 
     def _copies(self, run: JobRun, replicas: Sequence[PeerId]) -> CopyManager:
-        wanted = run.spec.options.replicas
+        wanted_copies = run.spec.options.replicas
         return CopyManager(
             run.job,
             self.identity.id,
@@ -137,8 +137,8 @@ class LedJobs:
             self.mesh.connected(),
             replicas,
             self.mesh.read_blob,
-            max(1, min(wanted, len(replicas))),
-            wanted,
+            max(1, min(wanted_copies, len(replicas))),
+            wanted_copies,
             first_leader(run.spec),
             lambda peer: self.access.runs(peer, run.spec),
         )

@@ -148,7 +148,7 @@ class JobQueries:
         try:
             _, credentials = await self.request_unproved(peer, job, "credentials", {})
             signed, lineage = codec.decode(credentials, tuple[SignedSpec, Lineage])
-            named, spec = self.open_old_spec(signed)
+            proven_job, spec = self.open_old_spec(signed)
             prove(lineage, job, spec, peer)
         except ControlError as error:
             # A peer that has removed the job has deleted its proof too, so its "removed" error is
@@ -161,7 +161,7 @@ class JobQueries:
             return False
         except (codec.CodecError, RefusedError, BadSignature, MembershipError):
             return False
-        return named == job
+        return proven_job == job
 
     async def _wait_until_announced(self, job: JobId) -> None:
         """Wait a little for an announcement, which this peer may have to confirm with others."""
@@ -248,17 +248,17 @@ class _Search:
 
     async def run(self) -> Reply:
         """Ask until there is an answer. Raises ControlError."""
-        began_s: float | None = None
+        first_failure_s: float | None = None
         while True:
-            before = self._status()
+            old_status = self._status()
             answer = await self._ask_each_place()
             if answer is not None:
                 return answer
-            if self._status() != before:
+            if self._status() != old_status:
                 continue
             now_s = trio.current_time()
-            began_s = now_s if began_s is None else began_s
-            self._raise_if_hopeless(now_s - began_s)
+            first_failure_s = now_s if first_failure_s is None else first_failure_s
+            self._raise_if_hopeless(now_s - first_failure_s)
             await self._wait_for_announcement()
 
     def _raise_if_hopeless(self, waited_s: float) -> None:
@@ -332,7 +332,7 @@ class _Search:
 
     async def _ask_each_place(self) -> Reply | None:
         """Ask each place in turn. Stop at the first answer, or when `_status` changes."""
-        before = self._status()
+        old_status = self._status()
         places = (
             self._ask_here,
             self._ask_leader,
@@ -342,7 +342,7 @@ class _Search:
         )
         for place in places:
             answer = await place()
-            if answer is not None or self._status() != before:
+            if answer is not None or self._status() != old_status:
                 return answer
         return None
 
@@ -361,11 +361,11 @@ class _Search:
             < RETRY_LEADER_S
         ):
             return None
-        before = self._status()
+        old_status = self._status()
         answer = await self._attempt(
             lambda: self._queries.request(leader, self._job, self._method, self._current_params())
         )
-        if answer is None and self._status() == before:
+        if answer is None and self._status() == old_status:
             self._failed_at_s[leadership] = trio.current_time()
             if self._error.code == "not-leader":
                 # The peer that we asked has stopped leading and knows its successor. Ask the former
@@ -385,10 +385,10 @@ class _Search:
 
     async def _ask_unannounced(self) -> Reply | None:
         """Ask the connected peers that are not known replicas, unless the job was recently live."""
-        entry, known = self._entry, self._queries.replicas(self._job)
+        entry, known_replicas = self._entry, self._queries.replicas(self._job)
         if recently_live(entry):
             return None
-        others = [peer for peer in self._queries.holders(self._job) if peer not in known]
+        others = [peer for peer in self._queries.holders(self._job) if peer not in known_replicas]
         return await self._ask_concurrently(others[:OTHERS_ASKED])
 
     async def _ask_concurrently(self, holders: list[PeerId]) -> Reply | None:
@@ -404,8 +404,8 @@ class _Search:
         params = self._current_params(HOLDER_POLL_S)
 
         async def ask_all() -> Reply | None:
-            found: list[Reply] = []
-            refused: list[ControlError] = []
+            replies: list[Reply] = []
+            refusals: list[ControlError] = []
             async with trio.open_nursery() as nursery:
 
                 async def ask(peer: PeerId) -> None:
@@ -417,7 +417,7 @@ class _Search:
                             return
                         # One peer's refusal must not hide another's answer, so the others get a
                         # little more time.
-                        refused.append(error)
+                        refusals.append(error)
                         nursery.cancel_scope.deadline = (
                             trio.current_time() + HOLDER_POLL_S + RETRY_S
                         )
@@ -425,14 +425,14 @@ class _Search:
                     else:
                         if not self._is_useful(answer):
                             return
-                        found.append(answer)
+                        replies.append(answer)
                     nursery.cancel_scope.cancel()
 
                 for peer in holders:
                     nursery.start_soon(ask, peer)
-            if refused and not found:
-                raise refused[0]
-            return found[0] if found else None
+            if refusals and not replies:
+                raise refusals[0]
+            return replies[0] if replies else None
 
         return await self._attempt(ask_all)
 
@@ -444,13 +444,13 @@ class _Search:
         Return its answer, or None if another place should be tried. A ControlError is raised only
         if its code is not in `TRY_ELSEWHERE`.
         """
-        before = self._status()
+        old_status = self._status()
         answer: Reply | None = None
         error: ControlError | None = None
         async with trio.open_nursery() as nursery:
 
             async def watch() -> None:
-                while self._status() == before:
+                while self._status() == old_status:
                     await self._wait_for_announcement()
                 nursery.cancel_scope.cancel()
 

@@ -34,21 +34,21 @@ def why_queued(held: HostedJob, jobs: JobRegistry, machines: Machines) -> list[R
         ]
         return [Reason("dependency", text) for text in texts]
     needs = queueing.needs_of(held.spec)
-    wanted = in_words(needs)
+    needs_text = in_words(needs)
     if not (suitable := machines.suitable(needs)):
-        text = f"the job waits for a machine with {wanted or 'slots'}"
+        text = f"the job waits for a machine with {needs_text or 'slots'}"
         return [Reason("no-machine", text), *machines.why_none(needs)]
-    home = PeerId(held.spec.placement.on) if held.spec.placement else None
-    if home in suitable:
-        suitable = [home]
+    assigned_peer = PeerId(held.spec.placement.on) if held.spec.placement else None
+    if assigned_peer in suitable:
+        suitable = [assigned_peer]
     # A job that asks for more cores than a machine has takes all of them.
     occupancies = filter(None, map(machines.occupancies.get, suitable))
     cpus = needs.within(max(occupancy.slots for occupancy in occupancies)).cpus
     text = "the job waits for " + ("a free slot" if cpus == 1 else f"{cpus} free slots")
-    if wanted:
-        text += f" with {wanted}"
-    if home in suitable:
-        text += f" on {machines.name(home)}"
+    if needs_text:
+        text += f" with {needs_text}"
+    if assigned_peer in suitable:
+        text += f" on {machines.name(assigned_peer)}"
     if ahead := jobs.count_ahead(held):
         text += f", behind {plural(ahead, 'job')}"
     return [Reason("busy", text), *machines.why_taken(suitable)]

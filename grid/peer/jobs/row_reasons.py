@@ -53,21 +53,21 @@ class RowReasons:
 
         The original rows are not modified, because they may be cached.
         """
-        places = queueing.places(
-            (queueing.rank_of(held.spec), held.spec.owner, job)
-            for job, held in self.jobs.hosted.items()
-            if held.life.phase is Phase.QUEUED
+        queue_positions = queueing.places(
+            (queueing.rank_of(hosted.spec), hosted.spec.owner, job)
+            for job, hosted in self.jobs.hosted.items()
+            if hosted.life.phase is Phase.QUEUED
         )
         until_s = trio.current_time() + SURVEY_S
         for job, row in rows.items():
             text, is_stuck = await self._reason(job, row, until_s)
             if text:
-                text, place = text[:NAME_CHARS_MAX], places.get(job, UNSET)
+                text, place = text[:NAME_CHARS_MAX], queue_positions.get(job, UNSET)
                 rows[job] = replace(row, wait_reason=text, is_stuck=is_stuck, place=place)
 
     async def _reason(self, job: JobId, row: JobRow, until_s: float) -> tuple[str, bool]:
         """Return why a job waits, or "" if it doesn't, and whether it is stuck."""
-        if not row.phase or (known := self.jobs.get(job)) is None:
+        if not row.phase or (job_record := self.jobs.get(job)) is None:
             return "", False
         if self.awaits_other_replicas(job):
             return f"held until: grid start {short_id(job)}", True
@@ -75,29 +75,29 @@ class RowReasons:
             return text, False
         if row.waits_for:
             return f"waits for {row.waits_for[0]}", False
-        needs = queueing.needs_of(known.spec)
-        if wanted := in_words(needs):
-            wanted = f" with {wanted}"
+        needs = queueing.needs_of(job_record.spec)
+        if needs_text := in_words(needs):
+            needs_text = f" with {needs_text}"
         if row.phase == Phase.QUEUED:
-            return f"waits for {plural(needs.cpus, 'core')}{wanted}", False
+            return f"waits for {plural(needs.cpus, 'core')}{needs_text}", False
         if row.phase in (Phase.AWAITING_MACHINE, Phase.INTERRUPTED):
-            return f"no machine{wanted} can run it", True
+            return f"no machine{needs_text} can run it", True
         run = self.jobs.running(job)
         return await self._reason_of_tasks(run, until_s) if run else ("", False)
 
     async def _reason_of_tasks(self, run: JobRun, until_s: float) -> tuple[str, bool]:
         """Return why a started job makes no progress, or "", and whether somebody must act."""
         names = self.jobs.names
-        here = names([self.jobs.me])
-        reasons = explain(run, here, names)
-        if any(each.code in ("no-slot", *LACKS.values()) for each in reasons):
+        own_name = names([self.jobs.me])
+        reasons = explain(run, own_name, names)
+        if any(reason.code in ("no-slot", *LACKS.values()) for reason in reasons):
             with trio.move_on_at(until_s):
                 machines = await self.machines(run)
                 if all(machines.occupancies.values()) and not machines.suitable(NOTHING):
                     return "no machine can run its tasks", True
-                reasons = explain(run, here, names, machines)
-        for each in reasons:
-            if each.code in STUCK:
-                return each.text.partition(". ")[0], True
-        is_working = any(each.code in (*RUNNING, "driver", "moving") for each in reasons)
+                reasons = explain(run, own_name, names, machines)
+        for reason in reasons:
+            if reason.code in STUCK:
+                return reason.text.partition(". ")[0], True
+        is_working = any(reason.code in (*RUNNING, "driver", "moving") for reason in reasons)
         return "" if is_working or not reasons else reasons[0].text, False

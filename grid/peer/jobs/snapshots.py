@@ -46,12 +46,12 @@ class Snapshots:
     async def answer(self, job: JobId) -> tuple[Snapshot, bytes]:
         """Return a snapshot and the page that lists its files. Raises ControlError."""
         async with self._lock:
-            place, run = self.services.open.get(job), self.jobs.running(job)
-            if place is None:
+            workspace, run = self.services.open.get(job), self.jobs.running(job)
+            if workspace is None:
                 return Snapshot(), listing.pack_page([])
             root = run.script_root() if run is not None else None
             try:
-                files, left_out = await snapshots.take(place, root, self.services.store)
+                files, left_out = await snapshots.take(workspace, root, self.services.store)
             except (OSError, ValueError, StoreFull, trees.TooDeepError) as error:
                 raise ControlError("output", in_one_line(error)) from None
         helpers = run.scheduler.claims.peers() if run and run.scheduler else ()
@@ -60,7 +60,7 @@ class Snapshots:
 
 async def send_all(call: Call, queries: JobQueries, job: JobId) -> None:
     """Send a command one event for each machine that runs the job, or a note of its failure."""
-    shown = await queries.show(job)
+    description = await queries.show(job)
     names = queries.local.jobs.names
 
     async def ask(machine: str) -> list[str]:
@@ -75,8 +75,8 @@ async def send_all(call: Call, queries: JobQueries, job: JobId) -> None:
         await call.event("snapshot", snapshot, page)
         return list(snapshot.helpers)
 
-    if shown.leader:
-        await for_each(ask, await ask(shown.leader))
+    if description.leader:
+        await for_each(ask, await ask(description.leader))
     else:
         await call.note(
             "the job has no leader at the moment, so no files can be fetched: try again later"
