@@ -84,6 +84,7 @@ WRITING = frozenset(
 method is called, or the first argument.
 """
 ASKING = frozenset({"exists", "isdir", "is_dir", "isfile", "is_file"})
+"""Functions and methods that test whether a path exists."""
 IMPORTING = frozenset(
     {
         "import_module",
@@ -102,8 +103,11 @@ SHELL_VARIABLE = re.compile(r"\$\{?([A-Za-z_]\w*)")
 DOTENV = frozenset({"load_dotenv", "dotenv_values", "find_dotenv"})
 """Functions that read the file `.env` when they are called without arguments."""
 WORDS = re.compile(r"""[\s'"`;|<>()=,\[\]{}:#]+""")
+"""Matches the separators between the possible paths in a text, such as a shell command."""
 FIELD = re.compile(r"\{[^{}]*\}")
+"""Matches a placeholder of `str.format`, such as "{year}"."""
 CONVERSION = re.compile(r"%(?:\(\w+\))?[-+ #0-9.*]*[a-zA-Z]")
+"""Matches a placeholder of the operator `%`, such as "%04d"."""
 _Values: TypeAlias = tuple[str, ...]
 """The strings that an expression may produce."""
 
@@ -185,7 +189,12 @@ def _paths_of_table(location: str) -> list[str]:
 
 
 class _Reader:
-    """Analyses one module. The constructor does all the work."""
+    """Analyses one module. The constructor does all the work, in two main passes.
+
+    `_bind` records what is assigned to each variable. `_visit` then walks the tree from the top,
+    evaluates each expression with `_values`, and reports the strings to the finder. If an
+    expression names a file, its parts are skipped: `"data" + "/a.csv"` doesn't send all of data/.
+    """
 
     def __init__(self, tree: ast.Module, path: Path, finder: Finder) -> None:
         self.named = References()
@@ -194,7 +203,9 @@ class _Reader:
         self._here = ROOTED + str(finder.cwd)
         # Maps each variable to the expressions assigned to it. None stands for an unknown value.
         self._bound: dict[str, list[ast.expr | None]] = defaultdict(list)
+        # The names of the variables that the module reads.
         self._loaded: OrderedSet = {}
+        # The cached results of `_values`.
         self._known: dict[ast.expr, _Values] = {}
         for node in ast.walk(tree):
             self._bind(node)
@@ -221,6 +232,7 @@ class _Reader:
     # ---- names ----
 
     def _bind(self, node: ast.AST) -> None:
+        """Record the variable that `node` reads or assigns, or the dynamic import that it makes."""
         match node:
             case ast.Name(id=name, ctx=ast.Load()):
                 self._loaded[name] = None
@@ -345,6 +357,7 @@ class _Reader:
         return (UNKNOWN,)
 
     def _call(self, call: ast.Call, depth: int) -> Iterable[str]:
+        """Return the paths that a call may produce. A listing of a folder gives a glob pattern."""
         name, receiver = last_name(call.func), _receiver(call)
         arguments = [
             (UNKNOWN,) if isinstance(argument, ast.Starred) else self._values(argument, depth)
@@ -446,6 +459,7 @@ class _Reader:
                     join(ROOTED + str(self._script.parent), text), self._near, is_input=True
                 )
             return []
+        # An argument is either a query with paths in single quotes, or a table's location.
         if name == "sql" and last_name(receiver) == "grid":
             arguments = [*call.args, *(argument.value for argument in call.keywords)]
             for text in (
@@ -461,6 +475,8 @@ class _Reader:
         if name in DOTENV and not call.args:
             self._finder.take(".env", self._near)
         output_path = self._output_path(call, name, receiver)
+        # A test for existence must give the same answer on other machines. A tested folder is
+        # therefore created there, and a partly known path is reported as a pattern.
         if name in ASKING:
             if self._is_partly_known(receiver):
                 tested_paths = self._values(receiver)
@@ -496,6 +512,7 @@ class _Reader:
         """Return the expression for the path that the call only writes to, or None."""
         if name in ("write_text", "write_bytes", "touch"):
             return receiver
+        # The path is the receiver in `path.open("w")`, but the argument in `gzip.open(path, "w")`.
         is_method = self._is_partly_known(receiver)
         if name == "open":
             args_after_path = call.args if is_method else call.args[1:]
@@ -513,6 +530,7 @@ class _Reader:
         return call.args[0] if call.args else None
 
     def _add_search_folders(self, node: ast.expr) -> None:
+        """Record the folders in an expression that is added to `sys.path`."""
         parts = node.elts if isinstance(node, ast.List | ast.Tuple) else [node]
         if isinstance(node, ast.BinOp) and not self._is_partly_known(node):
             parts = [node.left, node.right]

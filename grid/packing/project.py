@@ -25,6 +25,7 @@ from grid.packing.terms import TomlTable
 PYPROJECT: Final = "pyproject.toml"
 REQUIREMENTS: Final = "requirements.txt"
 MARKS: Final = (PYPROJECT, REQUIREMENTS, "uv.toml")
+"""The files that make a folder a project."""
 
 
 @dataclass(frozen=True)

@@ -89,6 +89,7 @@ def describe(
         # A partly sent folder has no name to show, and what is too large has a note of its own.
         if not (shown_path.endswith("/") or path in scan.oversized or shown_path in scan.oversized):
             ranks[shown_path] = min(rank, ranks.get(shown_path, rank))
+        # The scan has not listed all of such a folder, so `count` is only a lower bound.
         if path.endswith("/"):
             is_count_partial = True
         else:
@@ -139,6 +140,7 @@ def _options(ranks: dict[str, _Rank]) -> str:
     Within a rank, the rarest suffix in a folder comes first, because many files of one kind are
     often old outputs. Many companions of one kind are named by a pattern.
     """
+    # The paths are grouped by (rank, folder, suffix).
     kinds: defaultdict[tuple[_Rank, str, str], list[str]] = defaultdict(list)
     for path, rank in sorted(ranks.items()):
         kinds[rank, os.path.dirname(path), path.removeprefix(_stem(path))].append(path)

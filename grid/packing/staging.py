@@ -117,6 +117,7 @@ def stage(submission: Submission, found: InputPaths, staging: Path, recipient: R
             _Copier(folder).run(missing, recipient.show)
             for pack in missing:
                 cache.put(pack.states, pack.hashes, pack.began_ns)
+        # The first index had only the cached hashes. Now every pack has its hash.
         index.write_bytes(b"".join(dict.fromkeys(pack.blob for pack in packs)))
         _write_manifest(staging / "manifest.json", packs, f"{staging}/")
     except OSError as error:
@@ -156,12 +157,18 @@ def _group(found: InputPaths, staging_prefix: str) -> Iterator[list[_File]]:
             small_files.append(file)
         else:
             yield [file]
+    # The minimum weight limits a pack to about `PACK_FILES_MAX` files.
     weights = (max(file.state.size, PACK_BYTES // PACK_FILES_MAX) for file in small_files)
     for pack_slice in borders.split((file.name for file in small_files), weights, PACK_BYTES):
         yield small_files[pack_slice]
 
 
 def _write_manifest(path: Path, packs: list[_Pack], staging_prefix: str) -> None:
+    """Write the manifest, a JSON list with one row for each file, sorted by name.
+
+    A row has the file's name and size, its pack's hash, and its offset in the pack. The pair (mode,
+    modification time) and the file's digest may follow.
+    """
     rows: dict[str, str] = {}
     has_digests = sum(len(pack.files) for pack in packs) <= DIGESTS_MAX
     encode = json.JSONEncoder(separators=(",", ":")).encode

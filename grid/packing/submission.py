@@ -86,9 +86,9 @@ def with_header(
 ) -> tuple[OptionValues, list[FileSpec]]:
     """Combine the options in a script's header with those on the command line.
 
-    The command line overrides the header, except that the variables of "env" are merged. The second
-    result has the input files of both, as `inputs.find` takes them. The header's paths are relative
-    to the script's `folder`.
+    The header is the script's `# /// script` comment. The command line (`line`) overrides it,
+    except that the variables of "env" are merged. The second result has the input files of both, as
+    `inputs.find` takes them. The header's paths are relative to the script's `folder`.
     """
     merged = header.options | {key: value for key, value in line.items() if value is not None}
     merged["env"] = {**header.options.get("env", {}), **(line.get("env") or {})}

@@ -56,6 +56,7 @@ GRID_OUTPUT: Final = re.compile(r"grid-([0-9a-f]{8}(-\d+)?|versions|outside)|slu
 def _linked(paths: Iterable[str]) -> list[str]:
     """Return the files that are symbolic or hard links, or to which another of `paths` leads."""
     linked_paths: set[str] = set()
+    # Maps (device, inode) to the first path that led to that file.
     first_paths: dict[tuple[int, int], str] = {}
     for path in paths:
         with contextlib.suppress(OSError):
@@ -107,6 +108,7 @@ class Scan:
         self._waiting: deque[str] = deque()
         """The folders that are still to be scanned, and that the job doesn't have."""
         self._read = 0
+        """The number of unsent entries that have been read, which `ENTRIES_MAX` limits."""
         self._run(str(snapshot.top))
 
     def write(self, staging: Path) -> str | None:
@@ -203,6 +205,7 @@ class Scan:
             self._names.append(("", folder, "/"))
 
     def _add(self, entries: Iterable[os.DirEntry[str]], prefix: str) -> None:
+        """Add unsent entries to the list, and queue their subfolders. `prefix` is "" or "./"."""
         for entry in entries:
             if entry.path in self.oversized:
                 self._names.append(("./", entry.path, ""))
@@ -210,6 +213,7 @@ class Scan:
                 self._names.append((prefix, entry.path, ""))
             elif not is_private(entry.path):
                 self._names.append((prefix, entry.path, ""))
+                # Links and folders with the prefix "./" are not entered, so they may hold anything.
                 if prefix or entry.is_symlink():
                     self._names.append((prefix, entry.path, "/"))
                 else:

@@ -119,6 +119,7 @@ async def _serve(
     folder: Path,
     nursery: trio.Nursery,
 ) -> None:
+    """Build a store, a scheduler and workers in `folder`, and serve the driver's calls."""
     script_open_files_max = descriptors.raise_limit()
     job = JobId(secrets.token_bytes(32))
     store = BlobStore(folder / "blobs", int(shutil.disk_usage(folder).free * STORE_SHARE))

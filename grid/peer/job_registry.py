@@ -169,6 +169,7 @@ class HostedJob:
         """
         if self.dormant is None:
             return None
+        # A dependency can end without a change of phase, so a row that names one is rebuilt.
         if self._row is None or self._row.phase != self.life.phase or self._row.waits_for:
             row = summary(self.describe())
             self._row = row if answers.valid_row(row) else None
@@ -285,6 +286,7 @@ class JobRegistry:
             if any(folder.glob(JOURNALS)):
                 # The replica will resume the job, and its journal also contains the spec.
                 return False
+            # An ended job must have both files, and output is never written before the spec.
             if folders.has_ended(folder) or (
                 job is None and folders.read(folder / "stdout", optional=True)
             ):
@@ -606,6 +608,7 @@ class JobRegistry:
             row = summary(source.describe())
             if source.output.outcome is not None:
                 row.kept_until_s = self.archived.kept_until_s(job, source.output.outcome.ended_s)
+            # The replica here knows no leader, so show the announced one as unreachable.
             if not row.leader and row.state not in FINAL and job in table:
                 row = replace(
                     row, leader=table[job].leader, epoch=table[job].epoch, reachable=False

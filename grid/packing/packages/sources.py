@@ -50,10 +50,12 @@ def of_project(
     """
 
     def compiled(file: Path, versions: Sequence[Package], *options: str) -> Packages:
+        """Resolve the requirements in `file`, preferring `versions`."""
         request = Request(files=[file], preferred=versions, folder=file.parent, options=options)
         return resolver.resolve(request)
 
     def unlocked(versions: Sequence[Package], *options: str) -> Packages:
+        """Resolve `pyproject.toml`, and add the project itself if it can be built."""
         file = main_project.pyproject_path
         uv_options = (each.replace("--group=", f"--group={file}:") for each in options)
         packages = compiled(file, versions, *uv_options)
@@ -65,6 +67,7 @@ def of_project(
         return [*(each for each in packages if each.name != project_package.name), project_package]
 
     def locked(*options: str) -> Packages:
+        """Export `uv.lock`. If it is outdated, resolve again and prefer its versions."""
         # uv writes paths relative to the workspace's root.
         member_options = ["--package", main_project.name] if main_project.name else []
         export = partial(resolver.export, lock.parent, *member_options, *options)
@@ -75,10 +78,12 @@ def of_project(
         locked_versions = export("--frozen", "--no-config")
         if not main_project.name:
             return locked_versions
+        # The only possible option is --no-default-groups, which leaves out the group "dev".
         selected = group_options if options else group_options + dev_options
         return unlocked(locked_versions, *selected)
 
     def unreadable() -> Packages:
+        """Report the syntax error, if any, of a `pyproject.toml` that names no project."""
         read_toml(project.pyproject_path)
         return []
 
@@ -100,6 +105,7 @@ def of_project(
             )
     elif PYPROJECT in project.files:
         yield Source(project.pyproject_path, unreadable)
+    # Only the nearest requirements.txt counts.
     for each in [each for each in project.outwards if REQUIREMENTS in each.files][:1]:
         file = each.root / REQUIREMENTS
         yield Source(file, partial(compiled, file, preferred))
@@ -116,6 +122,8 @@ def declaring(project: Project) -> Project:
 def _options_for(project: Project, names: Collection[str]) -> list[str]:
     """Return uv's options for the first extra or group that lists each of these packages."""
     table = project.table if project.name else {}
+    # Each item is (option, name of the extra or group, its requirements). The main dependencies
+    # come first, and need no option.
     lists = [("", "", table.get("dependencies"))]
     for option, lists_by_name in (
         ("--extra", table.get("optional-dependencies")),

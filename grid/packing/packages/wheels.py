@@ -71,6 +71,7 @@ def unpacked(resolver: Resolver, packages: Collection[Package], *options: str) -
 
 
 def _install(resolver: Resolver, words: list[str], folder: Path) -> None:
+    """Run uv with the arguments `words`, and retry once if it fails. Raises PackError."""
     run = partial(resolver.run, words, folder, timeout_s=FETCH_S_MAX)
     variables = resolver.index_variables
     try:
@@ -136,6 +137,7 @@ def _file_name(files: NamedFiles) -> str:
     info = next(name for name in files if name.split("/")[1:] == ["WHEEL"] and ".dist-info" in name)
     name, _, version = info.partition(".dist-info")[0].rpartition("-")
     tags = [tag.split("-") for tag in tags_in(files[info].read_text("utf-8")) or ["py3-none-any"]]
+    # A tag is PYTHON-ABI-PLATFORM. The name joins the values of each part, as in py2.py3-none-any.
     parts = (".".join(sorted(set(column))) for column in zip(*tags, strict=True))
     return "-".join((canonicalize_name(name).replace("-", "_"), version, *parts)) + ".whl"
 
@@ -157,6 +159,7 @@ class _Bar:
 
 
 def _write(out: BinaryIO, files: NamedFiles, count: Callable[[int], None]) -> None:
+    """Zip the files reproducibly, and call `count` with the size of each piece written."""
     with zipfile.ZipFile(out, "w") as wheel:
         for name, source in sorted(files.items()):
             with source.open("rb") as file:

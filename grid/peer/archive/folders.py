@@ -198,6 +198,7 @@ def has_record(folder: str, spec: JobSpec, outcome: Outcome, me: PeerId) -> bool
         names = os.listdir(folder)
         for name, length in (("stdout", outcome.stdout_bytes), ("stderr", outcome.stderr_bytes)):
             size = os.path.getsize(f"{folder}/{name}") if name in names else 0
+            # A ".missing" file lists the gaps in the output (see `grid.storage.job_output`).
             if size < length or f"{name}.missing" in names:
                 return False
     except OSError:

@@ -80,6 +80,7 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     reused from this machine.
     """
     state, spec = replica.job_state, replica.spec
+    # A job that has opened stages is reusable only if a leader has logged what reuse needs.
     if state.outcome is None or (state.next_stage and not exposure.is_recorded(state.notes)):
         return []
     epochs = [epoch for _, epoch in recorded_leaders(replica, first_leader(spec))]
@@ -93,6 +94,7 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
         (encode_state(state), tuple(epochs)) if state.compacted_history.volumes else None,
     )
     blobs: BlobSizes = {}
+    # The blobs are needed only if some result may be reused. Volumes may hold such results.
     if kept.sealed or any(stage.key and stage.results for stage in call_index.stages):
         blobs = {ref.id: ref.size for ref in (spec.code, spec.inputs) if ref is not None}
         blobs |= {part.blob: part.blob_size for part in earlier.parts_of(call_index)}

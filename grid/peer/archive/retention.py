@@ -187,6 +187,7 @@ class _Usage:
         for blob in entry.blobs:
             old_count = self._reference_counts[blob]
             self._reference_counts[blob] += step
+            # A blob's size is added with its first reference, and subtracted with its last.
             if not old_count or not self._reference_counts[blob]:
                 self.size += step * stored_bytes(self._store, [blob])
 

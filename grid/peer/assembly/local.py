@@ -1,4 +1,8 @@
-"""Builds the parts of a peer that need no network."""
+"""Builds the parts of a peer that need no network.
+
+These include the blob store, the slots in which tasks run, the table of jobs, and the list of
+trusted members. Their stored state comes from the peer's *home*, which is its data folder.
+"""
 
 from __future__ import annotations
 

@@ -146,7 +146,7 @@ class Download:
                         await trio.sleep(RETRY_S)
 
     async def rest(self, call: Call, blobs: Sequence[tuple[str, int]]) -> list[str]:
-        """Download `blobs`, and return those that no machine could provide.
+        """Download `blobs`, given as (hash, size). Return those that no machine could provide.
 
         Raises ControlError if the disk is full. After any other error of the disk, the blob is just
         absent from the folder. The command then asks for its content through the control socket.
@@ -178,7 +178,11 @@ class Download:
     async def _download_blob(
         self, blob: str, size: int, known: Sequence[PeerId], spare_bytes: int
     ) -> None:
-        """Download one blob, record a failure, and release the slot that the caller has taken."""
+        """Download one blob, record a failure, and release the slot that the caller has taken.
+
+        `known` lists the peers to ask first. If it is empty, all connected peers are asked.
+        `spare_bytes` is the disk space to leave free, and is 0 except in an early download.
+        """
         self._active[blob] = size
         holders = [peer for peer in self._holders.connected() if not known or peer in known]
         try:

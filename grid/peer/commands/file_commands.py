@@ -39,7 +39,10 @@ if TYPE_CHECKING:
 
 @dataclass
 class KnownMembers(Members):
-    """Tells the file system who the grid's members are, and which of them can't be reached."""
+    """Tells the file system who the grid's members are, and which of them can't be reached.
+
+    The protocol `Members` documents each method.
+    """
 
     membership: Membership
     directory: Directory
@@ -133,7 +136,9 @@ class FileCommands:
 
     files: FileService
     staging: Exchange
-    """All commands share one exchange, because two would give their files the same names."""
+    """Passes large data between the peer and a command as files. All commands share one `Exchange`,
+    because two would give their files the same names.
+    """
 
     def declare(self, wiring: Wiring) -> None:
         """Handle the requests, and tell the catalogue's Raft group of connections."""

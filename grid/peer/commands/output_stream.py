@@ -82,16 +82,22 @@ class OutputStream:
         self._job = job
         self._output = {"stdout": Transcript(1, stdout), "stderr": Transcript(2, stderr)}
         self._print = prints
+        """The position of the next print to ask for, or -1 if the command wants no prints."""
         self._by = by
+        """The leader that has numbered the prints, as "PEER_ID:EPOCH", or "" if unknown."""
         self._before = list(shown)
+        """The hashes of the output that the command showed before this stream began."""
         self._history = UNKNOWN
+        """The name of the branch to which the output so far belongs."""
         self._held = False
+        """True while the leader withholds output, because its branch is not confirmed yet."""
         self._progress_version = -1
         """The version number of the last progress report that was sent to the command. Each leader
         numbers its reports independently.
         """
         self._last_activity_s = trio.current_time()
         self._must_clear = False
+        """True if the command shows a reason for waiting or an estimate, which may go stale."""
 
     async def now(self) -> Ending | None:
         """Send the output that exists so far, without waiting. Return the outcome, if any."""

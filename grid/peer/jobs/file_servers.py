@@ -1,7 +1,8 @@
 """Finds the shared folders that hang on a running job's machines, for `grid status JOB`.
 
 A folder of `grid set --share` may be on a file server. If that stops answering, tasks block without
-an error, so the job's leader asks the machines in order to tell the user why.
+an error, so the job's leader asks the machines in order to tell the user why. Such a folder is
+called a *silent share*. A *helper* is another machine that runs the job's tasks.
 """
 
 from __future__ import annotations

@@ -67,11 +67,14 @@ class Gossip:
     mesh: Mesh
     outgoing: OutgoingQueue
     check: Callable[[Chain], Certificate]
+    """A function that verifies a member's certificate chain. Raises MembershipError."""
     rng: random.Random
     heard: Callable[[JobId, Entry], None]
+    """A function that gets a job's entry on the board after each accepted announcement."""
     heard_running: Callable[[JobId, PeerId], None]
     """A function that learns of each claim to run a job, even if the claim's branch has lost."""
     witnesses: Witnesses
+    """Asks a job's replicas to confirm a new leader (see `leader_check.py`)."""
     _neighbours: set[PeerId] = field(default_factory=set, init=False)
     _corrected_at_s: BoundedTable[tuple[PeerId, JobId], float] = field(
         default_factory=lambda: BoundedTable(CORRECTED_MAX), init=False
@@ -117,6 +120,7 @@ class Gossip:
                 partial(verify_chain, self.grid, now_s=ANY_TIME) if skips_membership else self.check
             )
             job, spec = open_spec(announcement.spec, check, self.grid)
+        # Another peer's announcement needs checking only if it is newer or conflicts with ours.
         if by is not None and (
             self.board.is_newer(job, announcement) or self.board.is_conflict(job, announcement)
         ):
@@ -170,6 +174,7 @@ class Gossip:
         Corrections are rate-limited, because the neighbour's message may merely have been delayed.
         """
         current = entry.announcement
+        # The neighbour knows the right leader of a running job, and will get its next announcement.
         if entry.live and (announcement.branch.name, announcement.epoch) == (
             current.branch.name,
             current.epoch,
@@ -225,6 +230,7 @@ class Gossip:
             await next_tick(backoff.take())
 
     def _choose(self, peers: set[PeerId]) -> None:
+        """Choose the neighbours among `peers`: half by XOR distance of ids, and half at random."""
         own_number = int.from_bytes(self.me, "big")
         nearest_peers = sorted(peers, key=lambda peer: int.from_bytes(peer, "big") ^ own_number)[
             : limits.NEIGHBOURS // 2

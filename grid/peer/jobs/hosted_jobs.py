@@ -14,6 +14,10 @@ If a majority of the replicas is lost, the survivors continue in a *branch*, whi
 history of the job. A parameter named `history` holds the name of a branch. The output files always
 belong to one branch, and are truncated when the replica switches to another.
 
+A waiting job may be *dormant*: its replica is closed until it is needed. `jobs.board` holds each
+job's latest *announcement*, a gossiped message with its leader and state. `helper` runs tasks for
+other leaders, and `copy_holder` stores the copies of blobs that leaders ask this peer to keep.
+
 These rules hold:
 
 - A job's output and outcome come from its committed log, on the leader as on every other replica.
@@ -109,6 +113,7 @@ if TYPE_CHECKING:
     from grid.worker.stealing.helper import Helper
 
 FILL_AGAIN_S: Final = 1.0
+"""The pause after a failed attempt to fill a gap in a job's output."""
 FILLS_MAX: Final = 10_000
 """The maximum number of requests for a job's missing output. One request returns at most 256 KiB,
 so a gigabyte takes about 4,000 requests.
@@ -145,7 +150,9 @@ class HostedJobs:
     _early_keeps: deque[tuple[PeerId, Keep]] = field(
         default_factory=lambda: deque(maxlen=EARLY_KEEPS_MAX), init=False
     )
+    """Requests for copies, each with its sender, who is not known to be the job's leader yet."""
     _replacing: set[JobId] = field(default_factory=set, init=False)
+    """The jobs for which `_compare_outcome` is running."""
     _leading: WeakValueDictionary[JobId, trio.Lock] = field(
         default_factory=WeakValueDictionary, init=False
     )
@@ -277,6 +284,7 @@ class HostedJobs:
         hosted = self.jobs.hosted.get(replica.job)
         if hosted is None or hosted.history != replica.branch.name:
             return
+        # Update the job's phase. A note may change it, and any event may show that the job began.
         if type(event) is Noted or hosted.life.phase not in BEGUN:
             hosted.follow()
         match event:
@@ -359,6 +367,8 @@ class HostedJobs:
             return
         output, provisional = hosted.output, replica.job_state.provisional
         if hosted.history != replica.branch.name:
+            # An unconfirmed (provisional) branch records how much output it shares with its parent.
+            # If our files are the parent's, they keep that much. Otherwise they are emptied.
             is_child_branch = (
                 provisional is not None and hosted.history == replica.branch.ancestors[-1]
             )
@@ -444,6 +454,8 @@ class HostedJobs:
         first: Sequence[PeerId],
     ) -> bool:
         """Fetch the output at offset `at` from any replica that has it. Return True on success."""
+        # A position of -1 asks for nothing of that stream. "held" includes the output that is still
+        # withheld from the user because its branch is unconfirmed.
         params = {
             "stdout": -1,
             "stderr": -1,
@@ -491,6 +503,7 @@ class HostedJobs:
             self.store.pin(pins_of(replica.job), file.blob.id)  # type: ignore[arg-type]
         self.held_files.ended(replica.job, outcome, replica.needs.of(replica.spec))
         output.finish(outcome)
+        # After a minority failure, the job may still be running elsewhere.
         if outcome.alone_in is None:
             self.jobs.board.close(replica.job)
             if marker := self._marker(replica.job, replica.spec):
@@ -660,6 +673,8 @@ class HostedJobs:
                     return
                 branch, archived_branch = entry.announcement.branch, archived_job.shown.branch or ""
                 alone_in = archived_job.outcome.alone_in
+                # Our outcome stands if it is from the announced branch, if it is a regular end of
+                # the original history (named ""), or if the announced branch is unconfirmed.
                 if (
                     branch.name.hex() == archived_branch
                     or not (archived_branch or alone_in)
@@ -667,6 +682,7 @@ class HostedJobs:
                 ):
                     return
                 if entry.live:
+                    # A branch that is still running can overrule only a minority failure.
                     if alone_in is None or not outlives(entry.standing, alone_in):
                         return
                     if await self._withdraw_failure(job, entry):
@@ -688,6 +704,7 @@ class HostedJobs:
         is_unchanged = self.jobs.archived.get(job) is failed_job and not self.jobs.is_open(job)
         if answer is None or not answer.led:
             return False
+        # `incarnation` is 0 if the announced leader has no usable replica.
         if answer.incarnation and is_unchanged:
             log.warning(
                 "job %s has gone on elsewhere, so its failure here is discarded", short_id(job)
@@ -702,6 +719,7 @@ class HostedJobs:
             with suppress(ControlError, CodecError, OSError):
                 description, data = await self.queries.request(peer, job, "outcome", {})
                 new_outcome, archived_job = codec.decode(data, Outcome), self.jobs.archived.get(job)
+                # A minority failure never replaces a regular outcome.
                 if archived_job is None or (
                     new_outcome.alone_in is not None and archived_job.outcome.alone_in is None
                 ):

@@ -1,7 +1,8 @@
 """Combines the messages between a job's leader and its helpers, once the helpers are many.
 
-**The problem.** Each helper sends results and heartbeats, and the leader acknowledges them. With a
-thousand helpers, the leader would handle thousands of tiny messages a second.
+**The problem.** A *helper* is a peer that runs tasks for the leader. Each helper sends results and
+heartbeats, and the leader acknowledges them. With a thousand helpers, the leader would handle
+thousands of tiny messages a second.
 
 **The approach.** The leader names its `HUBS_MAX` longest-serving helpers as *hubs*, and offers one
 to each other helper. The leader and that helper then relay their messages (*letters*) through the
@@ -10,7 +11,8 @@ the leader's messages depends on the number of hubs. This happens below `Outgoin
 above `JobMessages.deliver`, and neither the scheduler nor the helper knows of it.
 
 **The invariant.** A hub is trusted with nothing. Messages arrive once and in order, whatever the
-hub does (`grid.protocol.detour`). An end that gets no receipt in time sends them directly.
+hub does (`grid.protocol.detour`). A sender that gets no *receipt* (acknowledgement) in time sends
+them again directly.
 
 A message also goes directly if it is large, or if a task or the script may be waiting for it.
 """
@@ -71,8 +73,11 @@ class Hubs:
     """Returns True if this peer helps with a job that the given peer leads."""
     has_idle_slots: Callable[[], bool]
     _detours: dict[PeerId, Detour] = field(default_factory=dict, init=False)
+    """The hub, key and sequence numbers for each leader or helper that may be reached via a hub."""
     _waiting: dict[PeerId, deque[Letter]] = field(default_factory=dict, init=False)
+    """The letters that are queued for the next bundles to each peer."""
     _opened: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot, init=False)
+    """`run` waits here while `_detours` is empty."""
 
     def declare(self, wiring: Wiring) -> None:
         """Handle letters, and take part in sending each message."""
@@ -105,6 +110,7 @@ class Hubs:
         self.outgoing.post(peer, UseHub(detour.session, detour.key, hub))
 
     def _accept(self, peer: PeerId, offer: UseHub) -> None:
+        """Start using the hub that the leader `peer` offers. Raises RefusedError."""
         if not self.helps(peer):
             raise RefusedError("only the leader of a job that runs here may offer a hub")
         detour = self._detours.get(peer)
@@ -181,6 +187,7 @@ class Hubs:
                 self._carry(PeerId(letter.to), letter)
 
     def _take(self, peer: PeerId, numbered: Numbered) -> None:
+        """Handle numbered messages that `peer` has sent directly instead of through a hub."""
         detour = self._detours.get(peer)
         if detour is not None and detour.session == numbered.session:
             self._handle(peer, detour.take(numbered, is_direct=True))

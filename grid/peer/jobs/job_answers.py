@@ -66,10 +66,13 @@ REMOVED_HINT: Final = "to get the job's output and files, submit it again"
 ANNOUNCED: Final = "announced"
 """The error code of a peer that doesn't keep a job, but has sent the announcement of its end."""
 DORMANT_METHODS: Final = frozenset({"poll", "show", "explain", "files", "credentials"})
-"""The questions that leave a dormant job asleep. Workflow tools ask them about all their jobs."""
+"""The questions that don't wake a dormant job, which is a waiting job whose Raft group is closed.
+Workflow tools ask them about all their jobs.
+"""
 QueryParams: TypeAlias = dict[str, Any]
 """The parameters of a question about a job. `grid.protocol.messages.Question` lists them."""
 Reply: TypeAlias = tuple[Any, bytes]
+"""An answer: the value that is sent as JSON, and the body of raw bytes."""
 
 
 class ListQuestion(msgspec.Struct, frozen=True):
@@ -219,9 +222,12 @@ class JobAnswers:
         return description
 
     async def _explain(self, run: JobRun, for_progress: bool) -> list[Reason]:
+        """Return the reasons why a job that this peer leads, or its tasks, are waiting."""
         share_reasons = await self.why_stalled(run, for_progress)
         if isinstance(run, ReplicatedRun):
             reasons, hosted = run.why_waiting(), self.jobs.hosted.get(run.job)
+            # `run.search` is set if the job waits for a machine that can run its script, and not
+            # for its turn in the queue.
             if hosted and hosted.life.phase in WAITING and run.search is None and not run.is_ending:
                 reasons += why_queued(hosted, self.jobs, await self.machines(hosted, for_progress))
             if reasons:
@@ -374,6 +380,7 @@ class JobAnswers:
             raise ControlError(
                 "unknown-task", f"the job has {problem}", "list its stages with: grid show JOB"
             )
+        # Prints are not replicated, so only the job's first leader can have them all.
         has_all_prints = prints.whole and description.epoch == 1
         note = (
             f"task {task} has printed nothing"

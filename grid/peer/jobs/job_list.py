@@ -168,6 +168,7 @@ class JobList:
         )
 
     def _here(self, text: str) -> list[JobRow]:
+        """Return this peer's own rows: its recent jobs, and archived ones that match `text`."""
         return [*self.jobs.known(self.jobs.archived.matching(text, MATCHES_MAX)).values()]
 
     async def matching(self, text: str, answered: list[PeerId] | None = None) -> list[JobRow]:

@@ -68,6 +68,9 @@ class Witnesses:
     _waiting: dict[tuple[object, ...], tuple[PeerId, Announcement]] = field(
         default_factory=dict, init=False
     )
+    """The claims that are being checked, by (job, leadership). Each value has the peer that first
+    delivered the claim, and the newest announcement that makes it.
+    """
 
     def check(
         self,
@@ -111,6 +114,7 @@ class Witnesses:
         ) or initial_voters
 
     def _needs_witnesses(self, job: JobId, spec: JobSpec, claim: Announcement) -> bool:
+        """Return True if the claim names a new leadership that no majority of voters has signed."""
         entry = self.board.get(job)
         if is_first(claim) or not self.board.is_newer(job, claim):
             return False
@@ -128,6 +132,7 @@ class Witnesses:
         claim: Announcement,
         accept: Callable[[Announcement], None],
     ) -> None:
+        """Ask the witnesses up to `ROUNDS_MAX` times, and accept the claim once it is confirmed."""
         key = job, leadership(claim)
         try:
             for _ in range(ROUNDS_MAX):
@@ -147,6 +152,8 @@ class Witnesses:
         """Ask the witnesses once, and return whether the claim may be accepted."""
         branch, voters = self._known(job, spec)
         own_replica = await self.survey(self.me, Survey(job, claim.branch.name))
+        # No witness is asked if they can't judge the claim's branch, or if our own replica already
+        # follows the claimant.
         if branch not in path(claim.branch) or (
             own_replica is not None and _follows(own_replica, claim)
         ):
@@ -171,4 +178,5 @@ def _signers(claim: Announcement) -> set[bytes]:
 
 
 def _follows(replica: Surveyed, claim: Announcement) -> bool:
+    """Return True if the replica's leader and Raft term are those of the claim."""
     return (replica.term, replica.leader) == (claim.epoch, claim.leader)

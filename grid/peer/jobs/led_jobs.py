@@ -83,11 +83,14 @@ class LedJobs:
     readiness: Readiness
     candidates: Candidates
     await_turn: Callable[[ReplicatedRun], Awaitable[None]]
+    """A function that waits until a run may start its script, for example in the queue."""
     helper: Helper
 
     def __post_init__(self) -> None:
         self.loopback = Loopback(self.identity.id, self.outgoing, self.mesh, self.nursery)
+        """Sends the runs' messages, including those to this peer's own `helper`."""
         self.kept = KeptScripts(self.services, self.profile)
+        """The scripts' processes that are still running from an earlier term of leadership."""
 
     def declare(self, wiring: Wiring) -> None:
         """Tell the runs of connections, and of changes of the policy."""
@@ -119,6 +122,7 @@ class LedJobs:
         This peer also resigns as their leader, so that other peers can continue them.
         """
         for run in self.jobs.led.values():
+            # `run.search` is set if the run is already looking for another machine for its script.
             if (
                 isinstance(run, ReplicatedRun)
                 and run.search is None

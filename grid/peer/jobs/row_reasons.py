@@ -47,6 +47,7 @@ class RowReasons:
     """
     why_leaderless: Callable[[JobId], str]
     awaits_other_replicas: Callable[[JobId], bool]
+    """A function that returns True if a job is held because this machine was off or asleep."""
 
     async def add(self, rows: dict[JobId, JobRow]) -> None:
         """Replace each waiting job's row in `rows` by a copy with its reason and queue position.
@@ -93,6 +94,7 @@ class RowReasons:
         if any(reason.code in ("no-slot", *LACKS.values()) for reason in reasons):
             with trio.move_on_at(until_s):
                 machines = await self.machines(run)
+                # Every machine has answered, and none would take even a task that requires nothing.
                 if all(machines.occupancies.values()) and not machines.suitable(NOTHING):
                     return "no machine can run its tasks", True
                 reasons = explain(run, own_name, names, machines)
