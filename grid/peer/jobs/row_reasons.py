@@ -94,7 +94,7 @@ class RowReasons:
         if any(reason.code in ("no-slot", *LACKS.values()) for reason in reasons):
             with trio.move_on_at(until_s):
                 machines = await self.machines(run)
-                # Every machine has answered, and none would take even a task that requires nothing.
+                # Every machine has answered, and none would take even a task without special needs.
                 if all(machines.occupancies.values()) and not machines.suitable(NOTHING):
                     return "no machine can run its tasks", True
                 reasons = explain(run, own_name, names, machines)
