@@ -156,7 +156,10 @@ def read_toml(path: Path) -> TomlTable:
     try:
         return tomllib.loads(path.read_text("utf-8-sig"))
     except OSError as error:
-        raise PackError(f"{os.path.relpath(path)} can't be read: {error.strerror}") from None
+        raise PackError(
+            f"{os.path.relpath(path)} can't be read: {error.strerror}",
+            "check the file's permissions",
+        ) from None
     except ValueError as error:
         raise PackError(f"{os.path.relpath(path)} is not valid TOML: {error}") from None
 

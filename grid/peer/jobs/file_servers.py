@@ -58,7 +58,7 @@ class FileServers:
 
         helpers = [] if for_progress or run.scheduler is None else [*run.scheduler.claims.peers()]
         await for_each(ask, [self.mesh.id, *helpers[:ASKED_MAX]])
-        waits = "so whatever uses it waits"
+        waits = "so whatever uses it waits: check its file server"
         return [
             Reason("file-server", f"{path} doesn't answer on {self.name(peer)}, {waits}")
             for peer in sorted(silent)

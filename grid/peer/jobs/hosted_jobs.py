@@ -707,7 +707,9 @@ class HostedJobs:
         # `incarnation` is 0 if the announced leader has no usable replica.
         if answer.incarnation and is_unchanged:
             log.warning(
-                "job %s has gone on elsewhere, so its failure here is discarded", short_id(job)
+                "job %s has gone on elsewhere, so its failure here is discarded. "
+                "No action is needed",
+                short_id(job),
             )
             self.jobs.archived.delete(job)
             self.copy_holder.reopen(job)

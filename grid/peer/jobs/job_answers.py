@@ -211,7 +211,11 @@ class JobAnswers:
             # A replica that missed the end of the job asks for the outcome.
             case "outcome" if output.outcome is not None:
                 return source.describe(), codec.encode(output.outcome)
-        raise ControlError("unknown-method", f"{method!r} is not a known question about a job")
+        raise ControlError(
+            "unknown-method",
+            f"{method!r} is not a known question about a job",
+            "update peergrid on the job's machines",
+        )
 
     def _show(self, job: JobId) -> Description:
         """Return a job's description, with names for the machines that the asker has never met."""

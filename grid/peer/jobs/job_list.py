@@ -196,7 +196,8 @@ class JobList:
         # A job's replicas are on several machines, so the answers of most machines are enough.
         if 2 * (answers + 1) <= min(self.count_members(), PEERS_ASKED_MAX):
             warnings.append(
-                f"too few machines answer to tell whether {job} is the newest job of that name"
+                f"too few machines answer to tell whether {job} is the newest job of that name. "
+                "To be sure of the job, give its id"
             )
         return Resolved(row.id, "; ".join(warnings))
 

@@ -69,7 +69,11 @@ async def send_all(call: Call, queries: JobQueries, job: JobId) -> None:
             snapshot, page = await queries.ask_peer(peer, job, "snapshot", params)
         except ControlError as error:
             is_old = error.code in ("unknown-method", "unknown-job", "not-leader")
-            why = "it runs a release before 0.11.0" if is_old else error.message
+            why = (
+                "it runs a release before 0.11.0. Update peergrid there"
+                if is_old
+                else error.message
+            )
             await call.note(f"the job's files on {names([peer])} are left out: {why}")
             return []
         await call.event("snapshot", snapshot, page)
