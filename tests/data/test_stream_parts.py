@@ -31,7 +31,7 @@ def rules(size: int, slide: int, lateness: int) -> Rules:
     st.lists(st.tuples(st.lists(st.integers(-9, 40)), st.booleans())),
     st.integers(1, 5),
     st.integers(0, 7),
-    st.integers(0, 9),
+    st.integers(0, 9) | st.just(math.inf),
 )
 def test_windows_equal_a_serial_count_however_the_stream_is_cut(
     chunks: list[tuple[list[int], bool]], slide: int, overlap: int, lateness: int

@@ -174,8 +174,9 @@ class OpenWindows:
         self._partitions_s = {
             partition: self._partitions_s.get(partition, -math.inf) for partition in behind
         }
-        reached_s = math.inf if ended else min(self._partitions_s.values(), default=self._latest_s)
-        self.watermark_s = max(self.watermark_s, reached_s - rules.lateness_s)
+        reached_s = min(self._partitions_s.values(), default=self._latest_s)
+        watermark_s = math.inf if ended else reached_s - rules.lateness_s
+        self.watermark_s = max(self.watermark_s, watermark_s)
         closed: list[Window] = []
         for number in sorted(
             number for number in self._cells if rules.end_s(number) <= self.watermark_s
