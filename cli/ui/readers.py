@@ -14,6 +14,7 @@ import math
 import stat
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
@@ -128,9 +129,9 @@ class GridReader:
         rows = job_rows(stream.result + older)
         self._jobs = {row.id: row for row in rows}
         # Another machine's list may lack the front of a queue of thousands. A position above the
-        # number of queued rows reveals such a gap, and `_renumber` must then not run.
-        queue_positions = [row.place for row in rows if row.place]
-        self._has_whole_queue = max(queue_positions, default=0) <= len(queue_positions)
+        # number of its owner's queued rows reveals such a gap, and `_renumber` must then not run.
+        queued = Counter(row.owner for row in rows if row.place)
+        self._has_whole_queue = all(row.place <= queued[row.owner] for row in rows if row.place)
 
     def _read_pulse(self, client: Client) -> Pulse:
         """Apply the changes to the jobs, and return the pulse. An old peer's is empty."""

@@ -60,6 +60,8 @@ def test_a_started_job_loses_its_reason_and_the_queue_moves_up():
 
 def test_places_stay_if_the_front_of_the_queue_is_not_listed():
     assert GridReader().snapshot(FakeClient(row(1, place=3_000))).status.jobs[0].place == 3_000
+    client = FakeClient(row(1, place=1, owner="ann"), row(2, place=2, owner="bob"))
+    assert [each.place for each in GridReader().snapshot(client).status.jobs] == [2, 1]
 
 
 def test_a_peer_without_pulse_gives_its_jobs():
