@@ -44,6 +44,10 @@ SCRIPT_EXIT_STATUS = (
     "120 work was lost after the script's last line, 124 timed out, 125 the grid failed or this "
     "machine's peer isn't running, 130 Ctrl-C or cancelled."
 )
+RETRY_EXIT_STATUS = (
+    "Exit status: that of a job that fails again (see grid submit --help), or 0 done, "
+    "1 the retry failed, 2 incorrect usage, 3 this machine's peer isn't running."
+)
 
 FIRST_WEEK = {
     "join": "Start a grid, or add this machine to one.",
@@ -85,7 +89,7 @@ COMMANDS = {
     "result": Command("cli.commands.results", "result", JOBS, SCRIPT_EXIT_STATUS),
     "cancel": Command("cli.commands.jobs", "cancel", JOBS),
     "start": Command("cli.commands.jobs", "start", JOBS),
-    "retry": Command("cli.commands.retry", "retry", JOBS, SCRIPT_EXIT_STATUS),
+    "retry": Command("cli.commands.retry", "retry", JOBS, RETRY_EXIT_STATUS),
     "forget": Command("cli.commands.forget", "forget", JOBS),
     "explain": Command("cli.commands.jobs", "explain", JOBS),
     "tasks": Command("cli.commands.watching.tasks", "tasks", JOBS),

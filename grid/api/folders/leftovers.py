@@ -54,9 +54,7 @@ from grid.platform.files import path_of
 
 FOLDER: Final = "grid-outside"
 BYTES_MAX: Final = 1 << 30
-"""The limit on the total size of the delivered files. It is half of the limit on a job's output
-files, so that the job's other files still fit.
-"""
+"""The limit on the total size of the delivered files."""
 SHOWN_MAX: Final = 3
 """The number of files that a message lists by name."""
 REMOVALS_MAX: Final = 10_000
