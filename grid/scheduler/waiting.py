@@ -66,9 +66,9 @@ def why_held(lead: JobRun, names: NamesOf, what: str = "its output is shown") ->
     provisional = lead.replica.job_state.provisional if lead.replica is not None else None
     if lead.replica is None or provisional is None:
         return ""
-    old = dict.fromkeys(peer for group in provisional.groups for peer in group)
+    former_voters = dict.fromkeys(peer for group in provisional.groups for peer in group)
     not_awaited = {*lead.replica.voters, *lead.replica.revoked()}
-    missing = [PeerId(peer) for peer in old if peer not in not_awaited]
+    missing = [PeerId(peer) for peer in former_voters if peer not in not_awaited]
     who = (
         names(missing[:NAMED_MAX])
         if 0 < len(missing) <= NAMED_MAX
@@ -107,39 +107,39 @@ def explain(
         if lead.installing:
             return [_installing(here)]
         return [Reason("starting", f"the job is being set up on {here}")]
-    held = why_held(lead, names)
-    reasons = [Reason("held", held)] if held else []
+    hold_reason = why_held(lead, names)
+    reasons = [Reason("held", hold_reason)] if hold_reason else []
     helpers, runner = lead.helpers, lead.place.runner
-    unable = [
+    peer_reasons = [
         Reason("peer", f"{names([peer])} can't run the job: {why}")
         for peer, why in (list(helpers.reasons.items())[:PEERS_MAX] if helpers is not None else ())
     ]
-    if fenced := lead.scheduler.claims.fenced:
-        text = f"waiting until the job is sure to have stopped on {names_or_count(fenced, names)}"
+    if fenced_peers := lead.scheduler.claims.fenced:
+        text = f"waiting until the job is sure to have stopped on {names_or_count(fenced_peers, names)}"
         reasons.append(Reason("fence", text))
     if lead.scheduler.is_idle:
         text = f"the script itself is running on {here}; no task is waiting"
-        reasons += [] if fenced else [Reason("driver", text)]
-        return reasons + (unable if lead.spec.in_place else [])
+        reasons += [] if fenced_peers else [Reason("driver", text)]
+        return reasons + (peer_reasons if lead.spec.in_place else [])
     if helpers is not None and pauses.is_paused(helpers):
         reasons.append(Reason("no-room", pauses.PAUSED, lead.scheduler.unsettled))
     if helpers is not None and helpers.installing:
         reasons.append(_installing(names_or_count(list(helpers.installing), names)))
-    reasons += _under_way(lead.scheduler, runner, helpers, here, names)
-    reasons += _queued(runner, here, machines)
-    return reasons + unable
+    reasons += _unqueued_reasons(lead.scheduler, runner, helpers, here, names)
+    reasons += _queued_reasons(runner, here, machines)
+    return reasons + peer_reasons
 
 
 def _installing(where: str) -> Reason:
     return Reason("installing", f"installing the job's packages on {where}, once per machine")
 
 
-def _counted(code: str, tasks: int, one: str, many: str) -> Reason:
+def _reason_with_count(code: str, tasks: int, one: str, many: str) -> Reason:
     """Return a reason such as "1 task is running on desk" or "3 tasks are running on desk"."""
     return Reason(code, f"1 task {one}" if tasks == 1 else f"{tasks} tasks {many}", tasks)
 
 
-def _under_way(
+def _unqueued_reasons(
     scheduler: Scheduler,
     runner: TaskRunner,
     helpers: Helpers | None,
@@ -149,20 +149,22 @@ def _under_way(
     """Yield the reasons for the unfinished tasks that are not in the leader's own queue."""
     running = runner.assigned_tasks
     if running:
-        yield _counted("running", running, f"is running on {here}", f"are running on {here}")
+        yield _reason_with_count(
+            "running", running, f"is running on {here}", f"are running on {here}"
+        )
     if reserved := sum(stage.reserved.count for stage in scheduler.ledger.live):
         what = "waiting for the results of other tasks"
-        yield _counted("dependent", reserved, f"is {what}", f"are {what}")
+        yield _reason_with_count("dependent", reserved, f"is {what}", f"are {what}")
     if unchecked := sum(work.size for work in scheduler.gate.held()):
         one, many = "is done and waits for its check", "are done and wait for their checks"
-        yield _counted("verifying", unchecked, one, many)
+        yield _reason_with_count("verifying", unchecked, one, many)
     if scheduler.gate.shortage:
         yield Reason("too-few-owners", scheduler.gate.shortage)
     if (elsewhere := scheduler.unsettled - runner.queue.total - running - unchecked) > 0:
-        yield _elsewhere(elsewhere, scheduler, helpers, names)
+        yield _handed_out_reason(elsewhere, scheduler, helpers, names)
 
 
-def _elsewhere(
+def _handed_out_reason(
     tasks: int,
     scheduler: Scheduler,
     helpers: Helpers | None,
@@ -178,33 +180,33 @@ def _elsewhere(
     if not peers:
         # No other peer has reported that it holds the tasks yet, or this machine is still
         # fetching their inputs.
-        return _counted(
+        return _reason_with_count(
             "moving", tasks, "is on its way to a machine", "are on their way to a machine"
         )
     code, where = "elsewhere", f"running or queued on {names_or_count(peers, names)}"
     if helpers is not None and all(map(helpers.has_no_room, peers)):
         code, where = "queued", f"waiting for room on {names_or_count(peers, names)}"
-    return _counted(code, tasks, f"is {where}", f"are {where}")
+    return _reason_with_count(code, tasks, f"is {where}", f"are {where}")
 
 
-def _queued(runner: TaskRunner, here: str, machines: Machines | None) -> Iterator[Reason]:
+def _queued_reasons(runner: TaskRunner, here: str, machines: Machines | None) -> Iterator[Reason]:
     """Yield the reasons for the tasks in the leader's queue, and those that lie with machines."""
-    queues: Counter[tuple[Resources, bool]] = Counter()
+    tasks_by_needs: Counter[tuple[Resources, bool]] = Counter()
     for stage in runner.queue.stages():
         needs = runner.store.stages[stage].needs._replace(cpus=1)
-        queues[needs, runner.would_outlast(stage)] += runner.queue.count(stage)
+        tasks_by_needs[needs, runner.would_outlast(stage)] += runner.queue.count(stage)
     # Tasks that are counted alike share a reason, such as all that the leader could run itself.
-    counts: Counter[tuple[str, str, str]] = Counter()
-    for (needs, is_too_long), tasks in queues.items():
-        counts[_waits_for(needs, is_too_long, runner.slots, here, machines)] += tasks
-    for (code, one, many), tasks in list(counts.items())[:PEERS_MAX]:
-        yield _counted(code, tasks, one, many)
+    tasks_by_reason: Counter[tuple[str, str, str]] = Counter()
+    for (needs, is_too_long), tasks in tasks_by_needs.items():
+        tasks_by_reason[_waits_for(needs, is_too_long, runner.slots, here, machines)] += tasks
+    for (code, one, many), tasks in list(tasks_by_reason.items())[:PEERS_MAX]:
+        yield _reason_with_count(code, tasks, one, many)
     if machines is not None:
-        kinds = [needs for needs, _ in queues][:PEERS_MAX]
+        queued_needs = [needs for needs, _ in tasks_by_needs][:PEERS_MAX]
         yield from {
-            each.text: each for needs in kinds for each in machines.why_none(needs)
+            reason.text: reason for needs in queued_needs for reason in machines.why_none(needs)
         }.values()
-        suitable = [peer for needs in kinds for peer in machines.suitable(needs)]
+        suitable = [peer for needs in queued_needs for peer in machines.suitable(needs)]
         yield from machines.why_taken([*suitable, *machines.queuing()])
 
 

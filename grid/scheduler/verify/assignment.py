@@ -60,7 +60,7 @@ class Assignment:
         # The rules about which machine may run a task also apply to the leader's own workers. No
         # task has been queued yet, so we can replace their queue with one that enforces those
         # rules.
-        self._queue = context.scheduler.runner.queue = _OwnQueue(self._choose_here)
+        self._queue = context.scheduler.runner.queue = _OwnQueue(self._choose_for_leader)
 
     def _room(self, peer: PeerId, stage: int, slots: int) -> int:
         """Return how many new tasks of the stage the peer may start."""
@@ -70,7 +70,7 @@ class Assignment:
             return limits.TASKS_MAX if self.verifier.is_own(peer) else 0
         return self._validator.room(peer, stage, slots)
 
-    def _choose_here(self, stage: int, count: int) -> Range | None:
+    def _choose_for_leader(self, stage: int, count: int) -> Range | None:
         """Choose up to `count` queued tasks of a stage for the leader's workers, checks first."""
         queued = self._queue.of(stage)
         for checks in self._validator.open[stage]:
@@ -86,13 +86,13 @@ class Assignment:
         self, granter: Granter, peer: PeerId, steal: Steal
     ) -> tuple[Give, list[TaskRange]] | None:
         """Return a grant for a helper and the tasks in it, or None if there are no tasks for it."""
-        works = self._take(peer, steal)
-        found = await granter.give(peer, steal, works)
-        for given in found[1] if found else ():
-            works = [part for work in works for part in work.without(*given)]
+        ranges = self._take(peer, steal)
+        grant = await granter.give(peer, steal, ranges)
+        for granted_range in grant[1] if grant else ():
+            ranges = [part for work in ranges for part in work.without(*granted_range)]
         # These tasks did not fit into the grant.
-        self.put_back(works)
-        return found
+        self.put_back(ranges)
+        return grant
 
     def _take(self, peer: PeerId, steal: Steal) -> list[TaskRange]:
         """Remove a helper's next tasks from the queues, and return them.
@@ -100,30 +100,34 @@ class Assignment:
         The helper's checks come first, and then new tasks. If there are neither, the helper gets
         copies of tasks that are overdue on other peers. Those peers keep running the tasks too.
         """
-        speculator, due = self._speculator, self._validator.due[peer]
-        works: list[TaskRange] = []
-        free = float(max(1, steal.slots))
-        for source, (stage, lo, hi) in [
-            *((due, each) for each in due.ranges()),
+        speculator, due_checks = self._speculator, self._validator.due[peer]
+        ranges: list[TaskRange] = []
+        free_slots = float(max(1, steal.slots))
+        for queue, (stage, lo, hi) in [
+            *((due_checks, check_range) for check_range in due_checks.ranges()),
             *self._new(peer, steal),
         ][:STEAL_RANGES_MAX]:
-            per_slot = max(1.0, GRANT_S / (speculator.typical_s(stage) or GRANT_S))
-            if free > 0:
-                works.append(TaskRange(stage, lo, min(hi, lo + max(1, int(free * per_slot)))))
-                source.remove(*works[-1])
-                free -= works[-1].size / per_slot
-        if not works:
-            late = speculator.copies(peer, steal.offer)
-            late = [work for work in late if self._room(peer, work.stage, steal.slots)]
-            works = [
+            tasks_per_slot = max(1.0, GRANT_S / (speculator.typical_s(stage) or GRANT_S))
+            if free_slots > 0:
+                ranges.append(
+                    TaskRange(stage, lo, min(hi, lo + max(1, int(free_slots * tasks_per_slot))))
+                )
+                queue.remove(*ranges[-1])
+                free_slots -= ranges[-1].size / tasks_per_slot
+        if not ranges:
+            overdue_ranges = speculator.copies(peer, steal.offer)
+            overdue_ranges = [
+                work for work in overdue_ranges if self._room(peer, work.stage, steal.slots)
+            ]
+            ranges = [
                 TaskRange(stage, *part)
-                for stage, lo, hi in late
+                for stage, lo, hi in overdue_ranges
                 for part in self._validator.open[stage].gaps(lo, hi)
             ]
         self._idle.pop(peer, None)
-        if not works and len(self._idle) < limits.SEEKING_MAX:
+        if not ranges and len(self._idle) < limits.SEEKING_MAX:
             self._idle[peer] = steal
-        return works
+        return ranges
 
     def put_back(self, works: list[TaskRange]) -> None:
         """Requeue tasks that a helper did not get after all. A check goes back into the queue of
@@ -142,14 +146,16 @@ class Assignment:
         """Yield the ranges of new tasks that the peer may start, each with its queue."""
         for stage in self._queue.stages():
             if steal.offer.covers(self._scheduler.ledger.stage(stage).options.needs):
-                ahead = AHEAD_TASKS_MAX - self._scheduler.claims.total(peer)
+                spare_capacity = AHEAD_TASKS_MAX - self._scheduler.claims.total(peer)
                 count = min(
-                    self._room(peer, stage, steal.slots), ahead, (self._queue.count(stage) + 1) // 2
+                    self._room(peer, stage, steal.slots),
+                    spare_capacity,
+                    (self._queue.count(stage) + 1) // 2,
                 )
                 for lo, hi in (
                     part
-                    for each in self._queue.of(stage)
-                    for part in self._validator.open[stage].gaps(*each)
+                    for queued_range in self._queue.of(stage)
+                    for part in self._validator.open[stage].gaps(*queued_range)
                 ):
                     if count <= 0:
                         break
@@ -158,13 +164,13 @@ class Assignment:
 
     def hand_out(self) -> None:
         """Queue the leader's own checks, and notify each idle helper for which there is work."""
-        runner, due = self._scheduler.runner, self._validator.due
+        runner, due_checks = self._scheduler.runner, self._validator.due
         for stage, tasks in self._validator.disputed.items():
             if stage in runner.store.stages:
                 runner.store.stages[stage].probed = tasks
-        runner.push(due.pop(self._scheduler.me, TaskQueue()).ranges(), head=True)
+        runner.push(due_checks.pop(self._scheduler.me, TaskQueue()).ranges(), head=True)
         for peer, steal in list(self._idle.items()):
-            if due[peer] or any(self._new(peer, steal)):
+            if due_checks[peer] or any(self._new(peer, steal)):
                 del self._idle[peer]
                 self._wake_peer(peer)
 
@@ -193,21 +199,23 @@ class Assignment:
         """Yield a sentence for each stage without a suitable machine. Report overdue checks."""
         for stage in list(self._scheduler.ledger.live):
             ballots = self._validator.ballots.setdefault(stage.index, {}).values()
-            able = self.verifier.conditions(stage).able if self._queue.count(stage.index) else None
+            capable_peers = (
+                self.verifier.conditions(stage).able if self._queue.count(stage.index) else None
+            )
             if why := self.verifier.why_own(stage):
-                if able is not None and not any(map(self.verifier.is_own, able)):
+                if capable_peers is not None and not any(map(self.verifier.is_own, capable_peers)):
                     yield (
                         f"tasks of {stage.name} {why}, "
                         "so --verify needs a machine of yours that can run them"
                     )
-            elif any(each.checker is None and not each.decision for each in ballots):
+            elif any(ballot.checker is None and not ballot.decision for ballot in ballots):
                 yield (
                     f"too few owners: results of {stage.name} can't be verified "
                     "without a machine of another owner"
                 )
-            elif able == {} and self.verifier.findings.trust.quarantined:
+            elif capable_peers == {} and self.verifier.findings.trust.quarantined:
                 yield f"tasks of {stage.name} need a machine that isn't quarantined"
-            elif any(len(each.asked) > UNANSWERED_MAX for each in ballots):
+            elif any(len(ballot.asked) > UNANSWERED_MAX for ballot in ballots):
                 self.verifier.findings.tell(
                     f"late {stage.name}",
                     f"some results of {stage.name} are still waiting for a check, "

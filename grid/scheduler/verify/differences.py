@@ -70,11 +70,11 @@ def explain(right: bytes, other: bytes) -> str:
         # The result refers to blobs by their hashes, so their contents can't be compared.
         return FILES
     try:
-        ours, our_gets = _atoms(right)
+        ours, our_references = _atoms(right)
     except (ValueError, struct.error):
         return LARGE
     try:
-        theirs, their_gets = _atoms(other)
+        theirs, their_references = _atoms(other)
     except (ValueError, struct.error):
         return ""
     if ours == theirs:
@@ -82,26 +82,27 @@ def explain(right: bytes, other: bytes) -> str:
             return FILES
         if HEAD.unpack_from(right)[-1]:
             return CLASSES
-        if our_gets == their_gets:
+        if our_references == their_references:
             return ""
     # In this case both pickles hold the same values, but they share objects differently. One pickle
     # refers twice to a single object, while the other has two equal objects. That difference is
     # harmless.
-    if our_gets != their_gets and {*ours} == {*theirs}:
+    if our_references != their_references and {*ours} == {*theirs}:
         return ORDER
     if sorted(ours) == sorted(theirs):
         return ORDER
     if len(ours) != len(theirs):
         return ""
-    pairs = [(a, b) for a, b in zip(ours, theirs, strict=True) if a != b]
-    if all(_is_close(a, b) for a, b in pairs):
+    differing_pairs = [(a, b) for a, b in zip(ours, theirs, strict=True) if a != b]
+    if all(_is_close(a, b) for a, b in differing_pairs):
         return ROUNDING
     names_float_type = any(code in _TEXT and text in _FLOAT_TYPES for code, text in ours)
-    floats = (_FLOAT, *_BYTES) if names_float_type else (_FLOAT,)
-    alike = all(
-        code == other and code in floats and len(a) == len(b) for (code, a), (other, b) in pairs
+    float_opcodes = (_FLOAT, *_BYTES) if names_float_type else (_FLOAT,)
+    only_floats_differ = all(
+        code == other and code in float_opcodes and len(a) == len(b)
+        for (code, a), (other, b) in differing_pairs
     )
-    return DRIFT if alike and right[FLAGS_AT] & NUMERIC else ""
+    return DRIFT if only_floats_differ and right[FLAGS_AT] & NUMERIC else ""
 
 
 def _atoms(segment: bytes) -> tuple[list[Atom], list[bytes]]:
@@ -109,30 +110,36 @@ def _atoms(segment: bytes) -> tuple[list[Atom], list[bytes]]:
 
     Raises ValueError or struct.error if the segment is malformed or has too many opcodes.
     """
-    _, _, _, chunks, buffers, classes = HEAD.unpack_from(segment)
-    length, _, used = CHUNK.unpack_from(segment, HEAD.size)
-    table = HEAD.size + chunks * CHUNK.size
-    areas = list(BUFFER.iter_unpack(segment[table : table + min(used, OPCODES_MAX) * BUFFER.size]))
-    if sum(size for _, size in areas) > len(segment):
+    _, _, _, chunk_count, buffer_count, classes_bytes = HEAD.unpack_from(segment)
+    pickle_bytes, _, pickle_buffer_count = CHUNK.unpack_from(segment, HEAD.size)
+    table_offset = HEAD.size + chunk_count * CHUNK.size
+    buffer_spans = list(
+        BUFFER.iter_unpack(
+            segment[
+                table_offset : table_offset + min(pickle_buffer_count, OPCODES_MAX) * BUFFER.size
+            ]
+        )
+    )
+    if sum(size for _, size in buffer_spans) > len(segment):
         raise ValueError(f"the buffers overlap: they exceed the segment's {len(segment)} bytes")
-    atoms = [(ord("B"), segment[offset : offset + size]) for offset, size in areas]
-    at = table + buffers * BUFFER.size + classes
-    end, gets = min(at + length, len(segment)), list[bytes]()
+    atoms = [(ord("B"), segment[offset : offset + size]) for offset, size in buffer_spans]
+    position = table_offset + buffer_count * BUFFER.size + classes_bytes
+    end, references = min(position + pickle_bytes, len(segment)), list[bytes]()
     for _ in range(OPCODES_MAX):
-        if at >= end:
-            return atoms, gets
-        code = segment[at]
-        start = at + 1 + _COUNTED.get(code, 0)
-        at = (
+        if position >= end:
+            return atoms, references
+        code = segment[position]
+        start = position + 1 + _COUNTED.get(code, 0)
+        position = (
             start
-            + int.from_bytes(segment[at + 1 : start], "little")
+            + int.from_bytes(segment[position + 1 : start], "little")
             + _FIXED.get(code, 0)
             + _SKIPPED.get(code, 0)
         )
         if code in _GETS:
-            gets.append(segment[start:at])
+            references.append(segment[start:position])
         elif code in _FIXED or code in _COUNTED:
-            atoms.append((code, segment[start:at]))
+            atoms.append((code, segment[start:position]))
     raise ValueError(f"the pickle has more than {OPCODES_MAX} opcodes")
 
 
@@ -141,28 +148,36 @@ def _is_close(ours: Atom, theirs: Atom) -> bool:
 
     The values may be floats, texts that contain decimal numbers, or arrays of floats as raw bytes.
     """
-    (code, a), (other, b) = ours, theirs
-    if code in _TEXT and other in _TEXT:
-        x, y = _DECIMAL.split(a, SAMPLES_MAX), _DECIMAL.split(b, SAMPLES_MAX)
+    (code, a), (their_code, their_bytes) = ours, theirs
+    if code in _TEXT and their_code in _TEXT:
+        our_parts, their_parts = (
+            _DECIMAL.split(a, SAMPLES_MAX),
+            _DECIMAL.split(their_bytes, SAMPLES_MAX),
+        )
         words = slice(0, 2 * SAMPLES_MAX, 2)
         return (
-            len(x) == len(y)
-            and x[words] == y[words]
-            and _are_close([*map(float, x[1::2])], [*map(float, y[1::2])])
+            len(our_parts) == len(their_parts)
+            and our_parts[words] == their_parts[words]
+            and _are_close([*map(float, our_parts[1::2])], [*map(float, their_parts[1::2])])
         )
-    if code != other or len(a) != len(b):
+    if code != their_code or len(a) != len(their_bytes):
         return False
     if code == _FLOAT and len(a) == _FIXED[_FLOAT]:
-        return _are_close(struct.unpack(">d", a), struct.unpack(">d", b))
-    for kind in ("<d", "<f") if code in _BYTES else ():
-        size = struct.calcsize(kind)
+        return _are_close(struct.unpack(">d", a), struct.unpack(">d", their_bytes))
+    for float_format in ("<d", "<f") if code in _BYTES else ():
+        size = struct.calcsize(float_format)
         if len(a) % size == 0:
-            places = range(0, len(a), size * (1 + len(a) // size // SAMPLES_MAX))
-            u, v = ([struct.unpack_from(kind, data, at)[0] for at in places] for data in (a, b))
+            offsets = range(0, len(a), size * (1 + len(a) // size // SAMPLES_MAX))
+            our_samples, their_samples = (
+                [struct.unpack_from(float_format, data, offset)[0] for offset in offsets]
+                for data in (a, their_bytes)
+            )
             # An array of integers looks like tiny numbers when it is read as floats, so any two
             # such arrays would seem close. At least one number must therefore be large enough to be
             # a plausible float.
-            if any(abs(number) > 1e-30 for number in u + v) and _are_close(u, v):
+            if any(abs(number) > 1e-30 for number in our_samples + their_samples) and _are_close(
+                our_samples, their_samples
+            ):
                 return True
     return False
 

@@ -86,11 +86,13 @@ class Escrow:
         """
         while self._unchecked and (self._unchecked[0].decision or not self._unchecked[0].held):
             self._unchecked.popleft()
-        checked = self.count - len(self._unchecked)
+        checked_count = self.count - len(self._unchecked)
         while self._held:
             ballot, batch_end, until_s = self._held[0]
-            wanted = self.count - len(self._held) + 1 + lag if lag else self.count
-            if checked < batch_end or (now_s < until_s and (disputed or checked < wanted)):
+            required_count = self.count - len(self._held) + 1 + lag if lag else self.count
+            if checked_count < batch_end or (
+                now_s < until_s and (disputed or checked_count < required_count)
+            ):
                 return
             self._held.popleft()
             if ballot.held:

@@ -70,7 +70,7 @@ class Findings:
             codec.decode(notes[COUNTS], dict[str, int]) if COUNTS in notes else {}
         )
         self.failed = False
-        self._relied = {
+        self._vouching_groups = {
             codec.decode(data, tuple[PeerId, ...]): None
             for key, data in notes.items()
             if key.startswith(RELIED)
@@ -81,7 +81,7 @@ class Findings:
             for key, data in notes.items()
             if key.startswith(FAILING)
         }
-        self._saved = notes.get(TRUST, b"")
+        self._logged_trust = notes.get(TRUST, b"")
         self._told: set[str] = set()
         self._recorder = recorder
         self._names = names
@@ -105,7 +105,7 @@ class Findings:
                     f"than {others}: check these machines"
                 )
                 return False
-            self._rely(witnesses)
+            self._log_vouching_group(witnesses)
             if not decision.witnesses[0].failed:
                 self.counts[decision.basis.value] += 1
                 dissenters = [vote for vote, _ in decision.dissent]
@@ -113,7 +113,7 @@ class Findings:
                 self.counts["outvoted"] += decision.basis is Basis.AGREED and has_other_result
                 failures = {vote.peer: vote for vote in dissenters if vote.failed}
                 for vote in failures.values():
-                    self._fails_alone(function, task, vote, witnesses)
+                    self._report_failing_peer(function, task, vote, witnesses)
             for vote, cause in decision.dissent:
                 if vote.peer in liars:
                     liar = self._names([vote.peer])
@@ -121,22 +121,28 @@ class Findings:
                     text = f"{what}, as {self._names(witnesses)} have shown; {liar} is quarantined"
                     self._recorder.tell(f"verify liar {vote.peer.hex()}", text)
                 elif not vote.failed and vote.peer not in self.trust.quarantined:
-                    self._differs(function, task, vote.peer, cause, witnesses, decision.basis)
+                    self._report_difference(
+                        function, task, vote.peer, cause, witnesses, decision.basis
+                    )
         self._recorder.again(Noted(COUNTS, codec.encode(dict(self.counts))))
         if any(decided.decision.dissent for decided in decisions):
             self.save()
         return not self.failed
 
-    def _rely(self, group: tuple[PeerId, ...]) -> None:
+    def _log_vouching_group(self, group: tuple[PeerId, ...]) -> None:
         """Log that the job uses a result for which this group of peers vouches."""
-        if group not in self._relied and len(self._relied) >= GROUPS_MAX:
+        if group not in self._vouching_groups and len(self._vouching_groups) >= GROUPS_MAX:
             group = group[:1]
-        if group not in self._relied:
-            self._relied[group] = None
-            self._recorder.again(Noted(f"{RELIED}{len(self._relied)}", codec.encode(group)))
+        if group not in self._vouching_groups:
+            self._vouching_groups[group] = None
+            self._recorder.again(
+                Noted(f"{RELIED}{len(self._vouching_groups)}", codec.encode(group))
+            )
 
-    def _fails_alone(self, function: str, task: int, vote: Vote, used: Sequence[PeerId]) -> None:
-        """Count a failure of a task that succeeded on the peers `used`. Report each peer's first.
+    def _report_failing_peer(
+        self, function: str, task: int, vote: Vote, witnesses: Sequence[PeerId]
+    ) -> None:
+        """Count a failure of a task that succeeded on the peers `witnesses`. Report each peer's first.
 
         The peer goes on getting tasks. A failure is no proof of a lie, every failure is checked,
         and the job may need the peer's votes on tasks that do work there.
@@ -146,18 +152,18 @@ class Findings:
         if key in self._errors:
             return
         failure, name = vote.item.failure, self._names([vote.peer])
-        whole = ": ".join(filter(None, [failure.type_name, failure.message[:ERROR_BYTES_MAX]]))
-        data = "".join(char if char.isprintable() else " " for char in whole).encode()
+        raw_error = ": ".join(filter(None, [failure.type_name, failure.message[:ERROR_BYTES_MAX]]))
+        data = "".join(char if char.isprintable() else " " for char in raw_error).encode()
         error = self._errors[key] = data[:ERROR_BYTES_MAX].decode(errors="ignore")
         self._recorder.again(Noted(key, error.encode()))
         self._recorder.tell(
             key,
-            f"task {task} of {function} failed on {name} but not on {self._names(used)}: {error}. "
+            f"task {task} of {function} failed on {name} but not on {self._names(witnesses)}: {error}. "
             f"Tasks that fail on {name} run again elsewhere, which slows the job. "
             "Repair that machine, or type `grid pause` there",
         )
 
-    def _differs(
+    def _report_difference(
         self,
         function: str,
         task: int,
@@ -184,21 +190,21 @@ class Findings:
             f"than {self._names(used)}"
         )
         why = f"which may have an honest cause: {cause}" if cause else "for no apparent reason"
-        if cause in DOUBTS and (peer,) in self._relied:
-            again = "To check all results, submit the job again with --verify spot:100%"
+        if cause in DOUBTS and (peer,) in self._vouching_groups:
+            remedy = "To check all results, submit the job again with --verify spot:100%"
             self.fail(
                 f"the job's output may be wrong: {what}, {why}. "
-                f"Earlier results from that machine were used unchecked. {again}"
+                f"Earlier results from that machine were used unchecked. {remedy}"
             )
             return
-        before = ""
-        if (peer,) in self._relied:
-            before = "; some of its earlier results were used unchecked"
+        unchecked_note = ""
+        if (peer,) in self._vouching_groups:
+            unchecked_note = "; some of its earlier results were used unchecked"
         text = (
             f"{what}, {why}. The differing result isn't used, "
-            f"and that machine's next results are all checked{before}"
+            f"and that machine's next results are all checked{unchecked_note}"
         )
-        self._recorder.tell(f"verify differs {peer.hex()} {cause} {bool(before)}", text)
+        self._recorder.tell(f"verify differs {peer.hex()} {cause} {bool(unchecked_note)}", text)
 
     def tell(self, key: str, text: str, always: bool = False) -> None:
         """Write a notice to the script's stderr, once for each key.
@@ -216,11 +222,11 @@ class Findings:
 
     def save(self) -> None:
         """Log any change in which peers are trusted. Fail the job if it has relied on liars."""
-        if (data := msgspec.msgpack.encode(self.trust)) != self._saved:
-            self._saved = data
+        if (data := msgspec.msgpack.encode(self.trust)) != self._logged_trust:
+            self._logged_trust = data
             self._recorder.again(Noted(TRUST, data))
         liars = {*self.trust.quarantined}
-        if liars and (group := next(filter(liars.issuperset, self._relied), None)):
+        if liars and (group := next(filter(liars.issuperset, self._vouching_groups), None)):
             what = (
                 f"the job's output may be wrong: it has used results of {self._names(group)}, "
                 "which later returned a wrong result"

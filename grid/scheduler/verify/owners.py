@@ -35,12 +35,12 @@ class Owners:
 
         `chain` is the machine's verified certificate chain, which ends with its own certificate.
         """
-        first = chain[-1]
-        if first.owner not in self._trusted:
+        top_certificate = chain[-1]
+        if top_certificate.owner not in self._trusted:
             for certificate in reversed(chain[:-1]):
                 if certificate.roles & Role.ADMIN or certificate.owner in self._trusted:
                     break
-                first = certificate
+                top_certificate = certificate
         return self._counted.setdefault(
-            chain[-1].owner, self._counted.setdefault(first.owner, first.owner)
+            chain[-1].owner, self._counted.setdefault(top_certificate.owner, top_certificate.owner)
         )

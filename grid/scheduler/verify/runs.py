@@ -115,9 +115,9 @@ def batches(decisions: Sequence[DecidedTask]) -> Iterator[Batch]:
             and groups[-1][0].hi == task
             and vote.item.receipt is receipt
         ):
-            batch, earlier = groups[-1]
+            batch, batch_pickles = groups[-1]
             batch.hi, batch.elapsed_us = task + 1, batch.elapsed_us + vote.item.elapsed_us
-            earlier += pickles
+            batch_pickles += pickles
         else:
             groups.append(
                 (Batch(vote.peer, task, task + 1, vote.item.body, vote.item.elapsed_us), pickles)

@@ -50,7 +50,7 @@ class Trust(msgspec.Struct, array_like=True):
         for vote in decision.witnesses if decision.basis is Basis.AGREED else ():
             if not vote.failed:
                 self.streaks[vote.peer] = min(self.streaks.get(vote.peer, 0) + 1, mode.probation)
-        known = len(self.quarantined)
+        previous_count = len(self.quarantined)
         for vote, cause in decision.dissent:
             if cause in DOUBTS:
                 self.streaks[vote.peer] = mode.probation - TRUST_RESULTS
@@ -60,4 +60,4 @@ class Trust(msgspec.Struct, array_like=True):
                 stage, []
             ):
                 self.watched[stage].append(vote.peer)
-        return self.quarantined[known:]
+        return self.quarantined[previous_count:]

@@ -120,23 +120,23 @@ class Validator:
         self._me = me
         self._rng = rng
         self._explain = explain
-        # Other peers may still be connecting until the time `_complete_s`. Before that time, a
+        # Other peers may still be connecting until the time `_connecting_until_s`. Before that time, a
         # dispute must not be decided on the grounds that there is no other peer to ask.
-        self._complete_s = now_s + PATIENCE_S
+        self._connecting_until_s = now_s + PATIENCE_S
         self._escrows: defaultdict[int, defaultdict[PeerId, Escrow]] = defaultdict(
             lambda: defaultdict(Escrow)
         )
         self._open_count = 0
-        self._authored: Counter[PeerId] = Counter()
+        self._undecided_by_author: Counter[PeerId] = Counter()
         """The number of ballots without a decision, by author."""
         self._disputes: Counter[PeerId] = Counter()
         """The number of open disputes in which each peer is involved."""
-        self._varied: Counter[int] = Counter()
+        self._varying_task_counts: Counter[int] = Counter()
         """The number of tasks on which honest machines have disagreed, by stage."""
 
     def varies(self, stage: int) -> bool:
         """Return True if even honest machines disagree on the stage's results."""
-        return self._varied[stage] >= VARYING_MIN
+        return self._varying_task_counts[stage] >= VARYING_MIN
 
     def _trusts(self, peer: PeerId, stage: int) -> bool:
         """Return True if it is enough to check a sample of the peer's results in this stage."""
@@ -159,7 +159,7 @@ class Validator:
             return 0
         if self._trusts(peer, stage):
             return BATCH_TASKS_MAX * slots
-        return max(0, max(self.mode.probation, 2 * slots) - self._authored[peer])
+        return max(0, max(self.mode.probation, 2 * slots) - self._undecided_by_author[peer])
 
     def take(self, stage: int, votes: Mapping[int, Vote], now: Conditions) -> list[DecidedTask]:
         """Add one peer's votes, and return the decisions that follow from them.
@@ -168,22 +168,22 @@ class Validator:
         """
         ballots = self.ballots.setdefault(stage, {})
         escrows = self._escrows[stage]
-        new: list[Ballot] = []
-        changed: list[int] = []
-        drawn = False
+        new_ballots: list[Ballot] = []
+        changed_tasks: list[int] = []
+        is_sampled = False
         for task, vote in votes.items():
             ballot = ballots.get(task)
             if ballot is None:
-                if len(new) % (1 + escrows[vote.peer].count // DRAW_RESULTS) == 0:
-                    drawn = self._rng.random() < self.mode.share
+                if len(new_ballots) % (1 + escrows[vote.peer].count // DRAW_RESULTS) == 0:
+                    is_sampled = self._rng.random() < self.mode.share
                 ballot = ballots[task] = Ballot(task, vote.peer, [])
-                new.append(ballot)
+                new_ballots.append(ballot)
                 self.open[stage].add(task, task + 1)
                 self._open_count += 1
-                if not (drawn or vote.failed) and self._trusts(vote.peer, stage):
+                if not (is_sampled or vote.failed) and self._trusts(vote.peer, stage):
                     ballot.votes, ballot.decision = [vote], Decision(Basis.TRUSTED, [vote])
                     continue
-                self._authored[vote.peer] += 1
+                self._undecided_by_author[vote.peer] += 1
             # Ignore a vote that was not requested, and an ordinary run where a probe is needed.
             elif vote.peer not in ballot.asked or (
                 ballot.disputants and not (vote.probed or vote.failed)
@@ -192,31 +192,31 @@ class Validator:
             vote.probed = bool(ballot.disputants)
             ballot.votes.append(vote)
             ballot.asked = [peer for peer in ballot.asked if peer != vote.peer]
-            changed.append(task)
-        if new:
-            escrows[new[0].author].add(new, now.now_s)
-        return self._decide(stage, changed, now)
+            changed_tasks.append(task)
+        if new_ballots:
+            escrows[new_ballots[0].author].add(new_ballots, now.now_s)
+        return self._decide(stage, changed_tasks, now)
 
     def sweep(self, stage: int, now: Conditions) -> list[DecidedTask]:
         """Choose a new checker for each ballot whose checker is late, gone or missing.
 
         Returns the decisions that have become possible.
         """
-        ballots = (each for each in self.ballots[stage].values() if not each.decision)
-        late = [
-            each.task
-            for each in ballots
-            if each.deadline_s < now.now_s or each.checker not in now.able
+        ballots = (ballot for ballot in self.ballots[stage].values() if not ballot.decision)
+        stalled_tasks = [
+            ballot.task
+            for ballot in ballots
+            if ballot.deadline_s < now.now_s or ballot.checker not in now.able
         ]
-        return self._decide(stage, sorted(late), now)
+        return self._decide(stage, sorted(stalled_tasks), now)
 
     def close(self, stage: int, task: int) -> list[Vote]:
         """Remove a ballot and return its votes."""
         ballot = self.ballots[stage].pop(task)
-        self._withdraw(stage, task, ballot)
+        self._withdraw_check(stage, task, ballot)
         self.open[stage].remove(task, task + 1)
         self._open_count -= 1
-        self._authored[ballot.author] -= not ballot.decision
+        self._undecided_by_author[ballot.author] -= not ballot.decision
         if ballot.disputants:
             self.disputed[stage].remove(task, task + 1)
             self._disputes.subtract(ballot.disputants)
@@ -230,12 +230,12 @@ class Validator:
             self.open,
             self.disputed,
             self._escrows,
-            self._varied,
+            self._varying_task_counts,
             self.trust.watched,
         ):
             table.pop(stage, None)
 
-    def _withdraw(self, stage: int, task: int, ballot: Ballot) -> None:
+    def _withdraw_check(self, stage: int, task: int, ballot: Ballot) -> None:
         """Cancel the request to the ballot's current checker, if it has not been sent yet."""
         if ballot.checker is not None:
             self.due[ballot.checker].remove(stage, task, task + 1)
@@ -248,10 +248,14 @@ class Validator:
         has been quarantined. It also happens if the author is no longer trusted, unless a quorum
         has already agreed on the result.
         """
-        decisions, doubtful = self._advance(stage, tasks, now), []
+        decisions, tasks_to_recheck = self._advance(stage, tasks, now), []
         escrows, liars = self._escrows[stage], self.trust.quarantined
-        more = now.queued and self._open_count < BALLOTS_MAX
-        full_lag = min(LAG_RESULTS, BALLOTS_MAX // 2 // len(now.able)) if more and now.able else 0
+        expects_more_results = now.queued and self._open_count < BALLOTS_MAX
+        full_lag = (
+            min(LAG_RESULTS, BALLOTS_MAX // 2 // len(now.able))
+            if expects_more_results and now.able
+            else 0
+        )
         for peer, escrow in escrows.items():
             lag = full_lag if peer in now.able else 0
             released = escrow.release(lag, now.now_s, self._disputes.get(peer, 0) > 0)
@@ -268,10 +272,11 @@ class Validator:
                     )
                 else:
                     ballot.decision = None
-                    self._authored[peer] += 1
-                    doubtful.append(ballot.task)
+                    self._undecided_by_author[peer] += 1
+                    tasks_to_recheck.append(ballot.task)
         return sorted(
-            [*decisions, *self._advance(stage, doubtful, now)], key=lambda decided: decided.task
+            [*decisions, *self._advance(stage, tasks_to_recheck, now)],
+            key=lambda decided: decided.task,
         )
 
     def _advance(self, stage: int, tasks: list[int], now: Conditions) -> list[DecidedTask]:
@@ -283,28 +288,30 @@ class Validator:
             return []
         # The random order of checkers is drawn by owner, so that an owner with many machines is not
         # chosen more often.
-        lots = {owner: self._rng.random() for owner in now.able.values()}
-        order = sorted(now.able, key=lambda peer: (lots[now.able[peer]], self._rng.random()))
+        owner_ranks = {owner: self._rng.random() for owner in now.able.values()}
+        checker_order = sorted(
+            now.able, key=lambda peer: (owner_ranks[now.able[peer]], self._rng.random())
+        )
         decisions = []
         for task in tasks:
             ballot = self.ballots[stage][task]
-            self._withdraw(stage, task, ballot)
+            self._withdraw_check(stage, task, ballot)
             decision = self._count(
                 stage,
                 task,
                 ballot,
-                [peer for peer in order if peer not in self.trust.quarantined],
+                [peer for peer in checker_order if peer not in self.trust.quarantined],
                 now,
             )
             if decision is not None:
                 liars = self.trust.learn(stage, decision, self.mode)
                 if decision.basis is Basis.VARIES:
-                    self._varied[stage] += all(
+                    self._varying_task_counts[stage] += all(
                         why not in (*DOUBTS, FAILS) for _, why in decision.dissent
                     )
                 if ballot.held and not (ballot.disputants or decision.witnesses[0].failed):
                     ballot.decision, ballot.asked = decision, []
-                    self._authored[ballot.author] -= 1
+                    self._undecided_by_author[ballot.author] -= 1
                 else:
                     decisions.append(DecidedTask(task, decision, self.close(stage, task), liars))
             elif ballot.checker is not None:
@@ -329,7 +336,7 @@ class Validator:
             self._disputes.update(ballot.disputants)
             self.disputed[stage].add(task, task + 1)
         if ballot.disputants:
-            return self._dispute(ballot, votes, peers, now)
+            return self._decide_dispute(ballot, votes, peers, now)
         if count_owners(votes) >= self.mode.quorum:
             return Decision(Basis.AGREED, votes)
         owners = {vote.owner for vote in votes}
@@ -340,8 +347,8 @@ class Validator:
         )
         return None
 
-    def _dispute(
-        self, ballot: Ballot, votes: list[Vote], peers: list[PeerId], now: Conditions
+    def _decide_dispute(
+        self, ballot: Ballot, votes: list[Vote], peers: list[PeerId], conditions: Conditions
     ) -> Decision | None:
         """Return the decision on a disputed ballot.
 
@@ -350,26 +357,34 @@ class Validator:
         """
         tie_breaker = self._me if self._me in peers else None
         probes = {vote.peer: vote for vote in votes if vote.probed}
-        owners = Counter(vote.owner for vote in probes.values())
-        right = probes.get(self._me)
+        probes_by_owner = Counter(vote.owner for vote in probes.values())
+        leader_probe = probes.get(self._me)
         # Prefer a peer that agreed with the leader. If that peer gets the same result again, the
         # task is shown to be deterministic. A peer that disagreed is asked last.
-        turn = {vote.peer: -1 if right is None or vote.hash == right.hash else 1 for vote in votes}
-        enough = len(probes) > 2 * (self.mode.quorum + 1)
-        left = [
-            peer for peer in peers if peer not in probes and (peer == tie_breaker or not enough)
+        agreement_rank = {
+            vote.peer: -1 if leader_probe is None or vote.hash == leader_probe.hash else 1
+            for vote in votes
+        }
+        has_enough_probes = len(probes) > 2 * (self.mode.quorum + 1)
+        candidates = [
+            peer
+            for peer in peers
+            if peer not in probes and (peer == tie_breaker or not has_enough_probes)
         ]
-        final = all(peer in ballot.asked for peer in left) and now.now_s >= self._complete_s
+        final = (
+            all(peer in ballot.asked for peer in candidates)
+            and conditions.now_s >= self._connecting_until_s
+        )
         votes.sort(key=lambda vote: -self.trust.streaks.get(vote.peer, 0))
         decision = decide(votes, self.mode.quorum, tie_breaker, final, self._explain)
-        if decision is None and left:
+        if decision is None and candidates:
             ballot.checker = min(
-                left,
+                candidates,
                 key=lambda peer: (
                     peer != tie_breaker,
                     ballot.asked.count(peer),
-                    owners[now.able[peer]],
-                    turn.get(peer, 0),
+                    probes_by_owner[conditions.able[peer]],
+                    agreement_rank.get(peer, 0),
                 ),
             )
         return decision

@@ -177,7 +177,7 @@ class Verifier:
         """
         stage = self._stage(function, work)
         bodies = result_hashes.split(body, work.size)
-        if not (gaps := stage.settled.gaps(work.lo, work.hi)):
+        if not (unsettled_ranges := stage.settled.gaps(work.lo, work.hi)):
             payloads.release(body)
             return
         hashes = [result_hashes.hash_of(each) for each in bodies]
@@ -185,21 +185,21 @@ class Verifier:
             self._scheduler.job,
             work.stage,
             function,
-            self._segment(work, gaps[0][0]),
+            self._segment(work, unsettled_ranges[0][0]),
             work.lo,
             b"".join(hashes),
         )
-        proof = self._signed(peer, receipt, signed)
-        owner, each_us = self.owner_of(peer), max(0, elapsed_us) // work.size
+        signed_receipt = self._signed(peer, receipt, signed)
+        owner, per_task_us = self.owner_of(peer), max(0, elapsed_us) // work.size
         self._speculator.finished(peer, work.stage, work.size, elapsed_us)
         votes = {
             task: runs.vote_of(
                 peer,
                 owner,
                 hashes[task - work.lo],
-                runs.Run(bodies[task - work.lo], each_us, proof),
+                runs.Run(bodies[task - work.lo], per_task_us, signed_receipt),
             )
-            for gap in gaps
+            for gap in unsettled_ranges
             for task in range(*gap)
         }
         self._take(peer, stage, votes)
@@ -232,13 +232,15 @@ class Verifier:
 
         A receipt names one segment, so this raises RefusedError if `work` extends beyond it.
         """
-        known = self._scheduler.runner.store.stages[work.stage]
-        segment = known.segments.at(task)
+        stored_stage = self._scheduler.runner.store.stages[work.stage]
+        segment = stored_stage.segments.at(task)
         if segment is None or not segment.first <= work.lo < work.hi <= segment.end:
             raise RefusedError("one receipt covers results from several segments")
-        held = known.held[segment.first]
-        held.digest = held.digest or payloads.hash_of(held.body or b"")
-        return segment_name(segment.first, held.digest)
+        stored_segment = stored_stage.held[segment.first]
+        stored_segment.digest = stored_segment.digest or payloads.hash_of(
+            stored_segment.body or b""
+        )
+        return segment_name(segment.first, stored_segment.digest)
 
     def _signed(self, peer: PeerId, receipt: Receipt, signed: Sequence[bytes]) -> Signed:
         """Return the signed receipt. Raises RefusedError if a helper's signature is invalid."""
@@ -257,23 +259,27 @@ class Verifier:
         self._scheduler.tallies[peer].executed += len(votes)
         ballots = self.validator.ballots.setdefault(stage.index, {})
         decisions: list[DecidedTask] = []
-        counts, why = self.counts(peer), self.why_own(stage)
-        if counts and not why:
+        may_vote, own_only_reason = self.counts(peer), self.why_own(stage)
+        if may_vote and not own_only_reason:
             decisions = self.validator.take(stage.index, votes, self.conditions(stage))
-        elif counts and self.is_own(peer):
+        elif may_vote and self.is_own(peer):
             where = "they run unchecked, only on your machines and on the one that runs the script"
-            self.findings.tell(f"own {stage.name}", f"tasks of {stage.name} {why}: {where}")
+            self.findings.tell(
+                f"own {stage.name}", f"tasks of {stage.name} {own_only_reason}: {where}"
+            )
             self._close(stage.index, [task for task in votes if task in ballots])
             decisions = [
                 DecidedTask(task, Decision(Basis.OWN, [vote]), [vote])
                 for task, vote in votes.items()
             ]
         # Free the result bytes of every vote that ended up neither in a decision nor in a ballot.
-        kept = {decided.task for decided in decisions if votes.get(decided.task) in decided.votes}
-        kept.update(
+        retained_tasks = {
+            decided.task for decided in decisions if votes.get(decided.task) in decided.votes
+        }
+        retained_tasks.update(
             task for task, vote in votes.items() if task in ballots and vote in ballots[task].votes
         )
-        _release(vote for task, vote in votes.items() if task not in kept)
+        _release(vote for task, vote in votes.items() if task not in retained_tasks)
         self._settle(stage, decisions)
         self._on_change()
 
@@ -303,13 +309,13 @@ class Verifier:
                 # The script unpickles the exception, which can run code. The script therefore gets
                 # only the exception's text, unless enough owners agree on the failure or it comes
                 # from an own machine.
-                believed = decision.basis is Basis.AGREED or self.is_own(vote.peer)
+                may_unpickle = decision.basis is Basis.AGREED or self.is_own(vote.peer)
                 scheduler.fail(
                     vote.peer,
                     stage.index,
                     stage.function,
                     vote.item.failure,
-                    vote.item.body if believed else b"",
+                    vote.item.body if may_unpickle else b"",
                 )
 
     def _accuse(self, decided: DecidedTask) -> None:

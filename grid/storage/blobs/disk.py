@@ -239,9 +239,9 @@ def take_file(
             # check comes after the rename, when no other process can swap the file.
             _check_regular(temp, size)
             os.chmod(temp, FILE_MODE)
-            found = known or hash_mapped(temp, size)
+            blob = known or hash_mapped(temp, size)
         else:
-            found = _copy_hashed(disk, path, temp, size)
+            blob = _copy_hashed(disk, path, temp, size)
         _check_regular(temp, size)
         if sync:
             sync_file(disk, temp)
@@ -253,7 +253,7 @@ def take_file(
                 disk.replace(temp, path)
         unlink_quietly(disk, temp)
         raise
-    return found
+    return blob
 
 
 def copy_file(disk: Disk, path: Path, temp: Path, size: int) -> BlobId:
@@ -262,13 +262,13 @@ def copy_file(disk: Disk, path: Path, temp: Path, size: int) -> BlobId:
     Raises ValueError and OSError as `take_file` does.
     """
     try:
-        found = _copy_hashed(disk, path, temp, size)
+        blob = _copy_hashed(disk, path, temp, size)
         _check_regular(temp, size)
         sync_file(disk, temp)
     except BaseException:
         unlink_quietly(disk, temp)
         raise
-    return found
+    return blob
 
 
 def _check_regular(path: Path, size: int) -> None:

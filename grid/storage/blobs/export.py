@@ -67,9 +67,9 @@ class Export(Writer):
         links, because the user may change the file.
         """
         with opened(self._disk, source) as fd:
-            at = 0
-            while copied := await self._disk.run(copy_some, fd, self._fd, at, WRITE_BYTES_MAX):
-                at += copied
+            offset = 0
+            while copied := await self._disk.run(copy_some, fd, self._fd, offset, WRITE_BYTES_MAX):
+                offset += copied
         await self._disk.run(self._finish)
 
     def close(self) -> None:

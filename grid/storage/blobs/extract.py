@@ -60,7 +60,7 @@ class Extractor:
 
     def remove(self, file: InputFile) -> None:
         """Delete an input file, if it exists. Raises OSError."""
-        name = self._enter(file.name)
+        name = self._open_parent(file.name)
         with suppress(FileNotFoundError):
             os.unlink(name, dir_fd=self._parent)
 
@@ -72,7 +72,7 @@ class Extractor:
     @contextmanager
     def _replacing(self, file: InputFile) -> Iterator[str]:
         """Yield a temporary name in the root folder, which then gets the file's name."""
-        name = self._enter(file.name)
+        name = self._open_parent(file.name)
         temp = f".grid-{next(_numbers)}.tmp"
         try:
             yield temp
@@ -95,20 +95,20 @@ class Extractor:
             finally:
                 os.close(target)
 
-    def _enter(self, name: str) -> str:
+    def _open_parent(self, name: str) -> str:
         """Create and open the parent folder of the file `name`, and return the file's base name."""
-        folder, _, last = name.rpartition("/")
+        folder, _, base_name = name.rpartition("/")
         if folder != self._parent_name:
-            opened = os.dup(self._root)
+            folder_fd = os.dup(self._root)
             try:
                 for part in folder.split("/") if folder else ():
-                    opened = _step(opened, part)
+                    folder_fd = _open_subfolder(folder_fd, part)
             except BaseException:
-                os.close(opened)
+                os.close(folder_fd)
                 raise
             os.close(self._parent)
-            self._parent, self._parent_name = opened, folder
-        return last
+            self._parent, self._parent_name = folder_fd, folder
+        return base_name
 
 
 def mode_of(file: InputFile) -> int:
@@ -157,7 +157,7 @@ def _copy(source: int, target: int, offset: int, size: int) -> None:
         offset += copied
 
 
-def _step(folder: int, part: str) -> int:
+def _open_subfolder(folder: int, part: str) -> int:
     """Open the subfolder `part` of an open folder, and create it first if it is missing.
 
     On success, the descriptor `folder` is closed and the subfolder's descriptor is returned.

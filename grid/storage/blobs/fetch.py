@@ -92,10 +92,10 @@ class Fetcher:
         self._read_unmeasured = read
         self._chunk_slots = trio.Semaphore(chunks_in_flight_max)
         self._shared: dict[BlobId, _Shared] = {}
-        self._exported = BoundedTable[BlobId, str](EXPORTS_MAX)
+        self._export_paths = BoundedTable[BlobId, str](EXPORTS_MAX)
         self._request = request
         self._is_connected = is_connected
-        self._first = int.from_bytes(me[:4])
+        self._start_chunk = int.from_bytes(me[:4])
 
     async def look(self, peer: PeerId, blob: BlobId) -> Chunks:
         """Ask a peer which chunks of a blob it has, and which other peers are downloading the blob.
@@ -105,12 +105,12 @@ class Fetcher:
         if self._request is not None:
             with trio.move_on_after(LOOK_S):
                 try:
-                    found = decode(await self._request(peer, encode(Fetching(blob)), LOOK_S))
+                    answer = decode(await self._request(peer, encode(Fetching(blob)), LOOK_S))
                 # Any network error counts as an empty answer.
                 except Exception:
                     return Chunks()
-                if isinstance(found, Chunks):
-                    return found
+                if isinstance(answer, Chunks):
+                    return answer
         return Chunks()
 
     async def _read(self, peer: PeerId, name: bytes, offset: int, length: int) -> bytes:
@@ -159,8 +159,8 @@ class Fetcher:
         Unlike `fetch`, this method does not copy such a blob to a separate file, so read the blob
         with `store.read`.
         """
-        async with self._turn(blob, size) as shared:
-            if path := self._exported.pop(blob, None):
+        async with self._lock_blob(blob, size) as shared:
+            if path := self._export_paths.pop(blob, None):
                 # The blob has reached this machine already, but the user may have changed the file.
                 try:
                     with suppress(OSError, ValueError):
@@ -187,7 +187,7 @@ class Fetcher:
         those of `fetch`.
         """
         disk = self.store.disk
-        async with self._turn(blob, size):
+        async with self._lock_blob(blob, size):
             if not size or await disk.run(path.exists):
                 return
             with closing(await disk.run(Export, disk, path, blob, size)) as export:
@@ -195,10 +195,10 @@ class Fetcher:
                     await export.copy(source)
                 else:
                     await self._new_transfer(blob, size, holders, more_holders, "").fill(export)
-                    self._exported[blob] = str(path)
+                    self._export_paths[blob] = str(path)
 
     @asynccontextmanager
-    async def _turn(self, blob: BlobId, size: int) -> AsyncIterator[_Shared]:
+    async def _lock_blob(self, blob: BlobId, size: int) -> AsyncIterator[_Shared]:
         """Wait until no other caller is downloading the blob, and make later callers wait."""
         if not 0 <= size <= BLOB_BYTES_MAX:
             raise ValueError(
@@ -263,7 +263,7 @@ class Fetcher:
             more_holders,
             owner,
             look,
-            self._first,
+            self._start_chunk,
             self._is_connected,
         )
 

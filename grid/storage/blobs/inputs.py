@@ -97,9 +97,9 @@ class InputTree:
         Raises ValueError if the manifest is invalid, and OSError if the disk can't be read or
         written.
         """
-        checked = await store.disk.run(Manifest.read, manifest)
+        parsed_manifest = await store.disk.run(Manifest.read, manifest)
         await store.disk.run(lambda: folder.mkdir(parents=True, exist_ok=True))
-        return cls(store, blobs, checked, folder)
+        return cls(store, blobs, parsed_manifest, folder)
 
     async def materialize(self, name: str, keeps_inode: bool = False) -> Path:
         """Return the path of the input file `name`, and extract the file first if necessary.
@@ -169,41 +169,44 @@ class InputTree:
     async def defer(self, table: stubs.Table) -> None:
         """Create a stub for each input file. Raises OSError."""
         self._stubs = table
-        await self._store.disk.run(self._defer, self._own_files())
+        await self._store.disk.run(self._stub_or_remove, self._directly_opened_files())
 
     @property
     def is_deferred(self) -> bool:
         """True if the files that are not extracted are stubs."""
         return self._stubs is not None
 
-    def _own_files(self) -> Iterator[InputFile]:
+    def _directly_opened_files(self) -> Iterator[InputFile]:
         """Yield the input files that a process may open without asking. This excludes models."""
         for name in self.manifest.files:
-            if not name.startswith(patterns.MODELS) and not self._is_asked_for(name):
+            if not name.startswith(patterns.MODELS) and not self._is_command_file(name):
                 yield self.manifest.files[name]
 
-    def _is_asked_for(self, name: str) -> bool:
+    def _is_command_file(self, name: str) -> bool:
         return self.has_commands and name.startswith(patterns.COMMAND_FILES)
 
     def _is_evictable(self, blob: BlobId) -> bool:
         """Return True if a process would get the pack's files again after their eviction."""
-        return self.is_deferred or all(map(self._is_asked_for, self.manifest.packs[blob].names))
+        return self.is_deferred or all(map(self._is_command_file, self.manifest.packs[blob].names))
 
     @property
     def is_large(self) -> bool:
         """True if the files are worth fetching on demand, although that slows down every `open`."""
-        return sum(file.size for file in self._own_files()) > patterns.SMALL_INPUTS_BYTES_MAX
+        return (
+            sum(file.size for file in self._directly_opened_files())
+            > patterns.SMALL_INPUTS_BYTES_MAX
+        )
 
     async def _ensure_extracted(self, pack: Pack, file: InputFile, may_link: bool = True) -> None:
         """Extract a pack, unless it was already extracted and its file `file` is still in place."""
         async with self._locks.setdefault(pack.blob, trio.Lock()):
-            if pack.blob in self._done and self._present(file):
+            if pack.blob in self._done and self._is_in_place(file):
                 return
             self._used_bytes -= self._done.pop(pack.blob, 0)
             files = pack.files
             size = sum(each.size for each in files)
             is_evictable = self._is_evictable(pack.blob)
-            while is_evictable and size <= self.room_bytes and self._lacks(size):
+            while is_evictable and size <= self.room_bytes and self._needs_eviction(size):
                 if (oldest := next(filter(self._is_evictable, self._done), None)) is None:
                     break
                 await self._evict(oldest)
@@ -231,13 +234,13 @@ class InputTree:
                 raise
             self._done[pack.blob] = size
 
-    def _lacks(self, size: int) -> bool:
+    def _needs_eviction(self, size: int) -> bool:
         """Return True if files should be evicted before this many more bytes are extracted."""
-        store, wanted = self._store, 2 * size + limits.FREE_BYTES_MIN
+        store, wanted_free_bytes = self._store, 2 * size + limits.FREE_BYTES_MIN
         return (
             self._used_bytes + size > RESIDENT_SHARE * self.room_bytes
             or store.pins.room_bytes(self._blobs.owner, store.quota_bytes) < size
-            or store.leave_free(wanted) < wanted
+            or store.leave_free(wanted_free_bytes) < wanted_free_bytes
         )
 
     async def _evict(self, blob: BlobId) -> None:
@@ -247,13 +250,13 @@ class InputTree:
         async with self._locks[blob]:
             self._used_bytes -= size
             if blob not in self._done:
-                await self._store.disk.run(self._defer, self.manifest.packs[blob].files)
+                await self._store.disk.run(self._stub_or_remove, self.manifest.packs[blob].files)
                 self._store.unpin(self._blobs.owner, blob)
 
-    def _defer(self, files: Iterable[InputFile]) -> None:
+    def _stub_or_remove(self, files: Iterable[InputFile]) -> None:
         with closing(Extractor(self.folder)) as extractor:
             for file in files:
-                if self._stubs is None or self._is_asked_for(file.name):
+                if self._stubs is None or self._is_command_file(file.name):
                     extractor.remove(file)
                 else:
                     extractor.defer(file, self.manifest.packs[file.pack].size, self._stubs)
@@ -275,12 +278,12 @@ class InputTree:
     def _extract(self, path: Path, files: Sequence[InputFile]) -> None:
         with closing(Extractor(self.folder)) as extractor:
             for file in files:
-                if self._stubs is not None and not self._is_asked_for(file.name):
+                if self._stubs is not None and not self._is_command_file(file.name):
                     fill(self.folder / file.name, path, self._stubs)
                 else:
                     extractor.extract(path, file)
 
-    def _present(self, file: InputFile) -> bool:
+    def _is_in_place(self, file: InputFile) -> bool:
         """Return whether an extracted file is still in place, with its size and mode.
 
         The `stat` call blocks the event loop briefly. That is accepted, because running it in a

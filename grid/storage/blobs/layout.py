@@ -82,14 +82,14 @@ class StorePaths:
 
     def blobs(self) -> list[tuple[BlobId, os.stat_result]]:
         """Return the name and file status of every stored blob, oldest first."""
-        there = set(os.listdir(self.root))
-        found = [
+        root_names = set(os.listdir(self.root))
+        entries = [
             each
             for shard in SHARDS
-            if shard in there
+            if shard in root_names
             for each in _named_files(self.root / shard, shard)
         ]
-        return sorted(found, key=lambda each: each[1].st_mtime_ns)
+        return sorted(entries, key=lambda each: each[1].st_mtime_ns)
 
     def partials(self) -> list[tuple[BlobId, os.stat_result]]:
         """Return the blob name and file status of every unfinished download, oldest first."""
@@ -97,8 +97,8 @@ class StorePaths:
 
 
 def _named_files(folder: Path, prefix: str) -> Iterator[tuple[BlobId, os.stat_result]]:
-    with os.scandir(folder) as found:
-        for file in found:
+    with os.scandir(folder) as entries:
+        for file in entries:
             if file.is_file(follow_symlinks=False):
                 try:
                     blob = blob_id_from_hex(prefix + file.name)

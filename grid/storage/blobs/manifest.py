@@ -120,11 +120,11 @@ class _Files(Mapping[str, InputFile]):
 
     def __getitem__(self, name: str) -> InputFile:
         key = name.encode("utf-8", "surrogatepass")
-        at = bisect_left(self._records, key)
-        if at == len(self._records) or self._records[at][: -_FIELDS.size] != key:
+        index = bisect_left(self._records, key)
+        if index == len(self._records) or self._records[index][: -_FIELDS.size] != key:
             raise KeyError(name)
-        number: int = _FIELDS.unpack_from(self._records[at], len(key))[0]
-        return self._packs[number].unpack(self._records[at])
+        pack_number: int = _FIELDS.unpack_from(self._records[index], len(key))[0]
+        return self._packs[pack_number].unpack(self._records[index])
 
     def __iter__(self) -> Iterator[str]:
         return map(_name_in, self._records)
@@ -188,19 +188,19 @@ def _rows(file: TextIO) -> Iterator[_Row]:
         nonlocal text, at
         while True:
             at = space.end() if (space := _SPACE.match(text, at)) else at
-            if len(text) - at >= READ_CHARS or not (more := file.read(READ_CHARS)):
+            if len(text) - at >= READ_CHARS or not (next_text := file.read(READ_CHARS)):
                 return text[at : at + 1]
-            text, at = text[at:] + more, 0
+            text, at = text[at:] + next_text, 0
 
     try:
-        expected = "["
-        while peek() == expected:
+        separator = "["
+        while peek() == separator:
             at += 1
-            is_empty, expected = peek() == "]" and expected == "[", ","
+            is_empty, separator = peek() == "]" and separator == "[", ","
             if not is_empty:
                 row, at = decode(text, at)
                 yield msgspec.convert(row, _Row)
-        is_closed, at = expected == "," and peek() == "]", at + 1
+        is_closed, at = separator == "," and peek() == "]", at + 1
         if not is_closed or peek():
             raise ValueError("it is not a JSON list")
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
@@ -233,5 +233,7 @@ def _checked(row: _Row) -> InputFile:
         # For a file that is alone in its pack, this equals the digest that it would have had.
         digest = blob_id(pack, b"%d" % row.offset) if row.offset else pack
     fields = mode & 0o777, changed_s, digest[:DIGEST_BYTES]
-    is_size = isinstance(row.whole, int) and 0 <= row.whole <= BLOB_BYTES_MAX
-    return InputFile(row.name, row.size, pack, row.offset, *fields, row.whole if is_size else 0)
+    has_pack_size = isinstance(row.whole, int) and 0 <= row.whole <= BLOB_BYTES_MAX
+    return InputFile(
+        row.name, row.size, pack, row.offset, *fields, row.whole if has_pack_size else 0
+    )

@@ -54,8 +54,8 @@ class Pins:
 
     def room_bytes(self, owner: str, quota_bytes: int) -> int:
         """Return how many more bytes `owner` may pin in a store whose quota is `quota_bytes`."""
-        own = self.bytes_of.get(owner, 0)
-        return int(OWNER_SHARE * (quota_bytes - self.total_bytes + own)) - own
+        owner_bytes = self.bytes_of.get(owner, 0)
+        return int(OWNER_SHARE * (quota_bytes - self.total_bytes + owner_bytes)) - owner_bytes
 
     def add(self, owner: str, blob: BlobId, size: int = 0) -> None:
         """Pin a blob for `owner`. `size` is 0 if the blob is not in the store. Pinning a blob again
@@ -80,13 +80,13 @@ class Pins:
         else:
             dropped = []
         freed = []
-        for each in dropped:
-            self.bytes_of[owner] -= pins.pop(each)
-            self._counts[each] -= 1
-            if not self._counts[each]:
-                del self._counts[each]
-                self.total_bytes -= self._sizes.pop(each)
-                freed.append(each)
+        for dropped_blob in dropped:
+            self.bytes_of[owner] -= pins.pop(dropped_blob)
+            self._counts[dropped_blob] -= 1
+            if not self._counts[dropped_blob]:
+                del self._counts[dropped_blob]
+                self.total_bytes -= self._sizes.pop(dropped_blob)
+                freed.append(dropped_blob)
         if not pins:
             self._owners.pop(owner, None)
             self.bytes_of.pop(owner, None)

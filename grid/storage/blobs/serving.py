@@ -99,24 +99,28 @@ class BlobServer:
         are downloading it. Remember that `peer` is downloading it too.
         """
         blob = BlobId(message.blob)
-        size, coming = self._store.size(blob), set[int]()
+        size, requested_chunks = self._store.size(blob), set[int]()
         if size is not None:
-            here = RangeSet([(0, chunk_count(size))])
+            stored_chunks = RangeSet([(0, chunk_count(size))])
         elif (writer := self._store.writing.get(blob)) is not None:
-            size, here, coming = writer.size, writer.have, writer.coming
+            size, stored_chunks, requested_chunks = writer.size, writer.have, writer.coming
         else:
             return Chunks()
         now_s = trio.current_time()
-        fetching = self._fetching.renew(
+        downloaders = self._fetching.renew(
             blob, self._fetching.get(blob) or BoundedTable(FETCHING_MAX)
         )
-        fetching.pop(peer, None)
-        others = [each for each, asked_s in fetching.items() if now_s - asked_s < FETCHING_S]
-        fetching[peer] = now_s
-        bytes_ = -(-chunk_count(size) // 8)
-        here_bits = sum((1 << hi) - (1 << lo) for lo, hi in here).to_bytes(bytes_, "little")
-        coming_bits = sum(1 << index for index in coming).to_bytes(bytes_, "little")
-        return Chunks(size, here_bits, coming_bits, tuple(others[-PEERS_NAMED:]))
+        downloaders.pop(peer, None)
+        others = [other for other, asked_s in downloaders.items() if now_s - asked_s < FETCHING_S]
+        downloaders[peer] = now_s
+        bitmap_bytes = -(-chunk_count(size) // 8)
+        stored_bits = sum((1 << hi) - (1 << lo) for lo, hi in stored_chunks).to_bytes(
+            bitmap_bytes, "little"
+        )
+        requested_bits = sum(1 << index for index in requested_chunks).to_bytes(
+            bitmap_bytes, "little"
+        )
+        return Chunks(size, stored_bits, requested_bits, tuple(others[-PEERS_NAMED:]))
 
     async def chunk_hashes(
         self, blob: BlobId, first: int = 0, count: int = HASH_LIST_CHUNKS_MAX

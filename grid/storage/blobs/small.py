@@ -121,25 +121,27 @@ class SmallBlobs:
         """Combine spill files that consist mostly of removed blobs into one new spill file. Return
         the number of disk bytes freed. Raises OSError.
         """
-        sparse = [
-            p for p in self._files.values() if p.live_bytes <= p.size * COMPACT_LIVE_FRACTION_MAX
+        sparse_files = [
+            old_file
+            for old_file in self._files.values()
+            if old_file.live_bytes <= old_file.size * COMPACT_LIVE_FRACTION_MAX
         ]
-        sparse = sparse[:COMPACT_FILES_MAX]
-        if len(sparse) < 2:
+        sparse_files = sparse_files[:COMPACT_FILES_MAX]
+        if len(sparse_files) < 2:
             return 0
         batch = [
             (blob, data)
-            for p in sparse
-            for blob in p.live
-            if (data := self._read(p, blob)) is not None
+            for old_file in sparse_files
+            for blob in old_file.live
+            if (data := self._read(old_file, blob)) is not None
         ]
-        taken = allocated(self._write(batch).size) if batch else 0
-        for file in sparse:
+        new_file_bytes = allocated(self._write(batch).size) if batch else 0
+        for file in sparse_files:
             for blob in file.live:
                 # A blob that still points to the old spill file was damaged, so it was not copied.
                 if self._spilled[blob] is file:
                     del self._spilled[blob]
-        return sum(self._unlink(p) for p in sparse) - taken
+        return sum(self._unlink(old_file) for old_file in sparse_files) - new_file_bytes
 
     def _write(self, batch: list[tuple[BlobId, bytes]]) -> _SpillFile:
         file = _SpillFile(self._folder / str(next(self._numbers)))

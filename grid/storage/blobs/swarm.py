@@ -103,7 +103,7 @@ class Source:
         # These bitmaps come from the source's last report. They list the chunks that it has and the
         # chunks that it has requested.
         self._here = b""
-        self._coming = b""
+        self._requested_bitmap = b""
         self.failures = 0
         self.failed_s = -math.inf
         self.gone = ""
@@ -130,22 +130,24 @@ class Source:
 
     def expects(self, index: int) -> bool:
         """Return whether the source has reported that it is downloading chunk `index`."""
-        return index // 8 < len(self._coming) and bool(self._coming[index // 8] >> index % 8 & 1)
+        return index // 8 < len(self._requested_bitmap) and bool(
+            self._requested_bitmap[index // 8] >> index % 8 & 1
+        )
 
     def learn(self, found: Chunks) -> bool:
         """Record a partial source's report of its chunks, and return whether they have changed."""
         assert self.chunks is not None
-        before, self._here, self._coming = (
+        old_bitmap, self._here, self._requested_bitmap = (
             self._here.ljust(len(found.here), b"\0"),
             found.here,
             found.coming,
         )
-        for byte, (old, new) in enumerate(zip(before, found.here, strict=False)):
+        for byte, (old, new) in enumerate(zip(old_bitmap, found.here, strict=False)):
             if new != old:
                 for index in range(8 * byte, 8 * byte + 8):
                     if new >> index % 8 & 1:
                         self.offers.update(self.chunks.add(index, index + 1))
-        return before != found.here
+        return old_bitmap != found.here
 
     def fail(self, asked_s: float, why: str) -> None:
         """Count the failure of a request that was sent at the time `asked_s`.
@@ -197,8 +199,8 @@ class Swarm:
         self._holders = tuple(holders)
         self._sources = {holder.peer: holder for holder in holders}
         self._reserves = OrderedDict.fromkeys(holders)
-        self._working = 0
-        self._asks: dict[int, list[_Ask]] = {}
+        self._active_source_count = 0
+        self._requests_by_chunk: dict[int, list[_Ask]] = {}
         self._chunk_s = 0.0
         """A moving average of the time from requesting a chunk to receiving it."""
         self._changed = trio.Event()
@@ -215,7 +217,7 @@ class Swarm:
         """The chunks that still have to be requested, but are not rare. A partial source has each
         of them or is downloading it.
         """
-        self._rare_s = -math.inf
+        self._last_rare_request_s = -math.inf
         """The time at which a holder was last asked for a chunk that no partial source had."""
         self._progress_s = -math.inf
         """The time at which a chunk last arrived here, or a partial source last reported new
@@ -241,7 +243,7 @@ class Swarm:
 
     def _start_source(self) -> None:
         if self._reserves:
-            self._working += 1
+            self._active_source_count += 1
             self._nursery.start_soon(self._work_source, self._reserves.popitem(last=False)[0])
 
     async def _work_source(self, source: Source) -> None:
@@ -250,7 +252,7 @@ class Swarm:
                 nursery.start_soon(self._work, source, lane)
         if not source.usable:
             self._start_source()
-        self._working -= 1
+        self._active_source_count -= 1
 
     async def _poll_sources(self) -> None:
         """Periodically ask the holders for other downloaders, and ask those for their chunks."""
@@ -260,21 +262,25 @@ class Swarm:
                 for source in list(self._sources.values()):
                     if source.usable:
                         nursery.start_soon(self._poll_source, source)
-            while self._working and self._reserves and self._working < SOURCES_AT_ONCE + OTHERS_MAX:
+            while (
+                self._active_source_count
+                and self._reserves
+                and self._active_source_count < SOURCES_AT_ONCE + OTHERS_MAX
+            ):
                 self._start_source()
             self._wake()
 
     async def _poll_source(self, source: Source) -> None:
-        found = await self._look(source.peer)
+        report = await self._look(source.peer)
         if source.chunks is not None:
             if (
-                found.size == self._writer.size
-                and len(found.here) == -(-self._writer.chunks // 8)
-                and source.learn(found)
+                report.size == self._writer.size
+                and len(report.here) == -(-self._writer.chunks // 8)
+                and source.learn(report)
             ):
                 self._progress_s = trio.current_time()
             return
-        for peer in map(PeerId, found.peers):
+        for peer in map(PeerId, report.peers):
             if peer not in self._sources and len(self._sources) < len(self._holders) + OTHERS_MAX:
                 self._sources[peer] = other = Source(peer, RangeSet())
                 self._reserves[other] = None
@@ -291,7 +297,7 @@ class Swarm:
             if index is None:
                 if (
                     not any(holder.usable for holder in self._holders)
-                    and self._progress_s <= self._overdue_s()
+                    and self._progress_s <= self._overdue_cutoff_s()
                 ):
                     # No holder is left and no chunks are arriving, so the caller must find new
                     # holders.
@@ -300,11 +306,11 @@ class Swarm:
                     await changed.wait()
                 continue
             ask = _Ask(source)
-            self._asks.setdefault(index, []).append(ask)
+            self._requests_by_chunk.setdefault(index, []).append(ask)
             self._writer.coming.add(index)
             try:
                 with ask.scope:
-                    await self._chunk(source, index)
+                    await self._download_chunk(source, index)
             except Exception as error:
                 self._broken = error
                 self._nursery.cancel_scope.cancel()
@@ -317,11 +323,15 @@ class Swarm:
     def _next(self, source: Source) -> int | None:
         """Return the next chunk to request from `source`, or None if there is none at present."""
         now_s = trio.current_time()
-        overdue_s = self._overdue_s()
-        index = self._rare(now_s, overdue_s) if source.chunks is None else self._offered(source)
+        overdue_s = self._overdue_cutoff_s()
+        index = (
+            self._choose_for_holder(now_s, overdue_s)
+            if source.chunks is None
+            else self._choose_for_partial_source(source)
+        )
         if index is not None:
             return index
-        for index, asks in self._asks.items():
+        for index, asks in self._requests_by_chunk.items():
             if (
                 asks[-1].since_s <= overdue_s
                 and source.has(index)
@@ -330,11 +340,11 @@ class Swarm:
                 return index
         return None
 
-    def _overdue_s(self) -> float:
+    def _overdue_cutoff_s(self) -> float:
         """Return the cutoff time: a request that was sent before it is overdue."""
         return trio.current_time() - max(OVERDUE_S, OVERDUE_CHUNKS * self._chunk_s)
 
-    def _rare(self, now_s: float, overdue_s: float) -> int | None:
+    def _choose_for_holder(self, now_s: float, overdue_s: float) -> int | None:
         """Choose a chunk to request from a holder, or return None.
 
         Chunks that no partial source has or is downloading come first. The other chunks are chosen
@@ -347,16 +357,16 @@ class Swarm:
             if not self._owners(index) and not any(
                 source.expects(index) for source in self._sources.values()
             ):
-                self._rare_s = now_s
+                self._last_rare_request_s = now_s
                 return index
             self._shared[index] = None
         return (
             self._shared.popitem(last=False)[0]
-            if self._shared and self._rare_s <= overdue_s
+            if self._shared and self._last_rare_request_s <= overdue_s
             else None
         )
 
-    def _offered(self, source: Source) -> int | None:
+    def _choose_for_partial_source(self, source: Source) -> int | None:
         """Choose a chunk to request from a partial source: the rarest among the next few that it
         has.
         """
@@ -380,7 +390,7 @@ class Swarm:
             if source.usable
         )
 
-    async def _chunk(self, source: Source, index: int) -> None:
+    async def _download_chunk(self, source: Source, index: int) -> None:
         offset, length = chunk_span(self._writer.size, index)
         async with self._chunk_slots:
             asked_s = trio.current_time()
@@ -399,7 +409,7 @@ class Swarm:
         If the chunk has arrived, duplicate requests for it are cancelled. If its last request has
         failed, the chunk returns to the front of the queue.
         """
-        asks = self._asks[index]
+        asks = self._requests_by_chunk[index]
         asks.remove(ask)
         if index in self._writer.have:
             self._progress_s = trio.current_time()
@@ -412,7 +422,7 @@ class Swarm:
                 if source.chunks is not None and index in source.chunks:
                     source.offers.add(index, index + 1)
         if not asks:
-            del self._asks[index]
+            del self._requests_by_chunk[index]
             self._writer.coming.discard(index)
         self._wake()
         if self._writer.complete:

@@ -111,7 +111,7 @@ class Transfer:
 
     def __post_init__(self, holders: Sequence[PeerId]) -> None:
         self._holders = {peer: Source(peer) for peer in holders}
-        self._more_rounds = 0
+        self._search_count = 0
 
     async def run(self) -> None:
         """Download the whole blob into the store. Raises BlobUnavailable, StoreFull or OSError.
@@ -134,23 +134,23 @@ class Transfer:
 
     # ---- holders ----
 
-    async def _usable(self) -> list[Source]:
+    async def _usable_holders(self) -> list[Source]:
         """Return the usable holders, best first, searching if need be. Raises BlobUnavailable."""
         while True:
             usable = [holder for holder in self._holders.values() if holder.usable]
             if usable:
                 return sorted(usable, key=lambda holder: holder.failures)
-            if self.more_holders is None or self._more_rounds >= MORE_HOLDERS_ROUNDS_MAX:
+            if self.more_holders is None or self._search_count >= MORE_HOLDERS_ROUNDS_MAX:
                 raise BlobUnavailable(
                     self.blob, {h.peer: h.gone or h.doubt for h in self._holders.values()}
                 )
-            self._more_rounds += 1
+            self._search_count += 1
             for peer in await self.more_holders(self.blob):
                 self._holders.setdefault(peer, Source(peer))
 
-    async def _best(self) -> Source:
+    async def _best_holder(self) -> Source:
         """Return the best holder, after a pause if it has just failed. Raises BlobUnavailable."""
-        best = (await self._usable())[0]
+        best = (await self._usable_holders())[0]
         await trio.sleep(best.pause_s)
         return best
 
@@ -202,16 +202,16 @@ class Transfer:
         errors: list[Exception] = []
         # The lock keeps the concurrent calls of `read_chunks` from searching for more holders at
         # the same time.
-        choosing = trio.Lock()
+        holder_lock = trio.Lock()
 
         async def read_chunks() -> None:
             try:
-                for at in starts:
+                for start in starts:
                     await write(
                         await self._read_checked(
-                            choosing, offset + at, min(CHUNK_BYTES, length - at)
+                            holder_lock, offset + start, min(CHUNK_BYTES, length - start)
                         ),
-                        at,
+                        start,
                     )
             except (BlobUnavailable, OSError) as error:
                 errors.append(error)
@@ -223,10 +223,10 @@ class Transfer:
         if errors:
             raise errors[0]
 
-    async def _read_checked(self, choosing: trio.Lock, offset: int, length: int) -> bytes:
+    async def _read_checked(self, holder_lock: trio.Lock, offset: int, length: int) -> bytes:
         while True:
-            async with choosing:
-                holder = await self._best()
+            async with holder_lock:
+                holder = await self._best_holder()
             async with self.chunk_slots:
                 data = await self.ask(
                     holder, self.blob + CHECKED_SUFFIX, offset, length, self.size * SCAN_S_PER_BYTE
@@ -238,7 +238,7 @@ class Transfer:
 
     async def _run_single(self) -> None:
         while True:
-            holder = await self._best()
+            holder = await self._best_holder()
             async with self.chunk_slots:
                 data = await self.ask(holder, self.blob, 0, self.size) if self.size else b""
                 if data is not None:
@@ -257,7 +257,7 @@ class Transfer:
         await writer.recheck(hashes)
         while not writer.complete:
             try:
-                holders = await self._usable()
+                holders = await self._usable_holders()
             except BlobUnavailable:
                 if not any(holder.doubt for holder in self._holders.values()):
                     raise
@@ -280,7 +280,7 @@ class Transfer:
         total = chunk_count(self.size) * BLOB_ID_BYTES
         page = HASH_LIST_CHUNKS_MAX * BLOB_ID_BYTES
         while True:
-            list_source = await self._best()
+            list_source = await self._best_holder()
             hashes = bytearray()
             while len(hashes) < total:
                 part = await self.ask(
