@@ -128,7 +128,7 @@ class CopyHolder:
         self._ended_jobs = BoundedTable[JobId, None](ENDED_JOBS_MAX)
         self._fetch_slots = trio.Semaphore(FETCHES_MAX)
         self._waiting = 0
-        self._coming_file_bytes = 0
+        self._downloading_file_bytes = 0
 
     def jobs(self) -> list[JobId]:
         """Return the jobs for which this peer keeps or is downloading a copy."""
@@ -142,25 +142,27 @@ class CopyHolder:
         """
         job = JobId(message.job)
         blobs = message.blobs[:KEEP_BLOBS_MAX]
-        free = max(0, WAITING_MAX - self._waiting)
+        accept_count = max(0, WAITING_MAX - self._waiting)
         holders = [
             PeerId(holder) for holder in message.holders[: core.SOURCES_MAX] if holder != self._me
         ]
         sources = list(dict.fromkeys([*holders, peer]))
-        if blobs[free:]:
-            self._post(peer, Have(job, (), tuple(blob for blob, _ in blobs[free:])))
+        if blobs[accept_count:]:
+            self._post(peer, Have(job, (), tuple(blob for blob, _ in blobs[accept_count:])))
         # Blobs that are already here share one answer. Each of the others is answered when its
         # download ends.
-        here = [(blob, size) for blob, size in blobs[:free] if self.store.has(BlobId(blob))]
-        self._waiting += len(blobs[:free])
+        local_blobs = [
+            (blob, size) for blob, size in blobs[:accept_count] if self.store.has(BlobId(blob))
+        ]
+        self._waiting += len(blobs[:accept_count])
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._answer, peer, message, here, sources)
-                for wanted in blobs[:free]:
-                    if wanted not in here:
-                        nursery.start_soon(self._answer, peer, message, [wanted], sources)
+                nursery.start_soon(self._answer, peer, message, local_blobs, sources)
+                for sized_blob in blobs[:accept_count]:
+                    if sized_blob not in local_blobs:
+                        nursery.start_soon(self._answer, peer, message, [sized_blob], sources)
         finally:
-            self._waiting -= len(blobs[:free])
+            self._waiting -= len(blobs[:accept_count])
 
     async def _answer(
         self,
@@ -194,11 +196,11 @@ class CopyHolder:
         name = BlobId(blob)
         if job in self._ended_jobs:
             return False
-        known = blob in self._kept.get(job, {})
-        counted = 0 if is_file else size
+        was_kept = blob in self._kept.get(job, {})
+        counted_bytes = 0 if is_file else size
         if (
-            counted
-            and not known
+            counted_bytes
+            and not was_kept
             and not self.store.pinned(name)
             and (self.kept_bytes + size > self.bytes_max)
         ):
@@ -209,22 +211,22 @@ class CopyHolder:
             )
             return False
         scopes = self._scopes.setdefault(job, {})
-        self.kept_bytes += counted
+        self.kept_bytes += counted_bytes
         with trio.CancelScope() as scope:
             scopes[scope] = blob
             try:
-                store = self.store_file if is_file else self._store_durably
-                await store(name, size, sources, owner_of(job))
+                store_blob = self.store_file if is_file else self._store_durably
+                await store_blob(name, size, sources, owner_of(job))
                 await trio.lowlevel.checkpoint_if_cancelled()
             except (*BLOB_ERRORS, OSError) as error:
                 log.debug(
                     "blob %s of job %s is not kept: %s", short_hash(blob), short_id(job), error
                 )
             else:
-                self._count_kept(job, blob, counted)
+                self._count_kept(job, blob, counted_bytes)
                 return True
             finally:
-                self.kept_bytes -= counted
+                self.kept_bytes -= counted_bytes
                 del scopes[scope]
                 if not scopes and self._scopes.get(job) is scopes:
                     del self._scopes[job]
@@ -233,7 +235,7 @@ class CopyHolder:
         # it here.
         if scope.cancel_called:
             self.store.discard(name)
-        if known and not self.store.has(name):
+        if was_kept and not self.store.has(name):
             self.kept_bytes -= self._kept.get(job, {}).pop(blob, 0)
         return False
 
@@ -252,12 +254,12 @@ class CopyHolder:
     ) -> None:
         """Store a blob of files outside the store's quota. Raises StoreFull if it doesn't fit."""
         store = self.store
-        coming = 0 if store.has(blob) else size
-        if coming and not store.can_spare(self._coming_file_bytes + coming):
+        download_bytes = 0 if store.has(blob) else size
+        if download_bytes and not store.can_spare(self._downloading_file_bytes + download_bytes):
             raise StoreFull(store.root, size, "the copy would use the disk's reserve")
         store.pin(owner, blob)
         store.exempt(blob, size)
-        self._coming_file_bytes += coming
+        self._downloading_file_bytes += download_bytes
         try:
             await self._store_durably(blob, size, sources, owner)
         except BaseException:
@@ -265,7 +267,7 @@ class CopyHolder:
                 store.unpin(owner, blob)
             raise
         finally:
-            self._coming_file_bytes -= coming
+            self._downloading_file_bytes -= download_bytes
 
     def _count_kept(self, job: JobId, blob: bytes, size: int) -> None:
         kept = self._kept.setdefault(job, {})
@@ -361,7 +363,7 @@ class CopyManager:
         self._result_copies = min(result_copies, core.RESULT_COPIES)
         self._plan = core.CopyPlan(me, submitter, may_run)
         self._began_s = trio.current_time()
-        self._silent: dict[PeerId, float] = {}
+        self._silent_until_s: dict[PeerId, float] = {}
         self._wake = trio.lowlevel.ParkingLot()
         self._changed = trio.lowlevel.ParkingLot()
         for peer in peers:
@@ -400,9 +402,14 @@ class CopyManager:
 
         `holders` are the other peers that already have the blob. They are asked first.
         """
-        here = [self._me] if self.store.has(BlobId(blob)) else []
+        local_holder = [self._me] if self.store.has(BlobId(blob)) else []
         self._plan.add(
-            blob, size, core.FILE_COPIES, vital=True, spread=True, unconfirmed=[*here, *holders]
+            blob,
+            size,
+            core.FILE_COPIES,
+            vital=True,
+            spread=True,
+            unconfirmed=[*local_holder, *holders],
         )
         self._wake.unpark_all()
 
@@ -432,12 +439,12 @@ class CopyManager:
         """
         # An entry of size 0 stands for data that was discarded, so it needs no copies.
         for stored in (each for each in blobs if each.size):
-            here = [self._me] if self.store.has(BlobId(stored.blob)) else []
+            local_holder = [self._me] if self.store.has(BlobId(stored.blob)) else []
             self.add(
                 stored.blob,
                 stored.blob_size,
                 copies=self._result_copies,
-                holders=[*here, *map(PeerId, stored.peers)],
+                holders=[*local_holder, *map(PeerId, stored.peers)],
             )
 
     def watched(self) -> BlobSizes:
@@ -474,10 +481,12 @@ class CopyManager:
 
         Return a mapping from each discarded blob to the connected peers that may still have it.
         """
-        found = {blob: peers for blob in blobs if (peers := self._plan.discard(blob)) is not None}
-        self._copy_holder.discard(self.job, list(found))
+        peers_by_blob = {
+            blob: peers for blob in blobs if (peers := self._plan.discard(blob)) is not None
+        }
+        self._copy_holder.discard(self.job, list(peers_by_blob))
         self._wake.unpark_all()
-        return found
+        return peers_by_blob
 
     def demote(self, blobs: Iterable[bytes]) -> None:
         """Stop treating these blobs as vital, so that `discard` drops them."""
@@ -537,7 +546,7 @@ class CopyManager:
 
     def up(self, peer: PeerId) -> None:
         """Record that a peer has connected."""
-        self._silent.pop(peer, None)
+        self._silent_until_s.pop(peer, None)
         self._plan.up(peer)
         self._notify()
 
@@ -594,10 +603,10 @@ class CopyManager:
         A new leader has yet to hear who keeps a spread blob. It then names the peers that its
         predecessor would have chosen.
         """
-        found = self.holders(blob)
-        if self._plan.is_spread(blob) and not (self.counted(blob) or self._me in found):
-            found += islice(self._plan.ranked(blob), core.HOLDERS_MAX)
-        return found
+        peers = self.holders(blob)
+        if self._plan.is_spread(blob) and not (self.counted(blob) or self._me in peers):
+            peers += islice(self._plan.ranked(blob), core.HOLDERS_MAX)
+        return peers
 
     def expected(self, blob: bytes) -> list[PeerId]:
         """Return the peers that are going to confirm a blob's missing copies."""
@@ -630,7 +639,7 @@ class CopyManager:
         is not tracked yet must be in this peer's store, and becomes vital. A spread blob is
         not sent to those peers, and only needs to be `settled`. `run` must be running.
         """
-        spread = list(filter(self._plan.is_spread, blobs))
+        spread_blobs = list(filter(self._plan.is_spread, blobs))
         blobs = {blob: size for blob, size in blobs.items() if not self._plan.is_spread(blob)}
         for blob, size in blobs.items():
             if blob not in self._plan:
@@ -639,12 +648,12 @@ class CopyManager:
         self._wake.unpark_all()
         with trio.move_on_after(timeout_s):
             while True:
-                keeping = sum(
+                holder_count = sum(
                     all(self._plan.keeps(peer, blob) for blob in blobs) for peer in majority_of
                 )
-                if 2 * keeping > len(majority_of):
-                    await self.settled(spread)
-                    if all(map(self.holders, spread)):
+                if 2 * holder_count > len(majority_of):
+                    await self.settled(spread_blobs)
+                    if all(map(self.holders, spread_blobs)):
                         return True
                 await self._changed.park()
         return False
@@ -696,13 +705,13 @@ class CopyManager:
         time, it is at most a twentieth. There is none if the speed so far makes it hopeless.
         """
         elapsed_s = trio.current_time() - self._began_s
-        done = sum(size * self.counted(blob) for blob, size in self.inputs.items())
-        missing = sum(size * len(self.expected(blob)) for blob, size in self.inputs.items())
+        copied_bytes = sum(size * self.counted(blob) for blob, size in self.inputs.items())
+        remaining_bytes = sum(size * len(self.expected(blob)) for blob, size in self.inputs.items())
         # Small inputs say nothing about the speed of the network.
-        share = 0.05 if SLOW_BYTES_PER_S / 4 < done < SLOW_BYTES_PER_S * elapsed_s else 0.5
+        share = 0.05 if SLOW_BYTES_PER_S / 4 < copied_bytes < SLOW_BYTES_PER_S * elapsed_s else 0.5
         limit_s = min(FINISH_INPUTS_S_MAX, share * elapsed_s)
         # Copying may be twice as fast once the tasks have ended.
-        if missing and missing * elapsed_s <= 2 * done * limit_s:
+        if remaining_bytes and remaining_bytes * elapsed_s <= 2 * copied_bytes * limit_s:
             with trio.move_on_after(limit_s):
                 await self.settled(self.inputs)
 
@@ -724,22 +733,22 @@ class CopyManager:
         """Return how many bytes remain to be sent until `copies` peers besides the submitter keep
         each of `blobs`. Peers are asked how far their downloads of large blobs have come.
         """
-        lacking = {blob: n for blob in blobs if (n := copies - self.counted(blob)) > 0}
-        arrived: dict[bytes, list[int]] = {}
+        missing_copies = {blob: n for blob in blobs if (n := copies - self.counted(blob)) > 0}
+        downloaded_sizes: dict[bytes, list[int]] = {}
 
         async def look(peer: PeerId, blob: bytes) -> None:
-            found = await self._copy_holder.fetcher.look(peer, BlobId(blob))
-            size = min(blobs[blob], int.from_bytes(found.here).bit_count() * CHUNK_BYTES)
-            arrived.setdefault(blob, []).append(size)
+            chunks = await self._copy_holder.fetcher.look(peer, BlobId(blob))
+            size = min(blobs[blob], int.from_bytes(chunks.here).bit_count() * CHUNK_BYTES)
+            downloaded_sizes.setdefault(blob, []).append(size)
 
         async with trio.open_nursery() as nursery:
-            for blob in (blob for blob in lacking if blobs[blob] > CHUNK_BYTES):
+            for blob in (blob for blob in missing_copies if blobs[blob] > CHUNK_BYTES):
                 for peer in self._plan.asked(blob):
                     if peer not in (self._me, self._plan.submitter):
                         nursery.start_soon(look, peer, blob)
         return sum(
-            count * blobs[blob] - sum(sorted(arrived.get(blob, ()))[-count:])
-            for blob, count in lacking.items()
+            count * blobs[blob] - sum(sorted(downloaded_sizes.get(blob, ()))[-count:])
+            for blob, count in missing_copies.items()
         )
 
     # ---- fetching ----
@@ -771,9 +780,9 @@ class CopyManager:
 
                 async def more(blob: BlobId) -> Sequence[PeerId]:
                     while tiers:
-                        found = await self._who_has(blob, tiers.pop(0))
-                        if found:
-                            return found
+                        holders = await self._who_has(blob, tiers.pop(0))
+                        if holders:
+                            return holders
                     return ()
 
                 with self.lane.during(RESULTS, size=stored.blob_size):
@@ -803,19 +812,19 @@ class CopyManager:
         Peers that recently failed to answer are moved to the last group.
         """
         now_s = trio.current_time()
-        recorded = [
+        known_holders = [
             *self.sources(stored.blob),
             *map(PeerId, stored.peers[: core.SOURCES_MAX]),
         ]
         tiers: list[list[PeerId]] = []
         seen = {self._me}
         silent: list[PeerId] = []
-        for group in (recorded, self._plan.replicas, self._plan.others(stored.blob)):
+        for group in (known_holders, self._plan.replicas, self._plan.others(stored.blob)):
             tier: list[PeerId] = []
             for peer in group:
                 if peer not in seen:
                     seen.add(peer)
-                    (silent if self._silent.get(peer, now_s) > now_s else tier).append(peer)
+                    (silent if self._silent_until_s.get(peer, now_s) > now_s else tier).append(peer)
             tiers.append(tier)
         tiers[-1] += silent
         return [tier for tier in tiers if tier]
@@ -824,7 +833,7 @@ class CopyManager:
         """Ask all of `peers` at once for one byte of the blob, and return those that send it,
         fastest first.
         """
-        found: list[PeerId] = []
+        holders: list[PeerId] = []
 
         async def ask(peer: PeerId) -> None:
             with trio.move_on_after(ASK_S) as timeout_scope:
@@ -836,14 +845,14 @@ class CopyManager:
                         "peer %s does not have blob %s: %s", short_id(peer), short_hash(blob), error
                     )
                 else:
-                    found.append(peer)
+                    holders.append(peer)
                     nursery.cancel_scope.deadline = min(
                         nursery.cancel_scope.deadline, trio.current_time() + MORE_ANSWERS_S
                     )
             if timeout_scope.cancelled_caught:
-                self._silent[peer] = trio.current_time() + SILENT_S
+                self._silent_until_s[peer] = trio.current_time() + SILENT_S
 
         async with trio.open_nursery() as nursery:
             for peer in peers:
                 nursery.start_soon(ask, peer)
-        return found
+        return holders

@@ -231,7 +231,7 @@ class CopyPlan:
         self._blobs: dict[bytes, _Blob] = {}
         self._results = 0
         # For each peer, these are the blobs that it was asked to keep or is reported to have.
-        self._known_at: dict[PeerId, dict[bytes, None]] = {}
+        self._blobs_by_peer: dict[PeerId, dict[bytes, None]] = {}
         self._asked: dict[tuple[PeerId, bytes], _Asked] = {}
         # This is a moving average of the measured copy speed. It is infinite until the first
         # measurement.
@@ -255,7 +255,7 @@ class CopyPlan:
         if peer not in self._peers:
             self._peers[peer] = _Peer()
             self._rankings.clear()
-            for name in self._known_at.get(peer, ()):
+            for name in self._blobs_by_peer.get(peer, ()):
                 blob = self._blobs[name]
                 blob.paused.pop(peer, None)
                 if peer in blob.unconfirmed:
@@ -270,10 +270,10 @@ class CopyPlan:
         """
         if peer != self.me and self._peers.pop(peer, None) is not None:
             self._rankings.clear()
-            for name in self._known_at.get(peer, ()):
+            for name in self._blobs_by_peer.get(peer, ()):
                 blob = self._blobs[name]
                 blob.overdue.pop(peer, None)
-                if self._end_ask(peer, name) is not None or peer in blob.holders:
+                if self._end_request(peer, name) is not None or peer in blob.holders:
                     blob.holders.pop(peer, None)
                     blob.unconfirmed[peer] = None
                 self._requeue(name)
@@ -298,7 +298,7 @@ class CopyPlan:
         if self.submitter:
             self._departing_or_submitter[self.submitter] = None
         for peer in departing:
-            for name in self._known_at.get(peer, ()):
+            for name in self._blobs_by_peer.get(peer, ()):
                 self._requeue(name)
         return True
 
@@ -371,10 +371,10 @@ class CopyPlan:
 
     def remove(self, name: bytes) -> list[PeerId]:
         """Stop tracking a blob, and return all peers that may have it."""
-        peers = [peer for peer, names in self._known_at.items() if name in names]
+        peers = [peer for peer, names in self._blobs_by_peer.items() if name in names]
         for peer in peers:
-            self._end_ask(peer, name)
-            del self._known_at[peer][name]
+            self._end_request(peer, name)
+            del self._blobs_by_peer[peer][name]
         self._dequeue(name)
         self._results -= not self._blobs.pop(name).vital
         return peers
@@ -405,7 +405,7 @@ class CopyPlan:
             # to download it from, so they may be asked again.
             blob.paused.clear()
         blob.unconfirmed[peer] = None
-        self._known_at.setdefault(peer, {})[name] = None
+        self._blobs_by_peer.setdefault(peer, {})[name] = None
         self._requeue(name)
 
     # ---- answers ----
@@ -419,15 +419,15 @@ class CopyPlan:
         blob = self._blobs.get(name)
         if blob is None or peer not in self._peers:
             return
-        asked = blob.overdue.pop(peer, None)
-        if asked is None and peer not in blob.unconfirmed:
-            asked = self._asked.get((peer, name))
-        if asked is not None and peer != self.me and asked.bytes >= MEASURED_BYTES_MIN:
-            speed = asked.bytes / max(now_s - asked.since_s, 1e-6)
+        request = blob.overdue.pop(peer, None)
+        if request is None and peer not in blob.unconfirmed:
+            request = self._asked.get((peer, name))
+        if request is not None and peer != self.me and request.bytes >= MEASURED_BYTES_MIN:
+            speed = request.bytes / max(now_s - request.since_s, 1e-6)
             self._bytes_per_s = (
                 speed if self._bytes_per_s == math.inf else (3 * self._bytes_per_s + speed) / 4
             )
-        if self._end_ask(peer, name) is None and peer not in blob.paused:
+        if self._end_request(peer, name) is None and peer not in blob.paused:
             self.note_source(peer, name)
             return
         if not self._sources(blob):
@@ -446,18 +446,18 @@ class CopyPlan:
         blob.holders.pop(peer, None)
         blob.unconfirmed.pop(peer, None)
         blob.overdue.pop(peer, None)
-        could_copy = self._end_ask(peer, name)
+        had_source = self._end_request(peer, name)
         # A peer that refuses is normally not asked again for a while. The exception is a request
         # that was made while the blob had no source (a peer to download it from). If the blob has a
         # source now, a new request might succeed, so there is no pause.
-        is_final = could_copy or (could_copy is False and not self._sources(blob))
-        if is_final and blob.spread:
+        should_pause = had_source or (had_source is False and not self._sources(blob))
+        if should_pause and blob.spread:
             # A full peer may still have other spread blobs, so it is asked for each of them.
             blob.paused[peer] = self._next_round_s(now_s)
-        elif is_final:
+        elif should_pause:
             self._pause(peer, blob, now_s)
-            if known := self._peers.get(peer):
-                known.refuses_until_s = known.paused_until_s
+            if peer_state := self._peers.get(peer):
+                peer_state.refuses_until_s = peer_state.paused_until_s
         self._requeue(name)
 
     # ---- planning ----
@@ -468,14 +468,14 @@ class CopyPlan:
         The plan assumes that the caller sends all of them.
         """
         self._moving_bytes = 0
-        for (peer, name), asked in list(self._asked.items()):
+        for (peer, name), request in list(self._asked.items()):
             blob = self._blobs[name]
-            if asked.until_s <= now_s:
+            if request.until_s <= now_s:
                 if peer not in blob.unconfirmed:
-                    blob.overdue[peer] = asked
+                    blob.overdue[peer] = request
                 # The peer may have copied the blob even though it did not answer.
                 blob.unconfirmed[peer] = None
-                self._end_ask(peer, name)
+                self._end_request(peer, name)
                 self._pause(peer, blob, now_s)
                 self._requeue(name)
             elif blob.yields(peer):
@@ -483,7 +483,7 @@ class CopyPlan:
         if self._retry_s <= now_s:
             self._unblock()
         asks: dict[PeerId, list[bytes]] = {}
-        blocked = len(self._blocked)
+        old_blocked_count = len(self._blocked)
         for queue in self._queues:
             for name in list(islice(queue, SCAN_MAX)):
                 if len(self._asked) >= ASKS_MAX:
@@ -492,7 +492,7 @@ class CopyPlan:
         # The scan examines only `SCAN_MAX` blobs of each kind, and some may have turned out to be
         # blocked (no peer can be asked for them). If other blobs are still queued behind those, the
         # caller should plan again at once.
-        self._scan_incomplete = len(self._blocked) > blocked and any(self._queues)
+        self._scan_incomplete = len(self._blocked) > old_blocked_count and any(self._queues)
         return [self._order(peer, names) for peer, names in asks.items()]
 
     def wake_s(self) -> float:
@@ -517,8 +517,8 @@ class CopyPlan:
         In a grid of two, a spread blob never gets a second copy, so it does not wait for one.
         """
         blocked = (n for n in self._blocked if not (self._blobs[n].spread and self.counted(n)))
-        lacking = {name for peer, name in self._asked if peer != self.me}
-        return sum(self._blobs[name].size for name in lacking.union(*self._queues, blocked))
+        requested_blobs = {name for peer, name in self._asked if peer != self.me}
+        return sum(self._blobs[name].size for name in requested_blobs.union(*self._queues, blocked))
 
     def __contains__(self, name: bytes) -> bool:
         return name in self._blobs
@@ -541,10 +541,12 @@ class CopyPlan:
 
         After a refusal the peer isn't asked for any blob for a while, so waiting is useless.
         """
-        blob, known = self._blobs.get(name), self._peers.get(peer)
+        blob, peer_state = self._blobs.get(name), self._peers.get(peer)
         if blob is None or peer in blob.holders:
             return False
-        is_pausing = known is not None and known.refuses_until_s > now_s and not blob.spread
+        is_pausing = (
+            peer_state is not None and peer_state.refuses_until_s > now_s and not blob.spread
+        )
         return peer in blob.paused or is_pausing
 
     def holders(self, name: bytes) -> list[PeerId]:
@@ -575,17 +577,17 @@ class CopyPlan:
         blob = self._blobs.get(name)
         if blob is None or not blob.spread:
             return list(blob.asked) if blob else []
-        found: list[PeerId] = []
-        missing = blob.copies - self.counted(name)
+        peers: list[PeerId] = []
+        missing_copies = blob.copies - self.counted(name)
         for peer in chain(blob.required, blob.asked, blob.unconfirmed, self.ranked(name)):
-            if len(found) >= missing and peer not in blob.required:
+            if len(peers) >= missing_copies and peer not in blob.required:
                 break
-            if peer in found or peer in blob.holders or peer in blob.uncounted:
+            if peer in peers or peer in blob.holders or peer in blob.uncounted:
                 continue
             is_copying = peer in blob.asked or peer in blob.overdue
             if is_copying or (peer in self._peers and not self.has_refused(peer, name, now_s)):
-                found.append(peer)
-        return found
+                peers.append(peer)
+        return peers
 
     # ---- choosing ----
 
@@ -596,67 +598,69 @@ class CopyPlan:
         be asked at present, and the blob moves to `_blocked`.
         """
         blob = self._blobs[name]
-        sourced = bool(self._sources(blob))
-        missing = blob.missing
-        no_room = False
+        has_source = bool(self._sources(blob))
+        missing_copies = blob.missing
+        hit_limit = False
         seen: set[PeerId] = set()
-        for peer in self._candidates(name, blob, sourced):
-            if (sourced or blob.spread) and missing <= 0 and peer not in blob.required:
+        for peer in self._candidates(name, blob, has_source):
+            if (has_source or blob.spread) and missing_copies <= 0 and peer not in blob.required:
                 break
-            known = self._peers.get(peer)
-            if known is None or peer in blob.holders or peer in blob.asked or peer in seen:
+            peer_state = self._peers.get(peer)
+            if peer_state is None or peer in blob.holders or peer in blob.asked or peer in seen:
                 continue
             seen.add(peer)
-            counts = peer not in blob.uncounted
-            if sourced and not (counts or peer in blob.unconfirmed or peer in blob.required):
+            copy_counts = peer not in blob.uncounted
+            if has_source and not (
+                copy_counts or peer in blob.unconfirmed or peer in blob.required
+            ):
                 continue
-            free_s = blob.paused.get(peer, 0.0)
-            if not blob.spread or known.paused_until_s > known.refuses_until_s:
-                free_s = max(free_s, known.paused_until_s)
-            if free_s > now_s:
-                self._retry_s = min(self._retry_s, free_s)
+            pause_end_s = blob.paused.get(peer, 0.0)
+            if not blob.spread or peer_state.paused_until_s > peer_state.refuses_until_s:
+                pause_end_s = max(pause_end_s, peer_state.paused_until_s)
+            if pause_end_s > now_s:
+                self._retry_s = min(self._retry_s, pause_end_s)
             elif (
                 self.is_congested
                 and blob.yields(peer)
                 and self._moving_bytes >= CONGESTED_BYTES_MAX
             ):
-                no_room = True
+                hit_limit = True
                 break
-            elif known.asks < ASKS_PER_PEER_MAX and (
-                not known.asks
-                or known.asked_bytes + blob.size
+            elif peer_state.asks < ASKS_PER_PEER_MAX and (
+                not peer_state.asks
+                or peer_state.asked_bytes + blob.size
                 <= min(ASKED_BYTES_PER_PEER_MAX, ASKED_S * self.bytes_per_s)
             ):
                 if blob.yields(peer):
                     self._moving_bytes += blob.size
-                known.asks += 1
-                known.asked_bytes += blob.size
-                blob.asked[peer] = sourced
-                timeout_s = COPY_TIMEOUT_S + known.asked_bytes / min(
+                peer_state.asks += 1
+                peer_state.asked_bytes += blob.size
+                blob.asked[peer] = has_source
+                timeout_s = COPY_TIMEOUT_S + peer_state.asked_bytes / min(
                     COPY_TIMEOUT_BYTES_PER_S, self.bytes_per_s / 4
                 )
-                self._asked[peer, name] = _Asked(now_s + timeout_s, now_s, known.asked_bytes)
-                self._known_at.setdefault(peer, {})[name] = None
+                self._asked[peer, name] = _Asked(now_s + timeout_s, now_s, peer_state.asked_bytes)
+                self._blobs_by_peer.setdefault(peer, {})[name] = None
                 asks.setdefault(peer, []).append(name)
-                missing -= counts
+                missing_copies -= copy_counts
             else:
-                no_room = True
+                hit_limit = True
                 # If this busy peer already has the bytes, waiting for it is cheaper than copying
                 # the blob to another peer. Tasks are sent to a spread blob's chosen peers, so
                 # those are waited for as well.
-                missing -= counts and (blob.spread or peer in blob.unconfirmed)
+                missing_copies -= copy_counts and (blob.spread or peer in blob.unconfirmed)
         # A spread blob that waits for a busy peer keeps its place, so that the copies are made in
         # the order in which the tasks need them.
-        if no_room and blob.spread and not blob.complete:
+        if hit_limit and blob.spread and not blob.complete:
             return
         self._dequeue(name)
         if not blob.complete:
             if blob.spread:  # A peer may become willing without any event, by a change of policy.
                 self._retry_s = min(self._retry_s, self._next_round_s(now_s))
-            (self._queues[blob.rank] if no_room else self._blocked)[name] = None
+            (self._queues[blob.rank] if hit_limit else self._blocked)[name] = None
 
-    def _candidates(self, name: bytes, blob: _Blob, sourced: bool) -> Iterator[PeerId]:
-        """Yield the peers that could be asked to keep a blob, best first. `sourced` says whether
+    def _candidates(self, name: bytes, blob: _Blob, has_source: bool) -> Iterator[PeerId]:
+        """Yield the peers that could be asked to keep a blob, best first. `has_source` says whether
         any connected peer has it.
         """
         yield from list(blob.required)
@@ -665,24 +669,24 @@ class CopyPlan:
             yield from self.ranked(name)
             return
         yield from _rotated(self.replicas, name)
-        if sourced:
+        if has_source:
             yield from self.others(name)
 
     def _order(self, peer: PeerId, names: Sequence[bytes]) -> Order:
         sources = dict.fromkeys(
             source for name in names for source in self._sources(self._blobs[name])
         )
-        named = tuple(
+        other_sources = tuple(
             islice((source for source in sources if source not in (peer, self.me)), SOURCES_MAX)
         )
-        return Order(peer, tuple((name, self._blobs[name].size) for name in names), named)
+        return Order(peer, tuple((name, self._blobs[name].size) for name in names), other_sources)
 
     def _sources(self, blob: _Blob) -> list[PeerId]:
         return [*blob.holders, *(peer for peer in blob.unconfirmed if peer in self._peers)]
 
     # ---- bookkeeping ----
 
-    def _end_ask(self, peer: PeerId, name: bytes) -> bool | None:
+    def _end_request(self, peer: PeerId, name: bytes) -> bool | None:
         """Remove the request to `peer` for a blob.
 
         Return whether the blob had a source when the request was made, or None if there was no
@@ -696,9 +700,9 @@ class CopyPlan:
 
     def _pause(self, peer: PeerId, blob: _Blob, now_s: float) -> None:
         blob.paused[peer] = now_s + BLOB_PAUSE_S
-        known = self._peers.get(peer)
-        if known is not None and self._sources(blob):
-            known.paused_until_s = now_s + known.backoff.take()
+        peer_state = self._peers.get(peer)
+        if peer_state is not None and self._sources(blob):
+            peer_state.paused_until_s = now_s + peer_state.backoff.take()
 
     def _next_round_s(self, now_s: float) -> float:
         """Return when a spread blob's pause ends. Such pauses end together, because all blocked

@@ -61,12 +61,12 @@ class Exchange:
 
         Raises OSError. If the file is not a regular file, it is moved back first.
         """
-        taken = self.private_path()
-        os.rename(name, taken, src_dir_fd=folder)
-        if not stat.S_ISREG(os.lstat(taken).st_mode):
-            os.rename(taken, name, dst_dir_fd=folder)
+        private_path = self.private_path()
+        os.rename(name, private_path, src_dir_fd=folder)
+        if not stat.S_ISREG(os.lstat(private_path).st_mode):
+            os.rename(private_path, name, dst_dir_fd=folder)
             raise OSError(errno.EINVAL, "not a regular file", name)
-        return taken
+        return private_path
 
     @contextmanager
     def taking(self, path: str) -> Iterator[Path]:
@@ -74,12 +74,12 @@ class Exchange:
 
         If the file still exists when the block ends, it is moved back. Raises OSError.
         """
-        taken = self.take(path)
+        private_path = self.take(path)
         try:
-            yield taken
+            yield private_path
         finally:
             with suppress(OSError):
-                self.give(taken, path)
+                self.give(private_path, path)
 
     def link(self, path: str) -> Path:
         """Return a new hard link to a file in the private folder, which a process may read but not

@@ -77,7 +77,7 @@ class HardLinks:
             # linked.
             if blob not in self._links or self._links[blob].inode != inode:
                 self.end(blob)
-                self._end_deleted()
+                self._unlink_deleted_blobs()
                 try:
                     self._change(blob, source, lambda: os.link(source, path))
                 # A hard link is impossible if the store is on another file system, so the file is
@@ -129,7 +129,7 @@ class HardLinks:
         `needed` holds the blobs that the job still needs. Return the blobs that have extra links
         but are not in `needed`, so that the caller can delete those blobs.
         """
-        self._end_deleted(len(self._links))
+        self._unlink_deleted_blobs(len(self._links))
         return [blob for blob, link in self._links.items() if link.names and blob not in needed]
 
     async def aclose(self) -> None:
@@ -139,7 +139,7 @@ class HardLinks:
                 self.end(blob)
             await trio.lowlevel.checkpoint()
 
-    def _end_deleted(self, count: int = CHECKS_PER_LINK) -> None:
+    def _unlink_deleted_blobs(self, count: int = CHECKS_PER_LINK) -> None:
         for _ in range(min(count, len(self._links))):
             blob, link = next(iter(self._links.items()))
             self._links.move_to_end(blob)
@@ -149,12 +149,12 @@ class HardLinks:
                 self.end(blob)
 
     def _change(self, blob: bytes, source: Path, change: Callable[[], None]) -> None:
-        before_ns = _changed_ns(source)
+        before_ns = _ctime_ns(source)
         change()
-        self._relinked(blob, before_ns, _changed_ns(source))
+        self._relinked(blob, before_ns, _ctime_ns(source))
 
 
-def _changed_ns(path: Path) -> int:
+def _ctime_ns(path: Path) -> int:
     try:
         return path.stat().st_ctime_ns
     except OSError:

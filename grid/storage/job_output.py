@@ -174,13 +174,13 @@ class Prints:
         """
         first = self.next - len(self._lines)
         start = max(number, first)
-        taken: list[_Print] = []
+        entries: list[_Print] = []
         for entry in islice(self._lines, start - first, None):
-            if taken and size < len(entry[4]):
+            if entries and size < len(entry[4]):
                 break
             size -= len(entry[4])
-            taken.append(entry)
-        return taken, start + len(taken)
+            entries.append(entry)
+        return entries, start + len(entries)
 
     def of_task(self, stage: int, index: int) -> bytes:
         """Return the concatenated prints of one task that are still in the buffer."""
@@ -226,10 +226,10 @@ class JobOutput:
 
     def advance(self, event: Event) -> None:
         """Apply an event to the job's life cycle."""
-        before = self._life.phase
+        old_phase = self._life.phase
         now_s = trio.current_time() if trio.lowlevel.in_trio_run() else self._life.since_s
         self._life = step(self._life, event, now_s)
-        if self._life.phase is not before:
+        if self._life.phase is not old_phase:
             self.changed()
 
     def changed(self) -> None:
@@ -287,7 +287,8 @@ class JobOutput:
     def _has_more(self, params: dict[str, Any]) -> bool:
         positions = ((1, params.get("stdout", -1)), (2, params.get("stderr", -1)))
         return 0 <= params.get("print", -1) < self.prints.next or any(
-            at < self.end(fd, params) and self.log(fd).readable(at) for fd, at in positions
+            position < self.end(fd, params) and self.log(fd).readable(position)
+            for fd, position in positions
         )
 
     async def poll(self, params: dict[str, Any]) -> tuple[Poll, bytes]:
@@ -312,24 +313,26 @@ class JobOutput:
 
     def _answer(self, params: dict[str, Any]) -> tuple[Poll, bytes]:
         room = CHUNK_BYTES_MAX
-        out_at, err_at, print_at = (
+        out_offset, err_offset, first_print = (
             int(params.get(name, -1)) for name in ("stdout", "stderr", "print")
         )
-        out = self.stdout.read(out_at, min(room, max(self.end(1, params) - out_at, 0)))
-        err = self.stderr.read(err_at, min(room - len(out), max(self.end(2, params) - err_at, 0)))
-        lines, next_print = (
-            self.prints.after(print_at, room - len(out) - len(err))
-            if print_at >= 0
-            else ([], print_at)
+        out = self.stdout.read(out_offset, min(room, max(self.end(1, params) - out_offset, 0)))
+        err = self.stderr.read(
+            err_offset, min(room - len(out), max(self.end(2, params) - err_offset, 0))
         )
-        has_all_out = out_at + len(out) >= (self.stdout.length if out_at >= 0 else -1)
-        has_all_err = err_at + len(err) >= (self.stderr.length if err_at >= 0 else -1)
-        has_all_prints = print_at < 0 or next_print >= self.prints.next
+        lines, next_print = (
+            self.prints.after(first_print, room - len(out) - len(err))
+            if first_print >= 0
+            else ([], first_print)
+        )
+        has_all_out = out_offset + len(out) >= (self.stdout.length if out_offset >= 0 else -1)
+        has_all_err = err_offset + len(err) >= (self.stderr.length if err_offset >= 0 else -1)
+        has_all_prints = first_print < 0 or next_print >= self.prints.next
         answer = Poll(
             version=self.version,
             state=self.state,
-            stdout=(out_at, len(out)),
-            stderr=(err_at, len(err)),
+            stdout=(out_offset, len(out)),
+            stderr=(err_offset, len(err)),
             prints=[
                 (stage, index, fd, peer.hex(), len(data)) for peer, stage, index, fd, data in lines
             ],

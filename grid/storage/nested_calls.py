@@ -63,16 +63,16 @@ class Relays:
         delivery is raised to the caller.
         """
         key = (peer, message.token)
-        waiting = self._waiting.get(key)
-        if waiting is None:
+        queue = self._waiting.get(key)
+        if queue is None:
             if not message.blob:
                 self._deliver(peer, message, None)
                 return
-            waiting = self._waiting[key] = deque()
-            self._new_queues.append((key, waiting))
+            queue = self._waiting[key] = deque()
+            self._new_queues.append((key, queue))
             self._wake.unpark_all()
-        if len(waiting) < WAITING_MAX:
-            waiting.append(message)
+        if len(queue) < WAITING_MAX:
+            queue.append(message)
         else:
             self._lose(key, "too many of the task's messages are waiting for a download")
 

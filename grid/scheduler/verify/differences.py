@@ -148,11 +148,11 @@ def _is_close(ours: Atom, theirs: Atom) -> bool:
 
     The values may be floats, texts that contain decimal numbers, or arrays of floats as raw bytes.
     """
-    (code, a), (their_code, their_bytes) = ours, theirs
+    (code, a), (their_code, b) = ours, theirs
     if code in _TEXT and their_code in _TEXT:
         our_parts, their_parts = (
             _DECIMAL.split(a, SAMPLES_MAX),
-            _DECIMAL.split(their_bytes, SAMPLES_MAX),
+            _DECIMAL.split(b, SAMPLES_MAX),
         )
         words = slice(0, 2 * SAMPLES_MAX, 2)
         return (
@@ -160,17 +160,17 @@ def _is_close(ours: Atom, theirs: Atom) -> bool:
             and our_parts[words] == their_parts[words]
             and _are_close([*map(float, our_parts[1::2])], [*map(float, their_parts[1::2])])
         )
-    if code != their_code or len(a) != len(their_bytes):
+    if code != their_code or len(a) != len(b):
         return False
     if code == _FLOAT and len(a) == _FIXED[_FLOAT]:
-        return _are_close(struct.unpack(">d", a), struct.unpack(">d", their_bytes))
+        return _are_close(struct.unpack(">d", a), struct.unpack(">d", b))
     for float_format in ("<d", "<f") if code in _BYTES else ():
         size = struct.calcsize(float_format)
         if len(a) % size == 0:
             offsets = range(0, len(a), size * (1 + len(a) // size // SAMPLES_MAX))
             our_samples, their_samples = (
                 [struct.unpack_from(float_format, data, offset)[0] for offset in offsets]
-                for data in (a, their_bytes)
+                for data in (a, b)
             )
             # An array of integers looks like tiny numbers when it is read as floats, so any two
             # such arrays would seem close. At least one number must therefore be large enough to be

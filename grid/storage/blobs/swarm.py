@@ -103,7 +103,7 @@ class Source:
         # These bitmaps come from the source's last report. They list the chunks that it has and the
         # chunks that it has requested.
         self._here = b""
-        self._requested_bitmap = b""
+        self._coming = b""
         self.failures = 0
         self.failed_s = -math.inf
         self.gone = ""
@@ -130,14 +130,12 @@ class Source:
 
     def expects(self, index: int) -> bool:
         """Return whether the source has reported that it is downloading chunk `index`."""
-        return index // 8 < len(self._requested_bitmap) and bool(
-            self._requested_bitmap[index // 8] >> index % 8 & 1
-        )
+        return index // 8 < len(self._coming) and bool(self._coming[index // 8] >> index % 8 & 1)
 
     def learn(self, found: Chunks) -> bool:
         """Record a partial source's report of its chunks, and return whether they have changed."""
         assert self.chunks is not None
-        old_bitmap, self._here, self._requested_bitmap = (
+        old_bitmap, self._here, self._coming = (
             self._here.ljust(len(found.here), b"\0"),
             found.here,
             found.coming,

@@ -140,11 +140,13 @@ class Writer:
         offset, length = chunk_span(self.size, index)
         if len(data) != length:
             return False
-        good = await self._room.retry(self._disk, length, lambda: self._write(offset, data, digest))
-        if good:
+        is_written = await self._room.retry(
+            self._disk, length, lambda: self._write(offset, data, digest)
+        )
+        if is_written:
             self._fresh = False
             self.have.add(index, index + 1)
-        return good
+        return is_written
 
     async def read(self, offset: int, length: int) -> bytes | None:
         """Return a range of the blob from the written chunks.
@@ -170,11 +172,11 @@ class Writer:
         Raises BadBlob if the content does not match the blob's name. The writer then stays open.
         Also raises OSError.
         """
-        found = await self._disk.run(self._whole)
-        if found != self.blob:
+        actual_hash = await self._disk.run(self._whole)
+        if actual_hash != self.blob:
             self.have.clear()
             raise BadBlob(
-                f"the data for blob {short_hash(self.blob)} has the hash {short_hash(found)}"
+                f"the data for blob {short_hash(self.blob)} has the hash {short_hash(actual_hash)}"
             )
         self._shut()
         self._ended(published=True, kept=False)
@@ -208,20 +210,20 @@ class Writer:
 
     def _whole(self) -> BlobId:
         """Return the hash of the whole file, and make the file read-only if the hash is correct."""
-        found = hash_file(self._disk, self._path)
-        if found == self.blob:
+        actual_hash = hash_file(self._disk, self._path)
+        if actual_hash == self.blob:
             self._finish()
-        return found
+        return actual_hash
 
     def _finish(self) -> None:
         """Complete the file, whose hash is right."""
         os.fchmod(self._fd, FILE_MODE)
 
     def _matching(self, hashes: bytes) -> list[Range]:
-        found = []
+        ranges = []
         for index in range(self.chunks):
             offset, length = chunk_span(self.size, index)
             data = self._disk.pread(self._fd, length, offset)
             if len(data) == length and blake3(data).digest() == hash_at(hashes, index):
-                found.append((index, index + 1))
-        return found
+                ranges.append((index, index + 1))
+        return ranges
