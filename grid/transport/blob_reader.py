@@ -66,8 +66,8 @@ class BlobReader:
             link = await self.link_to(remote)
             try:
                 with trio.fail_after(BLOB_READ_S_MAX):
-                    asked = codec.encode(ReadBlob(blob, offset, length))
-                    data = await link.request(asked, stalled_s=BLOB_READ_S)
+                    request = codec.encode(ReadBlob(blob, offset, length))
+                    data = await link.request(request, stalled_s=BLOB_READ_S)
             except trio.TooSlowError:
                 raise PeerUnreachable(
                     peer, f"downloading a piece of a blob took over {BLOB_READ_S:g} s"

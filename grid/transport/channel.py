@@ -138,7 +138,7 @@ class _Input:
             parts = [self._data[self._at :]]
             missing = size - len(parts[0])
             while missing > 0:
-                parts.append(await self._some(max(RECEIVE_BYTES, missing), patience_s))
+                parts.append(await self._receive_some(max(RECEIVE_BYTES, missing), patience_s))
                 missing -= len(parts[-1])
             self._data, self._at = b"".join(parts), 0
         self._at += size
@@ -150,10 +150,10 @@ class _Input:
         self._at += len(data)
         return data
 
-    async def _some(self, most: int, patience_s: float) -> bytes:
+    async def _receive_some(self, max_bytes: int, patience_s: float) -> bytes:
         try:
             with trio.fail_after(patience_s):
-                data = await self._stream.receive_some(most)
+                data = await self._stream.receive_some(max_bytes)
         except trio.TooSlowError:
             raise ChannelClosed(
                 f"no sign of life from the other end for {patience_s:g} s"
@@ -173,8 +173,8 @@ class _Unwrapped(HalfCloseableStream):
         self._input = source
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
-        most = max_bytes or RECEIVE_BYTES
-        return self._input.buffered(most) or await self._stream.receive_some(most)
+        limit = max_bytes or RECEIVE_BYTES
+        return self._input.buffered(limit) or await self._stream.receive_some(limit)
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         await self._stream.send_all(data)
@@ -286,21 +286,21 @@ class PlainChannel:
         """
         self._stream = stream
         self._input = accepted[0] if accepted else _Input(stream)
-        self._first = accepted[1] if accepted else None
+        self._first_message = accepted[1] if accepted else None
         self._preamble_is_due = accepted is None
         self._preamble, self._tag = _preamble(), b"" if accepted else CODE_TAG
 
     async def send(self, message: object) -> None:
         data = self._preamble + _framed(self._tag + codec.encode(message))
         self._preamble = self._tag = b""
-        async with _guarded(self._stream):
+        async with _closing_on_failure(self._stream):
             with _deadline(HANDSHAKE_S):
                 await self._stream.send_all(data)
 
     async def receive(self, kind: type[T], patience_s: float = HANDSHAKE_S) -> T:
         """Return the next message. Raises WrongGrid if the other side knows no short codes."""
-        data, self._first = self._first, None
-        async with _guarded(self._stream):
+        data, self._first_message = self._first_message, None
+        async with _closing_on_failure(self._stream):
             with _deadline(patience_s):
                 if self._preamble_is_due:
                     self._preamble_is_due = False
@@ -336,7 +336,7 @@ async def initiate(
     Raises `Refused` if the responder declines, and another `HandshakeError` for other failures. The
     stream is closed on any failure, including cancellation.
     """
-    async with _guarded(stream):
+    async with _closing_on_failure(stream):
         with _deadline(HANDSHAKE_S):
             source = _Input(stream)
             noise = _noise(credentials, initiator=True)
@@ -362,8 +362,8 @@ async def initiate(
             if hello.signature == credentials.signature:
                 raise WrongPeer("that address is this peer's own")
             authenticated(hello)
-            own = credentials.hello(purpose, invite, path.seen, ticket)
-            await stream.send_all(_framed(noise.write_message(own)))
+            own_hello = credentials.hello(purpose, invite, path.seen, ticket)
+            await stream.send_all(_framed(noise.write_message(own_hello)))
         with _deadline(verdict_s):
             channel = SecureChannel(stream, source, noise.split(), hello, initiator=True, path=path)
             verdict = codec.decode(await channel.receive(), Verdict)
@@ -389,25 +389,25 @@ async def respond(
 
     An initiator with a short code is passed to `serve_code`, and `NoHandshake` is raised after it.
     """
-    async with _guarded(stream):
+    async with _closing_on_failure(stream):
         with _deadline(HANDSHAKE_S) as scope:
             source = _Input(stream)
             await _read_preamble(source, stream, answer=True)
-            first = await _read_framed(source)
-            if serve_code is not None and first.startswith(CODE_TAG):
+            first_message = await _read_framed(source)
+            if serve_code is not None and first_message.startswith(CODE_TAG):
                 scope.deadline = math.inf  # Each step of the exchange has its own deadline.
-                await serve_code(PlainChannel(stream, (source, first[TAG_BYTES:])))
+                await serve_code(PlainChannel(stream, (source, first_message[TAG_BYTES:])))
                 raise NoHandshake
             if not hmac.compare_digest(
-                first[:TAG_BYTES], _tag(credentials.grid, first[TAG_BYTES:])
+                first_message[:TAG_BYTES], _tag(credentials.grid, first_message[TAG_BYTES:])
             ):
                 await stream.send_all(_preamble() + _framed(b""))
                 raise WrongGrid("the caller belongs to another grid")
             await turn()
             noise = _noise(credentials, initiator=False)
-            noise.read_message(first[TAG_BYTES:])
+            noise.read_message(first_message[TAG_BYTES:])
             answer = noise.write_message(credentials.hello("", seen=path.seen))
-            if len(answer) > len(first):
+            if len(answer) > len(first_message):
                 await stream.send_all(_preamble() + _framed(_SHORT.pack(len(answer))))
                 await source.exactly(len(answer))
                 await stream.send_all(_framed(answer))
@@ -449,14 +449,14 @@ async def _read_preamble(
     If `answer` is true and the versions differ, send our own preamble before raising, so that the
     other side can report the mismatch too.
     """
-    magic, theirs = _PREAMBLE.unpack(await source.exactly(_PREAMBLE.size))
+    magic, their_version = _PREAMBLE.unpack(await source.exactly(_PREAMBLE.size))
     if magic != MAGIC:
         raise NotAPeer("the other end does not speak the grid's protocol")
-    if theirs != PROTOCOL_VERSION:
+    if their_version != PROTOCOL_VERSION:
         if answer:
             await stream.send_all(_preamble())
             await _drain(stream)
-        raise VersionMismatch(theirs, PROTOCOL_VERSION)
+        raise VersionMismatch(their_version, PROTOCOL_VERSION)
 
 
 async def _drain(stream: HalfCloseableStream) -> None:
@@ -477,7 +477,7 @@ async def _read_framed(source: _Input) -> bytes:
 
 
 @asynccontextmanager
-async def _guarded(stream: HalfCloseableStream) -> AsyncIterator[None]:
+async def _closing_on_failure(stream: HalfCloseableStream) -> AsyncIterator[None]:
     """Close the stream on any failure, and convert the other side's errors to `HandshakeError`."""
     try:
         yield

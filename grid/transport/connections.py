@@ -138,8 +138,8 @@ class Connections:
 
     def _unused(self, silent_s: float) -> list[Link]:
         """Return the links that are not in use and have carried only pings for `silent_s`."""
-        until = trio.current_time() - silent_s
-        return [link for link in self.links if link.quiet and link.last_used < until]
+        cutoff_s = trio.current_time() - silent_s
+        return [link for link in self.links if link.quiet and link.last_used < cutoff_s]
 
     def close_idle(self) -> None:
         for link in self._unused(IDLE_S):

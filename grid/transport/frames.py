@@ -109,15 +109,15 @@ class FrameQueue:
         """
         while not self._frames and self._closed is None:
             await self._work.park()
-        taken: list[Frame] = []
+        batch: list[Frame] = []
         size = 0
         while self._frames and size < WRITE_BYTES_TARGET:
-            taken.append(self._frames.popleft())
-            size += len(taken[-1].payload) + FRAME_OVERHEAD_BYTES
+            batch.append(self._frames.popleft())
+            size += len(batch[-1].payload) + FRAME_OVERHEAD_BYTES
         self._bytes -= size
-        self._urgent = max(0, self._urgent - len(taken))
+        self._urgent = max(0, self._urgent - len(batch))
         self._room.unpark_all()
-        return taken
+        return batch
 
     def close(self, why: PeerUnreachable) -> None:
         """Close the queue. Waiting and future calls of `put` raise `why`."""

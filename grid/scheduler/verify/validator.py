@@ -348,7 +348,7 @@ class Validator:
         return None
 
     def _decide_dispute(
-        self, ballot: Ballot, votes: list[Vote], peers: list[PeerId], conditions: Conditions
+        self, ballot: Ballot, votes: list[Vote], peers: list[PeerId], now: Conditions
     ) -> Decision | None:
         """Return the decision on a disputed ballot.
 
@@ -373,7 +373,7 @@ class Validator:
         ]
         final = (
             all(peer in ballot.asked for peer in candidates)
-            and conditions.now_s >= self._connecting_until_s
+            and now.now_s >= self._connecting_until_s
         )
         votes.sort(key=lambda vote: -self.trust.streaks.get(vote.peer, 0))
         decision = decide(votes, self.mode.quorum, tie_breaker, final, self._explain)
@@ -383,7 +383,7 @@ class Validator:
                 key=lambda peer: (
                     peer != tie_breaker,
                     ballot.asked.count(peer),
-                    probes_by_owner[conditions.able[peer]],
+                    probes_by_owner[now.able[peer]],
                     agreement_rank.get(peer, 0),
                 ),
             )

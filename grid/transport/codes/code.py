@@ -50,9 +50,9 @@ class ShortCode:
             raise MistypedCode(_FORM)
         for word in parts[1:]:
             if word not in WORDS:
-                close = difflib.get_close_matches(word, WORDS, 1)
-                guess = f" (did you mean {close[0]!r}?)" if close else ""
-                raise MistypedCode(f"no code has the word {word!r}{guess}")
+                similar_words = difflib.get_close_matches(word, WORDS, 1)
+                suggestion = f" (did you mean {similar_words[0]!r}?)" if similar_words else ""
+                raise MistypedCode(f"no code has the word {word!r}{suggestion}")
         return cls(int(parts[0]), tuple(parts[1:]))
 
     @property

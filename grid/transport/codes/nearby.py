@@ -48,7 +48,7 @@ async def announced(number: int, hosts: Sequence[str], port: int) -> AsyncIterat
         # The name is random, so the search for another machine with that name can be skipped.
         zeroconf.register_service(info, cooperating_responders=True)
 
-    async with _running(hosts, register) as started:
+    async with _running_zeroconf(hosts, register) as started:
         yield started
 
 
@@ -87,7 +87,10 @@ async def search(number: int) -> AsyncIterator[trio.MemoryReceiveChannel[Address
         with send:
             await trio.sleep(seconds)
 
-    async with _running(interfaces.own_hosts(), browse) as started, trio.open_nursery() as nursery:
+    async with (
+        _running_zeroconf(interfaces.own_hosts(), browse) as started,
+        trio.open_nursery() as nursery,
+    ):
         nursery.start_soon(end_after, SEARCH_S if started else 0)
         yield receive
         nursery.cancel_scope.cancel()
@@ -102,7 +105,9 @@ def is_on_local_network(host: str) -> bool:
 
 
 @asynccontextmanager
-async def _running(hosts: Sequence[str], begin: Callable[[Zeroconf], None]) -> AsyncIterator[bool]:
+async def _running_zeroconf(
+    hosts: Sequence[str], begin: Callable[[Zeroconf], None]
+) -> AsyncIterator[bool]:
     """Run zeroconf on the interfaces of `hosts`, and call `begin`. Yield False if that fails."""
     zeroconf = await trio.to_thread.run_sync(start_zeroconf, hosts, begin) if hosts else None
     try:

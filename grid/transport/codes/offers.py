@@ -96,13 +96,13 @@ class Offers:
         """Offer a new code until the block ends. The block must await the code's `wait`."""
         while (code := ShortCode.generate()).number in self._open:
             pass
-        opened = self._open[code.number] = OpenCode(code, lifetime_s)
+        open_code = self._open[code.number] = OpenCode(code, lifetime_s)
         try:
-            yield opened
+            yield open_code
         finally:
-            opened.close()
+            open_code.close()
             del self._open[code.number]
-            self._ended.append((code.number, opened.state))
+            self._ended.append((code.number, open_code.state))
 
     async def serve(
         self, channel: PlainChannel, host: str, turn: Callable[[], Awaitable[None]]
@@ -114,11 +114,11 @@ class Offers:
         try:
             number = (await channel.receive(Request)).number
             await turn()
-            if (opened := self._open.get(number)) is None:
+            if (open_code := self._open.get(number)) is None:
                 await channel.send(Offer(dict(self._ended).get(number, State.UNKNOWN)))
                 return
-            await channel.send(offer := opened.offer)
+            await channel.send(offer := open_code.offer)
             if offer.state is State.OPEN:
-                await channel.send(await opened.judge(await channel.receive(Guess), host))
+                await channel.send(await open_code.judge(await channel.receive(Guess), host))
         finally:
             await channel.aclose()

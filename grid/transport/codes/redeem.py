@@ -81,9 +81,9 @@ async def _find(
     network: Network, number: int, via: Sequence[Address]
 ) -> tuple[PlainChannel, Offer, Address]:
     """Return a connection to the first candidate that offers `number`. Raises JoinError."""
-    found: list[tuple[PlainChannel, Offer, Address]] = []
+    open_offers: list[tuple[PlainChannel, Offer, Address]] = []
     refusals: list[JoinError] = []
-    silent: list[str] = []
+    unreachable_addresses: list[str] = []
 
     async def ask(address: Address) -> None:
         place = format_address(address)
@@ -101,14 +101,14 @@ async def _find(
             )
             refusals.append(JoinError("version", f"the machine at {place} runs {what}"))
         except (OSError, HandshakeError) as error:
-            silent.append(f"{place} ({brief(error)})")
+            unreachable_addresses.append(f"{place} ({brief(error)})")
         else:
-            if offer.state is State.OPEN and not found:
-                found.append((channel, offer, address))
+            if offer.state is State.OPEN and not open_offers:
+                open_offers.append((channel, offer, address))
                 nursery.cancel_scope.cancel()
                 return
             await channel.aclose()
-            refusals.append(_not_open(offer.state, number, place))
+            refusals.append(_not_open_error(offer.state, number, place))
 
     async with trio.open_nursery() as nursery:
         for address in via:
@@ -117,12 +117,12 @@ async def _find(
             async with nearby.search(number) as announced:
                 async for address in announced:
                     nursery.start_soon(ask, address)
-    if found:
-        return found[0]
-    raise refusals[0] if refusals else _not_found(number, silent)
+    if open_offers:
+        return open_offers[0]
+    raise refusals[0] if refusals else _not_found_error(number, unreachable_addresses)
 
 
-def _not_open(state: State, number: int, place: str) -> JoinError:
+def _not_open_error(state: State, number: int, place: str) -> JoinError:
     if state is not State.UNKNOWN:
         return ended(state, number)
     return JoinError(
@@ -133,11 +133,11 @@ def _not_open(state: State, number: int, place: str) -> JoinError:
     )
 
 
-def _not_found(number: int, silent: list[str]) -> JoinError:
-    if silent:
+def _not_found_error(number: int, unreachable_addresses: list[str]) -> JoinError:
+    if unreachable_addresses:
         return JoinError(
             "unreachable",
-            f"no peer answers at {', '.join(silent[:NAMED_MAX])}. Check the address, and that the "
+            f"no peer answers at {', '.join(unreachable_addresses[:NAMED_MAX])}. Check the address, and that the "
             "inviting machine's firewall lets in TCP on that port. The code was not spent. "
             f"{ORDINARY_INVITE}",
         )
