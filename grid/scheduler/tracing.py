@@ -55,6 +55,7 @@ class LeaderTracer(Extension):
         self._update()
 
     def _update(self) -> None:
+        """Begin or end a period in which the script runs alone, if that state has changed."""
         if self._is_alone != (self._is_running and not self._busy_stages):
             self._is_alone = not self._is_alone
             (self.lane.begin if self._is_alone else self.lane.end)(trace.SCRIPT)

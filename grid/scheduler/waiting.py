@@ -63,6 +63,7 @@ def why_held(lead: JobRun, names: NamesOf, what: str = "its output is shown") ->
     so the remaining machines hold their output back for a while. `what` is the clause of the
     message that says what is delayed.
     """
+    # `provisional` is set during that time. Its `groups` list the log's former voters.
     provisional = lead.replica.job_state.provisional if lead.replica is not None else None
     if lead.replica is None or provisional is None:
         return ""
@@ -114,12 +115,13 @@ def explain(
         Reason("peer", f"{names([peer])} can't run the job: {why}")
         for peer, why in (list(helpers.reasons.items())[:PEERS_MAX] if helpers is not None else ())
     ]
-    if fenced_peers := lead.scheduler.claims.fenced:
-        text = f"waiting until the job is sure to have stopped on {names_or_count(fenced_peers, names)}"
+    # These peers' processes must have stopped before their tasks may run again.
+    if fenced := lead.scheduler.claims.fenced:
+        text = f"waiting until the job is sure to have stopped on {names_or_count(fenced, names)}"
         reasons.append(Reason("fence", text))
     if lead.scheduler.is_idle:
         text = f"the script itself is running on {here}; no task is waiting"
-        reasons += [] if fenced_peers else [Reason("driver", text)]
+        reasons += [] if fenced else [Reason("driver", text)]
         return reasons + (peer_reasons if lead.spec.in_place else [])
     if helpers is not None and pauses.is_paused(helpers):
         reasons.append(Reason("no-room", pauses.PAUSED, lead.scheduler.unsettled))
@@ -191,6 +193,7 @@ def _handed_out_reason(
 
 def _queued_reasons(runner: TaskRunner, here: str, machines: Machines | None) -> Iterator[Reason]:
     """Yield the reasons for the tasks in the leader's queue, and those that lie with machines."""
+    # The key is the tasks' needs, and whether this machine would leave before such a task ends.
     tasks_by_needs: Counter[tuple[Resources, bool]] = Counter()
     for stage in runner.queue.stages():
         needs = runner.store.stages[stage].needs._replace(cpus=1)
@@ -203,6 +206,7 @@ def _queued_reasons(runner: TaskRunner, here: str, machines: Machines | None) ->
         yield _reason_with_count(code, tasks, one, many)
     if machines is not None:
         queued_needs = [needs for needs, _ in tasks_by_needs][:PEERS_MAX]
+        # The dictionary removes reasons that have the same text.
         yield from {
             reason.text: reason for needs in queued_needs for reason in machines.why_none(needs)
         }.values()

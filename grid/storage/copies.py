@@ -124,10 +124,13 @@ class CopyHolder:
         self._me = me
         self._post = post
         self._kept: dict[JobId, dict[bytes, int]] = {}
+        """The copies of each job, with the bytes that each adds to `kept_bytes`."""
         self._scopes: dict[JobId, dict[trio.CancelScope, bytes]] = {}
+        """The running calls of `keep` for each job, as a cancel scope and its blob."""
         self._ended_jobs = BoundedTable[JobId, None](ENDED_JOBS_MAX)
         self._fetch_slots = trio.Semaphore(FETCHES_MAX)
         self._waiting = 0
+        """The number of requested blobs whose `Keep` message is still being handled."""
         self._downloading_file_bytes = 0
 
     def jobs(self) -> list[JobId]:
@@ -198,6 +201,7 @@ class CopyHolder:
             return False
         was_kept = blob in self._kept.get(job, {})
         counted_bytes = 0 if is_file else size
+        # A blob that is already kept or pinned needs no further space, so it always fits.
         if (
             counted_bytes
             and not was_kept
@@ -365,7 +369,9 @@ class CopyManager:
         self._began_s = trio.current_time()
         self._silent_until_s: dict[PeerId, float] = {}
         self._wake = trio.lowlevel.ParkingLot()
+        """`run` waits here until there may be new copies to request."""
         self._changed = trio.lowlevel.ParkingLot()
+        """The methods that wait for copies park here until a peer answers, comes or goes."""
         for peer in peers:
             self._plan.up(peer)
         self.set_replicas(replicas)

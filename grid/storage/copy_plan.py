@@ -186,7 +186,10 @@ class _Blob:
         return 0 if self.vital else 3
 
     def yields(self, peer: PeerId) -> bool:
-        """Return True if a copy on this peer needs the network, and nothing waits for it."""
+        """Return True if a copy on this peer should give way to other traffic.
+
+        That is so if the copy needs a transfer and nothing waits for it.
+        """
         return not (self.vital or self.required or peer in self.unconfirmed)
 
     @property
@@ -419,6 +422,8 @@ class CopyPlan:
         blob = self._blobs.get(name)
         if blob is None or peer not in self._peers:
             return
+        # Only a real transfer measures the speed. A peer in `unconfirmed` may have had the bytes
+        # already, unless it is listed there because its request timed out.
         request = blob.overdue.pop(peer, None)
         if request is None and peer not in blob.unconfirmed:
             request = self._asked.get((peer, name))
@@ -603,6 +608,8 @@ class CopyPlan:
         hit_limit = False
         seen: set[PeerId] = set()
         for peer in self._candidates(name, blob, has_source):
+            # Stop at enough copies. If a blob has no source and is not spread, all candidates are
+            # asked, in order to find it.
             if (has_source or blob.spread) and missing_copies <= 0 and peer not in blob.required:
                 break
             peer_state = self._peers.get(peer)
@@ -610,11 +617,14 @@ class CopyPlan:
                 continue
             seen.add(peer)
             copy_counts = peer not in blob.uncounted
+            # Don't transfer a copy that would not count, unless it is required.
             if has_source and not (
                 copy_counts or peer in blob.unconfirmed or peer in blob.required
             ):
                 continue
             pause_end_s = blob.paused.get(peer, 0.0)
+            # A spread blob ignores the peer's general pause if a refusal has caused it, because a
+            # full peer may already have this blob.
             if not blob.spread or peer_state.paused_until_s > peer_state.refuses_until_s:
                 pause_end_s = max(pause_end_s, peer_state.paused_until_s)
             if pause_end_s > now_s:
@@ -626,6 +636,7 @@ class CopyPlan:
             ):
                 hit_limit = True
                 break
+            # A peer without unanswered requests may be asked for a blob of any size.
             elif peer_state.asks < ASKS_PER_PEER_MAX and (
                 not peer_state.asks
                 or peer_state.asked_bytes + blob.size

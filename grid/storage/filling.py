@@ -102,7 +102,8 @@ class Filler:
             async with data.briefly(BlobRef(content.blob, content.blob_size)) as source:
                 await data.store.disk.run(extract.fill, link, source, self._table)
         except BlobLostError:
-            # Any task here can tell the leader that a task's file may have to be made again.
+            # The leader may have to compute the file again. Any running task can ask for that.
+            # Each entry of `_running` begins with a stage and a task's index.
             task = next(((run[0], run[1]) for run in self._running()), None)
             await data.recover(task, content.blob)
             raise

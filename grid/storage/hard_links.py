@@ -149,6 +149,7 @@ class HardLinks:
                 self.end(blob)
 
     def _change(self, blob: bytes, source: Path, change: Callable[[], None]) -> None:
+        """Call `change`, which adds or removes links, and report the old and the new ctime."""
         before_ns = _ctime_ns(source)
         change()
         self._relinked(blob, before_ns, _ctime_ns(source))

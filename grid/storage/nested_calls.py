@@ -98,6 +98,7 @@ class Relays:
                 await self._wake.park()
 
     async def _drain(self, key: _Child, waiting: deque[Relay]) -> None:
+        """Deliver one task's frames in order. Stop if its queue is dropped during a download."""
         while waiting and self._waiting.get(key) is waiting:
             message, path = waiting[0], None
             try:

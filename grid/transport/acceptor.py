@@ -28,7 +28,7 @@ from grid.transport.remote import Remotes
 
 @dataclass(eq=False)
 class Acceptor:
-    """The rules for one mesh's incoming connections."""
+    """The rules for incoming connections. `remotes` holds the state of each other peer."""
 
     remotes: Remotes
     connections: Connections
@@ -40,6 +40,7 @@ class Acceptor:
 
         If two running processes have the same key, the one that started later is refused.
         """
+        # A ticket identifies a connection that was arranged in advance over another one.
         if channel.hello.purpose == TICKET:
             return await self.tickets.accept(channel)
         if channel.peer == self.remotes.own_id:
@@ -75,6 +76,7 @@ class Acceptor:
             return Verdict(
                 Code.DUPLICATE, "the peer has already connected to the caller, or is about to"
             )
+        # A control connection that replaces an existing one needs no additional room.
         needs_room = for_blobs or link is None
         if len(remote.unreported_links) >= UNREPORTED_LINKS_MAX or (
             needs_room and not self.connections.make_room()

@@ -407,6 +407,7 @@ async def respond(
             noise = _noise(credentials, initiator=False)
             noise.read_message(first_message[TAG_BYTES:])
             answer = noise.write_message(credentials.hello("", seen=path.seen))
+            # Ask for padding first, so that a stranger cannot use this peer to amplify traffic.
             if len(answer) > len(first_message):
                 await stream.send_all(_preamble() + _framed(_SHORT.pack(len(answer))))
                 await source.exactly(len(answer))

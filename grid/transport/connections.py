@@ -84,6 +84,8 @@ class Connections:
             link.ping()
         self.paths.attach(link, control=True)
         self.nursery().start_soon(self._run_link, remote, link)
+        # One task per peer passes its links' events to the handler, one link after another. If an
+        # earlier link is still listed, that task is already running.
         if len(remote.unreported_links) == 1:
             self.nursery().start_soon(self.service.dispatch, remote, self.lose)
         remote.up.unpark_all()

@@ -52,7 +52,7 @@ class Connector:
     rng: random.Random
 
     async def run(self) -> None:
-        """Dial the kept peers that are not connected, until cancelled."""
+        """Reconnect to the peers that were passed to `keep` or `keep_relays`, until cancelled."""
         while True:
             for remote in list(self.remotes.values()):
                 if remote.kept:

@@ -65,7 +65,9 @@ class FrameQueue:
         self._urgent = 0
         """The number of urgent frames, all of which are at the front of `_frames`."""
         self._room = trio.lowlevel.ParkingLot()
+        """Producers wait here while the queue is full."""
         self._work = trio.lowlevel.ParkingLot()
+        """The consumer waits here while the queue is empty."""
         self._closed: PeerUnreachable | None = None
 
     def __len__(self) -> int:

@@ -2,7 +2,8 @@
 
 Helpers are the peers that run a job's tasks for its leader. In an ordinary job, helpers take tasks
 from each other. With verification, the leader must control which machine runs which task. It
-therefore hands out all tasks itself, in small batches called grants.
+therefore hands out all tasks itself, in small batches called grants. A helper asks for a grant with
+a `Steal` message, which states its slots and the resources that it offers.
 
 A check is a second run of a task. The `Validator` (see `validator.py`) decides which results are
 checked, and by which peer. A peer gets its checks before any new tasks, because finished results
@@ -88,6 +89,7 @@ class Assignment:
         """Return a grant for a helper and the tasks in it, or None if there are no tasks for it."""
         ranges = self._take(peer, steal)
         grant = await granter.give(peer, steal, ranges)
+        # `grant` is the pair of the message and the ranges of tasks in it.
         for granted_range in grant[1] if grant else ():
             ranges = [part for work in ranges for part in work.without(*granted_range)]
         # These tasks did not fit into the grant.
@@ -115,6 +117,7 @@ class Assignment:
                 queue.remove(*ranges[-1])
                 free_slots -= ranges[-1].size / tasks_per_slot
         if not ranges:
+            # Tasks with an open ballot are left out, because the validator picks their peers.
             overdue_ranges = speculator.copies(peer, steal.offer)
             overdue_ranges = [
                 work for work in overdue_ranges if self._room(peer, work.stage, steal.slots)
@@ -146,6 +149,7 @@ class Assignment:
         """Yield the ranges of new tasks that the peer may start, each with its queue."""
         for stage in self._queue.stages():
             if steal.offer.covers(self._scheduler.ledger.stage(stage).options.needs):
+                # One helper gets at most half of the stage's queue, so that others get some too.
                 spare_capacity = AHEAD_TASKS_MAX - self._scheduler.claims.total(peer)
                 count = min(
                     self._room(peer, stage, steal.slots),
@@ -165,6 +169,7 @@ class Assignment:
     def hand_out(self) -> None:
         """Queue the leader's own checks, and notify each idle helper for which there is work."""
         runner, due_checks = self._scheduler.runner, self._validator.due
+        # The leader's workers must probe tasks whose results differ (see `decision.py`).
         for stage, tasks in self._validator.disputed.items():
             if stage in runner.store.stages:
                 runner.store.stages[stage].probed = tasks
@@ -199,6 +204,7 @@ class Assignment:
         """Yield a sentence for each stage without a suitable machine. Report overdue checks."""
         for stage in list(self._scheduler.ledger.live):
             ballots = self._validator.ballots.setdefault(stage.index, {}).values()
+            # This is None if no task is queued, and empty if no peer can run the queued ones.
             capable_peers = (
                 self.verifier.conditions(stage).able if self._queue.count(stage.index) else None
             )

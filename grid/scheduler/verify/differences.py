@@ -80,6 +80,7 @@ def explain(right: bytes, other: bytes) -> str:
     if ours == theirs:
         if (right[FLAGS_AT] | other[FLAGS_AT]) & HAS_FILES:
             return FILES
+        # The header's last field is the length of the pickled classes.
         if HEAD.unpack_from(right)[-1]:
             return CLASSES
         if our_references == their_references:
@@ -96,6 +97,7 @@ def explain(right: bytes, other: bytes) -> str:
     differing_pairs = [(a, b) for a, b in zip(ours, theirs, strict=True) if a != b]
     if all(_is_close(a, b) for a, b in differing_pairs):
         return ROUNDING
+    # Raw bytes count as floats only if the pickle names one of numpy's floating-point types.
     names_float_type = any(code in _TEXT and text in _FLOAT_TYPES for code, text in ours)
     float_opcodes = (_FLOAT, *_BYTES) if names_float_type else (_FLOAT,)
     only_floats_differ = all(
@@ -128,6 +130,8 @@ def _atoms(segment: bytes) -> tuple[list[Atom], list[bytes]]:
     for _ in range(OPCODES_MAX):
         if position >= end:
             return atoms, references
+        # An opcode is followed by a length prefix and that many bytes, by an argument of fixed
+        # size, or by nothing. The terms that do not apply are zero.
         code = segment[position]
         start = position + 1 + _COUNTED.get(code, 0)
         position = (
@@ -154,6 +158,7 @@ def _is_close(ours: Atom, theirs: Atom) -> bool:
             _DECIMAL.split(a, SAMPLES_MAX),
             _DECIMAL.split(b, SAMPLES_MAX),
         )
+        # The parts alternate between text and decimal numbers. The text must be equal.
         words = slice(0, 2 * SAMPLES_MAX, 2)
         return (
             len(our_parts) == len(their_parts)
@@ -183,6 +188,7 @@ def _is_close(ours: Atom, theirs: Atom) -> bool:
 
 
 def _are_close(ours: Sequence[float], theirs: Sequence[float]) -> bool:
+    """Return True if all pairs agree, within a margin that scales with the largest of `ours`."""
     margin = ABSOLUTE + RELATIVE * max(filter(math.isfinite, map(abs, ours)), default=0.0)
     return all(
         a == b or abs(a - b) <= margin or (math.isnan(a) and math.isnan(b))

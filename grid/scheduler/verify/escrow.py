@@ -86,10 +86,14 @@ class Escrow:
         """
         while self._unchecked and (self._unchecked[0].decision or not self._unchecked[0].held):
             self._unchecked.popleft()
+        # The first `checked_count` results, in order of arrival, need no further check.
         checked_count = self.count - len(self._unchecked)
         while self._held:
             ballot, batch_end, until_s = self._held[0]
+            # This is the ballot's own position plus `lag`, or all results if `lag` is 0.
             required_count = self.count - len(self._held) + 1 + lag if lag else self.count
+            # The checks up to the end of the ballot's batch are awaited without a time limit. Later
+            # checks and disputes are awaited only until `until_s`.
             if checked_count < batch_end or (
                 now_s < until_s and (disputed or checked_count < required_count)
             ):

@@ -140,9 +140,9 @@ class Findings:
             )
 
     def _report_failing_peer(
-        self, function: str, task: int, vote: Vote, witnesses: Sequence[PeerId]
+        self, function: str, task: int, vote: Vote, used: Sequence[PeerId]
     ) -> None:
-        """Count a failure of a task that succeeded on the peers `witnesses`. Report each peer's first.
+        """Count a failure of a task that succeeded on the peers `used`. Report each peer's first.
 
         The peer goes on getting tasks. A failure is no proof of a lie, every failure is checked,
         and the job may need the peer's votes on tasks that do work there.
@@ -158,7 +158,7 @@ class Findings:
         self._recorder.again(Noted(key, error.encode()))
         self._recorder.tell(
             key,
-            f"task {task} of {function} failed on {name} but not on {self._names(witnesses)}: {error}. "
+            f"task {task} of {function} failed on {name} but not on {self._names(used)}: {error}. "
             f"Tasks that fail on {name} run again elsewhere, which slows the job. "
             "Repair that machine, or type `grid pause` there",
         )

@@ -35,6 +35,7 @@ class Owners:
 
         `chain` is the machine's verified certificate chain, which ends with its own certificate.
         """
+        # Walk up the chain of inviters, and stop below the first admin or trusted one.
         top_certificate = chain[-1]
         if top_certificate.owner not in self._trusted:
             for certificate in reversed(chain[:-1]):

@@ -102,12 +102,15 @@ def batches(decisions: Sequence[DecidedTask]) -> Iterator[Batch]:
     events, consecutive results that arrived under one receipt are joined into one batch again.
     """
     receipt = None
+    # Each batch comes with the pickles that will be joined into its body. That list is empty for a
+    # result that cannot be joined, such as a large one or one with buffers.
     groups: list[tuple[Batch, list[bytes]]] = []
     for task, decision, _, _ in decisions:
         vote = decision.witnesses[0]
         if vote.failed:
             continue
         pickles = result_hashes.plain(vote.item.body)[:1]
+        # Extend the last batch if both can be joined, are adjacent and share a receipt.
         if (
             pickles
             and groups

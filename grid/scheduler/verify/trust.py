@@ -45,7 +45,8 @@ class Trust(msgspec.Struct, array_like=True):
     def learn(self, stage: int, decision: Decision, mode: Mode) -> list[PeerId]:
         """Update the peers' standing from `decision`, the outcome of comparing one task's results.
 
-        Return the newly quarantined peers.
+        Its `witnesses` are the runs with the accepted result. Its `dissent` are the others, each
+        with a possible innocent cause. Return the newly quarantined peers.
         """
         for vote in decision.witnesses if decision.basis is Basis.AGREED else ():
             if not vote.failed:
@@ -56,6 +57,7 @@ class Trust(msgspec.Struct, array_like=True):
                 self.streaks[vote.peer] = mode.probation - TRUST_RESULTS
                 if decision.proven and not cause and vote.peer not in self.quarantined:
                     self.quarantined.append(vote.peer)
+            # A peer whose own run failed need not be watched: every failure is checked anyway.
             elif not (cause == FAILS and vote.failed) and vote.peer not in self.watched.setdefault(
                 stage, []
             ):

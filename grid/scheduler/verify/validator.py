@@ -120,7 +120,7 @@ class Validator:
         self._me = me
         self._rng = rng
         self._explain = explain
-        # Other peers may still be connecting until the time `_connecting_until_s`. Before that time, a
+        # Other peers may still be connecting until `_connecting_until_s`. Before that time, a
         # dispute must not be decided on the grounds that there is no other peer to ask.
         self._connecting_until_s = now_s + PATIENCE_S
         self._escrows: defaultdict[int, defaultdict[PeerId, Escrow]] = defaultdict(
@@ -174,6 +174,7 @@ class Validator:
         for task, vote in votes.items():
             ballot = ballots.get(task)
             if ballot is None:
+                # One random draw covers a range of results (see `DRAW_RESULTS`).
                 if len(new_ballots) % (1 + escrows[vote.peer].count // DRAW_RESULTS) == 0:
                     is_sampled = self._rng.random() < self.mode.share
                 ballot = ballots[task] = Ballot(task, vote.peer, [])
@@ -251,6 +252,8 @@ class Validator:
         decisions, tasks_to_recheck = self._advance(stage, tasks, now), []
         escrows, liars = self._escrows[stage], self.trust.quarantined
         expects_more_results = now.queued and self._open_count < BALLOTS_MAX
+        # The lag is the number of later results that a held result waits for. All lags together
+        # stay within half of `BALLOTS_MAX`, so that the later tasks can start.
         full_lag = (
             min(LAG_RESULTS, BALLOTS_MAX // 2 // len(now.able))
             if expects_more_results and now.able
@@ -280,7 +283,7 @@ class Validator:
         )
 
     def _advance(self, stage: int, tasks: list[int], now: Conditions) -> list[DecidedTask]:
-        """Rule on each task's ballot, or ask the ballot's next checker.
+        """Decide each task's ballot, or ask the ballot's next checker.
 
         Return a decision for each ballot that is closed as a result.
         """
@@ -309,6 +312,7 @@ class Validator:
                     self._varying_task_counts[stage] += all(
                         why not in (*DOUBTS, FAILS) for _, why in decision.dissent
                     )
+                # An undisputed success stays in escrow. Any other ballot is closed at once.
                 if ballot.held and not (ballot.disputants or decision.witnesses[0].failed):
                     ballot.decision, ballot.asked = decision, []
                     self._undecided_by_author[ballot.author] -= 1
@@ -371,12 +375,15 @@ class Validator:
             for peer in peers
             if peer not in probes and (peer == tie_breaker or not has_enough_probes)
         ]
+        # Nobody is left to ask if all candidates were asked and peers have had time to connect.
         final = (
             all(peer in ballot.asked for peer in candidates)
             and now.now_s >= self._connecting_until_s
         )
         votes.sort(key=lambda vote: -self.trust.streaks.get(vote.peer, 0))
         decision = decide(votes, self.mode.quorum, tie_breaker, final, self._explain)
+        # After the tie-breaker, prefer peers with few unanswered requests, and then owners with few
+        # probes.
         if decision is None and candidates:
             ballot.checker = min(
                 candidates,

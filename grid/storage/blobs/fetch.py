@@ -56,6 +56,7 @@ class _Shared:
         self.users = 0
         self.failure: BlobUnavailable | None = None
         self.asked_for_more = False
+        """True if the download that ended in `failure` could search for further holders."""
 
 
 class Fetcher:

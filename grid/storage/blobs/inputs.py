@@ -119,6 +119,7 @@ class InputTree:
     async def lay_out(self, place: Callable[[str], Path | None], replaces: bool = False) -> None:
         """Put the input files into the base snapshot, from which the job's processes copy them.
 
+        The base snapshot is the folder that holds the initial state of the job's files.
         `place` maps the name of an input file to its path there, or to None if it has none. A file
         that is there already stays, unless `replaces` is True. After `defer`, each file is a
         stub. Otherwise the files are extracted before this method returns, and each is a symbolic
@@ -183,6 +184,7 @@ class InputTree:
                 yield self.manifest.files[name]
 
     def _is_command_file(self, name: str) -> bool:
+        """Return True if the file belongs to a command of a batch job, and so needs no stub."""
         return self.has_commands and name.startswith(patterns.COMMAND_FILES)
 
     def _is_evictable(self, blob: BlobId) -> bool:
@@ -236,6 +238,8 @@ class InputTree:
 
     def _needs_eviction(self, size: int) -> bool:
         """Return True if files should be evicted before this many more bytes are extracted."""
+        # Three limits apply: the job's room, its share of the store, and the free disk space. The
+        # disk may have to hold both the pack and the files that are extracted from it.
         store, wanted_free_bytes = self._store, 2 * size + limits.FREE_BYTES_MIN
         return (
             self._used_bytes + size > RESIDENT_SHARE * self.room_bytes

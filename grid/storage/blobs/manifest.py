@@ -181,6 +181,7 @@ def _name_in(record: bytes) -> str:
 
 def _rows(file: TextIO) -> Iterator[_Row]:
     """Yield the rows of a JSON list, with little of its text in memory. Raises ValueError."""
+    # `text` is a window of the file, and `at` is the read position in that window.
     text, at, decode = "", 0, json.JSONDecoder().raw_decode
 
     def peek() -> str:
@@ -193,6 +194,7 @@ def _rows(file: TextIO) -> Iterator[_Row]:
             text, at = text[at:] + next_text, 0
 
     try:
+        # The first row follows "[", and each later row follows ",".
         separator = "["
         while peek() == separator:
             at += 1
@@ -208,6 +210,7 @@ def _rows(file: TextIO) -> Iterator[_Row]:
 
 
 def _checked(row: _Row) -> InputFile:
+    """Validate a row and return its file. Raises ValueError."""
     try:
         name_bytes = os.fsencode(row.name)
     except UnicodeEncodeError:

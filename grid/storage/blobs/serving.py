@@ -113,6 +113,7 @@ class BlobServer:
         downloaders.pop(peer, None)
         others = [other for other, asked_s in downloaders.items() if now_s - asked_s < FETCHING_S]
         downloaders[peer] = now_s
+        # In both bitmaps, bit i stands for chunk i.
         bitmap_bytes = -(-chunk_count(size) // 8)
         stored_bits = sum((1 << hi) - (1 << lo) for lo, hi in stored_chunks).to_bytes(
             bitmap_bytes, "little"
@@ -137,6 +138,7 @@ class BlobServer:
         if size is None or not await self._store.intact(blob):
             raise BlobMissing(blob.hex())
         last = min(first + count, chunk_count(size))
+        # If a blob has only one chunk, the blob's name is that chunk's hash.
         if chunk_count(size) <= 1 or first >= last:
             return blob if first < last else b""
         key = (blob, first, last)

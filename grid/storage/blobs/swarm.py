@@ -84,7 +84,9 @@ consecutive failures.
 """
 
 Ask = Callable[["Source", bytes, int, int], Awaitable[bytes | None]]
+"""Reads (source, blob, offset, length), and returns None if that fails."""
 Look = Callable[[PeerId], Awaitable[Chunks]]
+"""Asks a peer which chunks it has, and which other peers are downloading the blob."""
 
 
 class Source:
@@ -197,6 +199,7 @@ class Swarm:
         self._holders = tuple(holders)
         self._sources = {holder.peer: holder for holder in holders}
         self._reserves = OrderedDict.fromkeys(holders)
+        """The sources that are not in use yet, in the order in which they will be started."""
         self._active_source_count = 0
         self._requests_by_chunk: dict[int, list[_Ask]] = {}
         self._chunk_s = 0.0
@@ -204,6 +207,7 @@ class Swarm:
         self._changed = trio.Event()
         self._complete = trio.Event()
         self._broken: Exception | None = None
+        """The error that has aborted the download, which `run` raises."""
         start = first % writer.chunks
         missing = [
             index for lo, hi in writer.have.gaps(0, writer.chunks) for index in range(lo, hi)
@@ -271,6 +275,7 @@ class Swarm:
     async def _poll_source(self, source: Source) -> None:
         report = await self._look(source.peer)
         if source.chunks is not None:
+            # A partial source's report counts only if its size and its bitmap fit this blob.
             if (
                 report.size == self._writer.size
                 and len(report.here) == -(-self._writer.chunks // 8)
@@ -329,6 +334,7 @@ class Swarm:
         )
         if index is not None:
             return index
+        # With no new chunk to request, duplicate a request that is overdue at another source.
         for index, asks in self._requests_by_chunk.items():
             if (
                 asks[-1].since_s <= overdue_s

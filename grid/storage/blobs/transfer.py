@@ -164,6 +164,8 @@ class Transfer:
         asked_s = trio.current_time()
         error = ""
         timeout_s = READ_S + extra_s + length * READ_S_PER_BYTE
+        # A timeout helps only if another holder without failures could take over. A read from a
+        # connected peer fails by itself if that peer stalls.
         if self.is_connected(holder.peer) and not any(
             other is not holder and other.usable and not other.failures
             for other in self._holders.values()

@@ -53,6 +53,7 @@ class KnownChunks:
     def __init__(self, read: Callable[[BlobId, int, int], Awaitable[bytes]]) -> None:
         self._read = read
         self._places = BoundedTable[bytes, tuple[BlobId, int, int]](KNOWN_CHUNKS_MAX)
+        """Maps the hash of a chunk to its blob, offset and length."""
 
     def add(self, blob: BlobId, size: int, hashes: bytes) -> None:
         """Remember the chunks of a stored blob, whose concatenated hashes are `hashes`."""
@@ -220,6 +221,7 @@ class Writer:
         os.fchmod(self._fd, FILE_MODE)
 
     def _matching(self, hashes: bytes) -> list[Range]:
+        """Return the chunks in the file that match `hashes`, each as a range of one index."""
         ranges = []
         for index in range(self.chunks):
             offset, length = chunk_span(self.size, index)

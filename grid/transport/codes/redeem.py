@@ -133,11 +133,12 @@ def _not_open_error(state: State, number: int, place: str) -> JoinError:
     )
 
 
-def _not_found_error(number: int, unreachable_addresses: list[str]) -> JoinError:
-    if unreachable_addresses:
+def _not_found_error(number: int, silent: list[str]) -> JoinError:
+    """Return the error for a failed search. `silent` lists the addresses that gave no answer."""
+    if silent:
         return JoinError(
             "unreachable",
-            f"no peer answers at {', '.join(unreachable_addresses[:NAMED_MAX])}. Check the address, and that the "
+            f"no peer answers at {', '.join(silent[:NAMED_MAX])}. Check the address, and that the "
             "inviting machine's firewall lets in TCP on that port. The code was not spent. "
             f"{ORDINARY_INVITE}",
         )
