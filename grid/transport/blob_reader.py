@@ -90,7 +90,10 @@ class BlobReader:
         cancelling it could break a connection that the other peer has just begun to use. Attempts
         thus outlive their callers, and a later caller waits for them instead of starting more.
         """
-        why = "no connection for blobs could be made in either direction"
+        why = (
+            "no connection for blobs could be made in either direction; "
+            "run grid doctor on both machines"
+        )
 
         async def attempt(reverse: bool) -> None:
             nonlocal why

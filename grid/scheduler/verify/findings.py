@@ -199,7 +199,10 @@ class Findings:
             return
         unchecked_note = ""
         if (peer,) in self._vouching_groups:
-            unchecked_note = "; some of its earlier results were used unchecked"
+            unchecked_note = (
+                "; some of its earlier results were used unchecked. "
+                "To check all results, submit the job again with --verify spot:100%"
+            )
         text = (
             f"{what}, {why}. The differing result isn't used, "
             f"and that machine's next results are all checked{unchecked_note}"

@@ -108,7 +108,9 @@ class _VerifyingGate(ResultGate):
             function = scheduler.ledger.stage(stage).function
             self._verifier.result(scheduler.me, function, work, body, elapsed_us)
         except RefusedError as error:
-            self._findings.fail(f"a worker broke the protocol: {error}")
+            self._findings.fail(
+                f"a worker broke the protocol: {error}. Please report this as a bug of peergrid"
+            )
 
     def helper_result(
         self, peer: PeerId, key: bytes, result: ResultRange, body: Payload, stored: Stored | None

@@ -274,7 +274,9 @@ def copy_file(disk: Disk, path: Path, temp: Path, size: int) -> BlobId:
 def _check_regular(path: Path, size: int) -> None:
     status = os.lstat(path)
     if not stat.S_ISREG(status.st_mode) or status.st_size != size:
-        raise ValueError("the file changed while it was being stored")
+        raise ValueError(
+            "the file changed while it was being stored: try again when nothing writes to it"
+        )
 
 
 def _copy_hashed(disk: Disk, path: Path, temp: Path, size: int) -> BlobId:

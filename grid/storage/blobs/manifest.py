@@ -162,11 +162,16 @@ class Manifest:
     def read(cls, path: Path) -> Manifest:
         """Read and validate a manifest file. The call blocks, and raises ValueError or OSError."""
         if path.stat().st_size > MANIFEST_BYTES_MAX:
-            raise ValueError(f"the list of input files is longer than {MANIFEST_BYTES_MAX} bytes")
+            raise ValueError(
+                f"the list of input files is longer than {MANIFEST_BYTES_MAX} bytes: "
+                "pack the files into archives"
+            )
         with path.open(encoding="utf-8") as file:
             manifest = cls(map(_checked, islice(_rows(file), FILES_MAX + 1)))
         if len(manifest.files) > FILES_MAX:
-            raise ValueError(f"more than {FILES_MAX} input files are listed")
+            raise ValueError(
+                f"more than {FILES_MAX} input files are listed: pack them into archives"
+            )
         return manifest
 
 
