@@ -290,7 +290,7 @@ class Link:
         channel = self._original
         try:
             while True:
-                moves = False
+                batch_has_move = False
                 for kind, number in _HEADER.iter_unpack(await self._receive(channel)):
                     self._replies_moving += kind == REPLY
                     frame = Frame(kind, number, await self._receive(channel))
@@ -298,10 +298,10 @@ class Link:
                     if kind == REPLY:
                         self._reply_moved()
                     if kind == MOVE and channel is self._original:
-                        moves = True
+                        batch_has_move = True
                     else:
                         await self._take(frame)
-                if moves:
+                if batch_has_move:
                     channel = await self._leave_original()
         except struct.error:
             self.end("the other end broke the frame format")

@@ -32,7 +32,7 @@ class Meter:
     """The combined throughput of concurrent transfers. Time without any transfer is not counted."""
 
     def __init__(self) -> None:
-        self._under_way = 0
+        self._running_transfers = 0
         self._since_s = 0.0
         self._busy_s = 0.0
         self._bytes = 0.0
@@ -52,12 +52,12 @@ class Meter:
     def begin(self) -> None:
         """Record the start of a transfer."""
         self._count()
-        self._under_way += 1
+        self._running_transfers += 1
 
     def end(self, size: int) -> None:
         """Record the end of a transfer that moved `size` bytes."""
         self._count()
-        self._under_way -= 1
+        self._running_transfers -= 1
         self._bytes += size
         if self._busy_s > WINDOW_S:
             self._busy_s /= 2
@@ -65,7 +65,7 @@ class Meter:
 
     def _count(self) -> None:
         now_s = trio.current_time()
-        if self._under_way:
+        if self._running_transfers:
             self._busy_s += now_s - self._since_s
         self._since_s = now_s
 

@@ -89,9 +89,9 @@ class OutgoingQueue:
                 item = queue.popleft()
                 try:
                     message = item if isinstance(item, Message) else await item()
-                    for each in self.divert(peer, message):
+                    for outgoing_message in self.divert(peer, message):
                         with trio.fail_after(SEND_TIMEOUT_S):
-                            await self._mesh.send(peer, encode(each))
+                            await self._mesh.send(peer, encode(outgoing_message))
                 except (TransportError, PeerError, OSError, trio.TooSlowError) as error:
                     log.debug("peer %s can't be reached: %s", short_id(peer), error)
                     queue.clear()

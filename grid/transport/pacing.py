@@ -26,25 +26,25 @@ class Pacing:
 
     def __init__(self, counters: Counter[str]) -> None:
         self._counters = counters
-        self._sources = Buckets(*HANDSHAKES_OF_SOURCE)
+        self._source_limits = Buckets(*HANDSHAKES_OF_SOURCE)
         self._all = Buckets(*HANDSHAKES_OF_ALL)
-        self._queues: WeakValueDictionary[str, trio.StrictFIFOLock] = WeakValueDictionary()
-        self._heads = trio.StrictFIFOLock()
+        self._source_queues: WeakValueDictionary[str, trio.StrictFIFOLock] = WeakValueDictionary()
+        self._shared_queue = trio.StrictFIFOLock()
 
     async def turn(self, source: str) -> None:
         """Wait until `source` may start a handshake."""
         now_s = trio.current_time()
-        queue = self._queues.setdefault(source, trio.StrictFIFOLock())
+        queue = self._source_queues.setdefault(source, trio.StrictFIFOLock())
         if (
             queue.locked()
-            or self._heads.locked()
-            or self._sources.wait_s(source, now_s)
+            or self._shared_queue.locked()
+            or self._source_limits.wait_s(source, now_s)
             or self._all.wait_s(None, now_s)
         ):
             self._counters["handshakes_delayed"] += 1
             async with queue:
-                await trio.sleep(self._sources.wait_s(source, trio.current_time()))
-                async with self._heads:
+                await trio.sleep(self._source_limits.wait_s(source, trio.current_time()))
+                async with self._shared_queue:
                     await trio.sleep(self._all.wait_s(None, trio.current_time()))
         self._take(source, 1)
 
@@ -55,5 +55,5 @@ class Pacing:
         self._take(source, -1)
 
     def _take(self, source: str, tokens: int) -> None:
-        self._sources.take(source, trio.current_time(), tokens)
+        self._source_limits.take(source, trio.current_time(), tokens)
         self._all.take(None, trio.current_time(), tokens)

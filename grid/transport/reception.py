@@ -83,7 +83,7 @@ class Reception:
         self._service = service
         self._half_open: dict[trio.CancelScope, str] = {}
         self._pacing = Pacing(counters)
-        self._joins = 0
+        self._running_joins = 0
         self.codes = Offers()
 
     async def run(self, listener: Listener) -> None:
@@ -196,15 +196,15 @@ class Reception:
 
     async def _admit(self, channel: SecureChannel) -> Verdict:
         """Send a joining machine its certificate or the reason for refusing it, and return that."""
-        if self._joins >= JOINS_MAX:
+        if self._running_joins >= JOINS_MAX:
             self._counters["joins_refused"] += 1
             full = Verdict(Code.FULL, "too many machines are joining through this peer: try again")
             await self._send_and_close(channel, full)
             return full
-        self._joins += 1
+        self._running_joins += 1
         try:
             with trio.move_on_after(ADMIT_S - ADMIT_MARGIN_S) as scope:
-                verdict = await self._admission(channel)
+                verdict = await self._check_invite(channel)
             if scope.cancelled_caught:
                 verdict = Verdict(
                     Code.FULL, "the peer could not check this invite in time: try again"
@@ -213,9 +213,9 @@ class Reception:
             await self._send_and_close(channel, verdict)
             return verdict
         finally:
-            self._joins -= 1
+            self._running_joins -= 1
 
-    async def _admission(self, channel: SecureChannel) -> Verdict:
+    async def _check_invite(self, channel: SecureChannel) -> Verdict:
         hello = channel.hello
         try:
             chain = await self._service.handler.admit(hello.invite, hello.public, hello)

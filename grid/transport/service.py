@@ -102,17 +102,19 @@ class Service:
     async def read_blob(self, peer: PeerId, meter: Meter, kind: int, message: bytes) -> Buffer:
         """Return the answer to a `ReadBlob`, compressed if `meter` shows a slow connection."""
         try:
-            asked = codec.decode(message, ReadBlob)
-            if asked.offset >= 0 and 0 < asked.length <= BLOB_CHUNK_BYTES:
+            request = codec.decode(message, ReadBlob)
+            if request.offset >= 0 and 0 < request.length <= BLOB_CHUNK_BYTES:
                 data = (
-                    await self.handler.read_blob(peer, asked.blob, asked.offset, asked.length)
+                    await self.handler.read_blob(peer, request.blob, request.offset, request.length)
                     or b""
                 )
-                slow = (
+                is_slow = (
                     meter.bytes_per_s is not None
                     and meter.bytes_per_s < compression.SLOW_BYTES_PER_S
                 )
-                return await trio.to_thread.run_sync(compression.compress, data) if slow else data
+                return (
+                    await trio.to_thread.run_sync(compression.compress, data) if is_slow else data
+                )
         except codec.CodecError:
             self._counters["malformed"] += 1
         except Exception as error:

@@ -86,7 +86,7 @@ class CheckpointCourier:
         self._stopped: dict[_Run, None] = {}
         """The runs whose task has stopped, and whose last checkpoint is still on its way."""
         self.ids = itertools.count()
-        self._asking: dict[int, trio.MemorySendChannel[TaskSaved]] = {}
+        self._answer_channels: dict[int, trio.MemorySendChannel[TaskSaved]] = {}
 
     def connect(self, data: JobData, send: Callable[[Request], None]) -> None:
         """Use `send` to reach the current leader, whose answers must be passed to `answer`."""
@@ -158,19 +158,19 @@ class CheckpointCourier:
 
     def answer(self, answer: TaskSaved) -> None:
         """Take the leader's answer to a request. A repeated or late answer is ignored."""
-        if (asker := self._asking.pop(answer.id, None)) is not None:
+        if (asker := self._answer_channels.pop(answer.id, None)) is not None:
             asker.send_nowait(answer)
 
     async def _ask(self, request: Request) -> TaskSaved:
         number = next(self.ids)
-        self._asking[number], answers = trio.open_memory_channel[TaskSaved](1)
+        self._answer_channels[number], answers = trio.open_memory_channel[TaskSaved](1)
         try:
             while True:
                 self._send(msgspec.structs.replace(request, id=number))
                 with trio.move_on_after(AGAIN_S):
                     return await answers.receive()
         finally:
-            self._asking.pop(number, None)
+            self._answer_channels.pop(number, None)
 
     async def _serve(self, worker: WorkerHandle, run: _Run, request: int) -> None:
         """Serve one run of a task, from its `grid.resume` to its end.

@@ -80,8 +80,10 @@ class Applicant:
         self._network = network
         self._invite = invite
         self._epoch_s = now_s - trio.current_time()
-        listed = filter(None, map(parse_address, invite.addresses))
-        self._addresses = {format_address(address): address for address in (*via, *listed)}
+        invite_addresses = filter(None, map(parse_address, invite.addresses))
+        self._addresses = {
+            format_address(address): address for address in (*via, *invite_addresses)
+        }
         self._is_presenting = False
         self._credentials = Credentials(
             invite.grid,
@@ -137,7 +139,7 @@ class Applicant:
         address = self._addresses[label]
 
         async def connect() -> tuple[HalfCloseableStream, Path]:
-            if self._is_own(address):
+            if self._is_own_address(address):
                 raise ConnectionRefusedError(
                     errno.ECONNREFUSED, "that is this machine's own address"
                 )
@@ -149,7 +151,7 @@ class Applicant:
                 return
             await trio.sleep(JOIN_PAUSE_S)
 
-    def _is_own(self, address: Address) -> bool:
+    def _is_own_address(self, address: Address) -> bool:
         host, port = self.listening
         hosts = [*self._network.own_hosts(), "127.0.0.1", "::1"] if host in UNSPECIFIED else [host]
         return address[1] == port and address[0] in hosts
@@ -184,7 +186,7 @@ class Applicant:
                 path=path,
             )
             try:
-                self.joined = self._verified(verdict, likely_address(channel))
+                self.joined = self._verify_admission(verdict, likely_address(channel))
             finally:
                 await channel.aclose()
         finally:
@@ -192,7 +194,7 @@ class Applicant:
                 self._is_presenting = False
         return channel, verdict
 
-    def _verified(self, verdict: Verdict, address: Address | None) -> Joined:
+    def _verify_admission(self, verdict: Verdict, address: Address | None) -> Joined:
         grid, identity, now_s = self._invite.grid, self._credentials.identity, self._now_s
         roster = Roster(grid, identity.public)
         try:
@@ -203,8 +205,8 @@ class Applicant:
         except (MembershipError, CodecError) as error:
             text = f"the peer issued an invalid certificate: {error}"
             raise Refused(Code.REFUSED, text) from error
-        found = dict.fromkeys([address, *map(parse_address, verdict.addresses)])
-        usable = [each for each in found if each and each[0] not in UNSPECIFIED]
+        member_addresses = dict.fromkeys([address, *map(parse_address, verdict.addresses)])
+        usable = [each for each in member_addresses if each and each[0] not in UNSPECIFIED]
         return Joined(membership, usable, roster)
 
 

@@ -76,22 +76,22 @@ def _cause(host: str, error: Exception, network: Network) -> str:
     except ValueError:
         ip = None
     is_private = ip is not None and any(ip in each for each in PRIVATE_NETWORKS)
-    reused = " (another network may use the same private address)" if is_private else ""
+    reuse_note = " (another network may use the same private address)" if is_private else ""
     if host in network.own_hosts() or (ip is not None and ip.is_loopback):
-        return f"is an address of this machine itself, and {_symptom(error)}{reused}"
+        return f"is an address of this machine itself, and {_symptom(error)}{reuse_note}"
     if isinstance(error, HandshakeError):
-        return _symptom(error) + reused
-    number = _first(error).errno if isinstance(error, OSError) else None
-    if number == errno.ECONNREFUSED:
+        return _symptom(error) + reuse_note
+    error_number = _first_attempt_error(error).errno if isinstance(error, OSError) else None
+    if error_number == errno.ECONNREFUSED:
         return f"{_symptom(error)} (no peer runs on that port, or a firewall rejects it)"
     if is_private and not network.is_near(host):
         return "is a private address of another network"
-    if ":" in host and number in (errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+    if ":" in host and error_number in (errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
         return "is an IPv6 address, and this machine has no IPv6 route to it"
-    if isinstance(error, TimeoutError) or number == errno.EHOSTUNREACH:
+    if isinstance(error, TimeoutError) or error_number == errno.EHOSTUNREACH:
         if not network.is_near(host):
             return "is silent (the machine is off, or a router or firewall lets nothing in)"
-        if number == errno.EHOSTUNREACH and is_macos():
+        if error_number == errno.EHOSTUNREACH and is_macos():
             return (
                 "can't be reached (the machine is off, or this Mac's Local Network Privacy blocks "
                 "it: allow your terminal in System Settings > Privacy & Security > Local Network)"
@@ -108,12 +108,12 @@ def _symptom(error: Exception) -> str:
         return "answers, but not as a peer does"
     if isinstance(error, socket.gaierror):
         return "has a host name that can't be resolved"
-    if isinstance(error, OSError) and _first(error).errno == errno.ECONNREFUSED:
+    if isinstance(error, OSError) and _first_attempt_error(error).errno == errno.ECONNREFUSED:
         return "refuses the connection"
     return f"can't be reached ({brief(error)})"
 
 
-def _first(error: OSError) -> OSError:
+def _first_attempt_error(error: OSError) -> OSError:
     """Return the error of the first attempt, which trio wraps in one without a number."""
     cause = error.__cause__
     if isinstance(cause, BaseExceptionGroup):

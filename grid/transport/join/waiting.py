@@ -82,10 +82,10 @@ async def wait(
                 await applicant.dial()
                 break
             except JoinError as error:
-                is_first, failures[:] = not failures, [error]
+                is_first_failure, failures[:] = not failures, [error]
                 if error.code not in PASSING_CODES:
                     break
-                if is_first:
+                if is_first_failure:
                     nursery.cancel_scope.deadline = trio.current_time() + patience_s
                     stalled(error)
             await trio.sleep(REDIAL_S)

@@ -46,7 +46,7 @@ class Datagrams:
         """
         self._me = me
         self._routes = routes
-        self._relays = relays
+        self._is_relay = relays
         self._forwarded = Buckets(*FORWARDED)
 
     def carriers(self, peer: PeerId) -> list[PeerId]:
@@ -65,7 +65,7 @@ class Datagrams:
         _note_use(link)
         if isinstance(note, Datagram) and note.target != self._me:
             onward = self._routes.neighbour(PeerId(note.target))
-            if onward and self._relays() and self._forwarded.allows(carrier, trio.current_time()):
+            if onward and self._is_relay() and self._forwarded.allows(carrier, trio.current_time()):
                 _post(onward, RelayedDatagram(carrier, note.data))
             return
         sender = carrier if isinstance(note, Datagram) else PeerId(note.origin)

@@ -98,8 +98,8 @@ class DirectPaths:
     welcome: Welcome
 
     def __post_init__(self) -> None:
-        self._following: dict[Link, None] = {}
-        self._attempts = Buckets(*ATTEMPTS)
+        self._links_being_moved: dict[Link, None] = {}
+        self._attempt_limit = Buckets(*ATTEMPTS)
 
     # ---- the leader's side ----
 
@@ -128,8 +128,8 @@ class DirectPaths:
                 )
             answer = codec.decode(data, GoingDirect)
             # The other side started its countdown when it answered, half a round trip ago.
-            late_s = (trio.current_time() - asked_s - answer.spent_s) / 2
-            punch_at_s = trio.current_time() + PUNCH_AFTER_S - max(0.0, late_s)
+            one_way_s = (trio.current_time() - asked_s - answer.spent_s) / 2
+            punch_at_s = trio.current_time() + PUNCH_AFTER_S - max(0.0, one_way_s)
 
             async def identify(stream: HalfCloseableStream, path: Path) -> None:
                 channel, _ = await initiate(
@@ -164,16 +164,16 @@ class DirectPaths:
 
         `moved` is called if the attempt succeeds.
         """
-        if link.channel.path.way is not Way.RELAYED or link in self._following:
+        if link.channel.path.way is not Way.RELAYED or link in self._links_being_moved:
             raise RemoteError("refused", "the connection is direct, or is already being moved")
         self._count_attempt(link)
         began_s = trio.current_time()
-        self._following[link] = None
+        self._links_being_moved[link] = None
         try:
             port = await self._map_port()
             meeting = self.tickets.expect(link.channel.peer, proposal.ticket)
         except BaseException:
-            del self._following[link]
+            del self._links_being_moved[link]
             raise
         nursery.start_soon(self._follow, link, meeting, port, proposal, moved)
         return GoingDirect(port.endpoints, min(trio.current_time() - began_s, MAPPING_S))
@@ -209,12 +209,12 @@ class DirectPaths:
                 self._start(nursery, meeting, port, proposal.endpoints, punch_at_s, self.welcome)
                 await take_candidate()
         finally:
-            del self._following[link]
+            del self._links_being_moved[link]
 
     # ---- both sides ----
 
     def _count_attempt(self, link: Link) -> None:
-        if not self._attempts.allows(link.channel.peer, trio.current_time()):
+        if not self._attempt_limit.allows(link.channel.peer, trio.current_time()):
             raise RemoteError("busy", "there were too many attempts to move: try again later")
 
     def _start(
@@ -222,7 +222,7 @@ class DirectPaths:
         nursery: trio.Nursery,
         meeting: Meeting,
         port: _Port,
-        theirs: tuple[Address, ...],
+        remote_endpoints: tuple[Address, ...],
         punch_at_s: float,
         handshake: Welcome,
     ) -> None:
@@ -246,7 +246,7 @@ class DirectPaths:
                 await handshake(stream, Path(Way.PUNCHED, endpoint, local_address(stream)[0]))
 
         nursery.start_soon(dial)
-        for endpoint in filter(is_endpoint, theirs) if port.number else ():
+        for endpoint in filter(is_endpoint, remote_endpoints) if port.number else ():
             nursery.start_soon(punch, endpoint)
 
     async def _map_port(self) -> _Port:
@@ -264,13 +264,13 @@ class DirectPaths:
             return _Port()
         with trio.move_on_after(MAPPING_S), suppress(*_FAILURES):
             stream = await open_stream(self.network, observer.path.address, source_port=0)
-            number = local_address(stream)[1]
+            local_port = local_address(stream)[1]
             channel, _ = await initiate(
                 stream, self.credentials, KNOCK, expected=observer.peer, path=observer.path
             )
             await channel.aclose()
-            found = [parse_address(channel.hello.seen)]
-            found += [(host, number) for host in self.network.own_hosts()]
-            usable = [each for each in found if each and is_endpoint(each)]
-            return _Port(number, tuple(dict.fromkeys(usable))[:ENDPOINTS_MAX])
+            endpoints = [parse_address(channel.hello.seen)]
+            endpoints += [(host, local_port) for host in self.network.own_hosts()]
+            usable = [each for each in endpoints if each and is_endpoint(each)]
+            return _Port(local_port, tuple(dict.fromkeys(usable))[:ENDPOINTS_MAX])
         return _Port()

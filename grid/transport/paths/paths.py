@@ -75,7 +75,7 @@ class Paths:
         self.tickets = Tickets()
         self.routes = Routes(found)
         self.relay = Relay(dialler, self.tickets, relay_bytes_per_s)
-        self.datagrams = Datagrams(credentials.identity.id, self.routes, lambda: self._relays)
+        self.datagrams = Datagrams(credentials.identity.id, self.routes, lambda: self._is_relay)
         self._direct = DirectPaths(
             network, credentials, dialler, self.tickets, self.routes, welcome
         )
@@ -84,21 +84,24 @@ class Paths:
         self._nursery = nursery
         self._welcome = welcome
         self._counters = counters
-        self._relays = False
-        self._requests = Buckets(*REQUESTS)
-        self._dial_backs = Buckets(*DIAL_BACKS)
+        self._is_relay = False
+        self._request_limit = Buckets(*REQUESTS)
+        self._dial_back_limit = Buckets(*DIAL_BACKS)
 
     def attach(self, link: Link, *, control: bool) -> None:
         """Start to handle paths on a new link, if both sides can. `control` is false for a link
         that carries blobs.
         """
-        own = self._credentials.describe()
-        if features.PATHS not in own.features or features.PATHS not in link.channel.hello.features:
+        own_description = self._credentials.describe()
+        if (
+            features.PATHS not in own_description.features
+            or features.PATHS not in link.channel.hello.features
+        ):
             return
-        self._relays = own.relays
+        self._is_relay = own_description.relays
         link.on_path = partial(self._answer, link)
         if control:
-            link.on_note = partial(self._hear, link)
+            link.on_note = partial(self._handle_note, link)
             self.routes.add(link)
         if (
             link.channel.path.way is Way.RELAYED
@@ -108,9 +111,9 @@ class Paths:
 
     async def _lead(self, link: Link) -> None:
         await self._direct.lead(link)
-        self._moved(link)
+        self._update_route(link)
 
-    def _moved(self, link: Link) -> None:
+    def _update_route(self, link: Link) -> None:
         if self.routes.links.get(link.channel.peer) is link:
             self.routes.add(link)
 
@@ -127,10 +130,10 @@ class Paths:
         async with self.tickets.expect(relay, ticket) as meeting:
             with trio.move_on_after(CONNECT_S):
                 await link.request(codec.encode(messages.OpenCircuit(ticket, peer)), PATH_REQUEST)
-                return await self._leg(link, meeting)
+                return await self._open_own_leg(link, meeting)
         raise TimeoutError(f"no answer within {CONNECT_S:g} s")
 
-    async def _leg(self, link: Link, meeting: Meeting) -> tuple[HalfCloseableStream, Path]:
+    async def _open_own_leg(self, link: Link, meeting: Meeting) -> tuple[HalfCloseableStream, Path]:
         leg = await open_leg(self._dialler, link, meeting)
         return leg.unwrap(), leg.path._replace(way=Way.RELAYED, relay=meeting.peer)
 
@@ -156,16 +159,18 @@ class Paths:
     def seen_hosts(self) -> list[str]:
         """Return the addresses from which most connected members see this machine."""
         channels = [link.channel for link in islice(self.routes.links.values(), OBSERVERS_MAX)]
-        seen = (parse_address(channel.hello.seen) for channel in channels)
-        hosts = Counter(each[0] for each in seen if each and messages.is_endpoint(each))
-        own = {channel.path.local_host for channel in channels}
+        seen_addresses = (parse_address(channel.hello.seen) for channel in channels)
+        hosts = Counter(each[0] for each in seen_addresses if each and messages.is_endpoint(each))
+        local_hosts = {channel.path.local_host for channel in channels}
         # A link-local address has a "%" and an interface, and is of no use to other members.
-        others = [host for host, _ in hosts.most_common() if host not in own and "%" not in host]
-        return others[:SEEN_HOSTS_MAX]
+        external_hosts = [
+            host for host, _ in hosts.most_common() if host not in local_hosts and "%" not in host
+        ]
+        return external_hosts[:SEEN_HOSTS_MAX]
 
     # ---- answering ----
 
-    def _hear(self, link: Link, data: bytes) -> None:
+    def _handle_note(self, link: Link, data: bytes) -> None:
         """Handle a note. Raises ChannelClosed if it is malformed."""
         try:
             note: messages.Note = codec.decode(data, messages.Note)  # type: ignore[arg-type]
@@ -185,12 +190,14 @@ class Paths:
         except codec.CodecError as error:
             self._counters["malformed"] += 1
             raise RemoteError("garbled", str(error)) from error
-        limit = self._dial_backs if isinstance(request, messages.DialBack) else self._requests
+        limit = (
+            self._dial_back_limit if isinstance(request, messages.DialBack) else self._request_limit
+        )
         if not limit.allows(peer, trio.current_time()):
             self._counters["throttled"] += 1
             raise RemoteError("busy", "the peer has had too many such requests: try again later")
         if isinstance(request, messages.GoDirect):
-            moved = partial(self._moved, link)
+            moved = partial(self._update_route, link)
             return codec.encode(await self._direct.follow(self._nursery(), link, request, moved))
         if self.routes.neighbour(peer) is not link:
             raise RemoteError("refused", "this request needs a direct control connection")
@@ -201,7 +208,7 @@ class Paths:
             self._nursery().start_soon(self._serve_circuit, link, meeting)
             return b""
         target = self.routes.neighbour(PeerId(request.target))
-        if not self._relays:
+        if not self._is_relay:
             raise RemoteError("refused", "that machine does not relay")
         if target is None or target is link:
             raise RemoteError("unreachable", "the relay is not connected to the peer")
@@ -212,7 +219,7 @@ class Paths:
         """Open this peer's leg of an incoming circuit, and serve the member at its other end."""
         async with meeting:
             with trio.move_on_after(CONNECT_S + HANDSHAKE_S), suppress(OSError, TransportError):
-                await self._welcome(*await self._leg(link, meeting))
+                await self._welcome(*await self._open_own_leg(link, meeting))
 
     async def _dial_back(self, link: Link, port: int) -> messages.DialledBack:
         address, error = (link.channel.path.address[0], port), ""

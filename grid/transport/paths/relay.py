@@ -128,20 +128,22 @@ class Relay:
 
     def members(self) -> list[PeerId]:
         """Return the members at the ends of the circuits."""
-        ends = (end.id for each in self._circuits for end in (each.caller, each.target))
+        ends = (end.id for circuit in self._circuits for end in (circuit.caller, circuit.target))
         return list(dict.fromkeys(ends))
 
     def open(self, nursery: Nursery, caller: Link, target: Link, ticket: bytes) -> None:
         """Start a circuit between two neighbours. Raises RemoteError if there is no room."""
         circuit = _Circuit(caller.channel.hello, target.channel.hello)
-        own = sum(each.caller.public == circuit.caller.public for each in self._circuits)
-        is_full = own >= CIRCUITS_OF_MEMBER_MAX or len(self._circuits) >= CIRCUITS_MAX
+        caller_circuits = sum(
+            each.caller.public == circuit.caller.public for each in self._circuits
+        )
+        is_full = caller_circuits >= CIRCUITS_OF_MEMBER_MAX or len(self._circuits) >= CIRCUITS_MAX
         pair = caller.channel.peer, target.channel.peer
         if is_full or not self._pairs.allows(pair, trio.current_time()):
             raise RemoteError("busy", "the relay carries too many connections: try again later")
-        near = self._tickets.expect(caller.channel.peer, ticket)
+        caller_meeting = self._tickets.expect(caller.channel.peer, ticket)
         self._circuits[circuit] = None
-        nursery.start_soon(self._run, circuit, caller, target, near)
+        nursery.start_soon(self._run, circuit, caller, target, caller_meeting)
 
     def close_unless(self, is_member: Callable[[Hello], bool]) -> None:
         """Close the circuits of machines that are no longer members."""
@@ -149,26 +151,38 @@ class Relay:
             if not (is_member(circuit.caller) and is_member(circuit.target)):
                 circuit.scope.cancel()
 
-    async def _run(self, circuit: _Circuit, caller: Link, target: Link, near: Meeting) -> None:
+    async def _run(
+        self, circuit: _Circuit, caller: Link, target: Link, caller_meeting: Meeting
+    ) -> None:
         try:
             async with AsyncExitStack() as legs:
                 # The caller's leg comes first, so that only a caller that has paid for a handshake
                 # makes the target pay for one. Closing that leg also tells it of a failure.
                 with trio.fail_after(2 * CONNECT_S):
-                    async with near:
-                        one = (await open_leg(self._dialler, caller, near)).unwrap()
-                        legs.push_async_callback(trio.aclose_forcefully, one)
-                    async with self._tickets.expect(target.channel.peer, near.ticket) as far:
+                    async with caller_meeting:
+                        caller_leg = (
+                            await open_leg(self._dialler, caller, caller_meeting)
+                        ).unwrap()
+                        legs.push_async_callback(trio.aclose_forcefully, caller_leg)
+                    async with self._tickets.expect(
+                        target.channel.peer, caller_meeting.ticket
+                    ) as target_meeting:
                         await target.request(
-                            codec.encode(IncomingCircuit(far.ticket)), PATH_REQUEST
+                            codec.encode(IncomingCircuit(target_meeting.ticket)), PATH_REQUEST
                         )
-                        other = (await open_leg(self._dialler, target, far)).unwrap()
-                        legs.push_async_callback(trio.aclose_forcefully, other)
+                        target_leg = (
+                            await open_leg(self._dialler, target, target_meeting)
+                        ).unwrap()
+                        legs.push_async_callback(trio.aclose_forcefully, target_leg)
                 with circuit.scope as scope:
                     scope.deadline = trio.current_time() + SILENT_S
                     async with trio.open_nursery() as nursery:
-                        nursery.start_soon(self._copy, one, other, near.peer, scope)
-                        nursery.start_soon(self._copy, other, one, far.peer, scope)
+                        nursery.start_soon(
+                            self._copy, caller_leg, target_leg, caller_meeting.peer, scope
+                        )
+                        nursery.start_soon(
+                            self._copy, target_leg, caller_leg, target_meeting.peer, scope
+                        )
         except (OSError, TransportError, trio.TooSlowError) as error:
             log.debug("no circuit to %s: %r", short_id(target.channel.peer), error)
         finally:

@@ -52,10 +52,10 @@ class Routes:
         self._beyond: dict[PeerId, dict[PeerId, Member]] = {}
         """The neighbours of each neighbour."""
         self._announced: dict[PeerId, Member] = {}
-        self._informed: dict[Link, None] = {}
+        self._informed_links: dict[Link, None] = {}
         """The links whose other side knows `_announced`, and needs to hear only of changes."""
         self._changed = trio.Event()
-        self._heard = trio.lowlevel.ParkingLot()
+        self._report_waiters = trio.lowlevel.ParkingLot()
 
     def add(self, link: Link) -> None:
         """Record a new control link, or one that has moved to another path."""
@@ -68,7 +68,7 @@ class Routes:
     def remove(self, link: Link) -> None:
         """Forget a link that has ended, and the routes through it."""
         peer = link.channel.peer
-        self._informed.pop(link, None)
+        self._informed_links.pop(link, None)
         if self.links.get(peer) is link:
             del self.links[peer]
             self._beyond.pop(peer, None)
@@ -81,11 +81,11 @@ class Routes:
 
     def beyond(self) -> dict[PeerId, list[PeerId]]:
         """Return the members that neighbours are connected to, each with those neighbours."""
-        found: dict[PeerId, list[PeerId]] = {}
+        neighbours_by_member: dict[PeerId, list[PeerId]] = {}
         for neighbour, members in self._beyond.items():
             for peer in members:
-                found.setdefault(peer, []).append(neighbour)
-        return found
+                neighbours_by_member.setdefault(peer, []).append(neighbour)
+        return neighbours_by_member
 
     def relays_to(self, peer: PeerId) -> list[PeerId]:
         """Return the neighbours that offer to relay to `peer`.
@@ -102,10 +102,12 @@ class Routes:
     def address_of(self, peer: PeerId) -> Address | None:
         """Return the best guess of the address at which `peer` listens, if there is a route."""
         link = self.links.get(peer)
-        own = _member_at(link) if link is not None else None
-        if link is not None and own is not None and link.channel.path.relay is None:
-            return own.address
-        member = next((each[peer] for each in self._beyond.values() if peer in each), own)
+        linked_member = _member_at(link) if link is not None else None
+        if link is not None and linked_member is not None and link.channel.path.relay is None:
+            return linked_member.address
+        member = next(
+            (members[peer] for members in self._beyond.values() if peer in members), linked_member
+        )
         return member.address if member is not None else None
 
     def hear(self, link: Link, change: Neighbours) -> None:
@@ -124,12 +126,12 @@ class Routes:
                 members[peer] = Member(key, address)
                 if self._reported.allows(sender, trio.current_time()):
                     self._found(peer, members[peer])
-        self._heard.unpark_all()
+        self._report_waiters.unpark_all()
 
     async def heard_from(self, neighbour: PeerId) -> None:
         """Wait until `neighbour` has reported its own neighbours."""
         while neighbour not in self._beyond:
-            await self._heard.park()
+            await self._report_waiters.park()
 
     async def run(self) -> None:
         """Keep the neighbours informed of each other, until cancelled."""
@@ -141,22 +143,26 @@ class Routes:
 
     def _announce(self) -> None:
         links = {peer: link for peer in self.links if (link := self.neighbour(peer))}
-        before = self._announced
+        old_members = self._announced
         members = {peer: _member_at(link) for peer, link in links.items()}
         listed = [(peer, member) for peer, member in members.items() if member]
-        now = self._announced = dict(listed[:LISTED_MAX])
-        added = tuple(member for peer, member in now.items() if before.get(peer) != member)
-        removed = tuple(peer for peer in before if peer not in now)
-        whole = codec.encode(Neighbours(whole=True, added=tuple(now.values()), removed=()))
-        change = codec.encode(Neighbours(whole=False, added=added, removed=removed))
+        new_members = self._announced = dict(listed[:LISTED_MAX])
+        added = tuple(
+            member for peer, member in new_members.items() if old_members.get(peer) != member
+        )
+        removed = tuple(peer for peer in old_members if peer not in new_members)
+        full_note = codec.encode(
+            Neighbours(whole=True, added=tuple(new_members.values()), removed=())
+        )
+        change_note = codec.encode(Neighbours(whole=False, added=added, removed=removed))
         for link in links.values():
-            informed = link in self._informed
+            informed = link in self._informed_links
             if informed and not (added or removed):
                 continue
-            if link.outbox.offer(Frame(PATH_NOTE, 0, change if informed else whole)):
-                self._informed[link] = None
+            if link.outbox.offer(Frame(PATH_NOTE, 0, change_note if informed else full_note)):
+                self._informed_links[link] = None
             else:  # The link's queue is full. It gets the whole list in the next round.
-                self._informed.pop(link, None)
+                self._informed_links.pop(link, None)
                 self._changed.set()
 
 

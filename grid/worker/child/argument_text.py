@@ -73,7 +73,7 @@ class ArgumentText:
     def __init__(self, secrets: Iterable[str] = (), folder: str = "") -> None:
         self._folder = os.path.join(folder, "")
         forms = dict.fromkeys(form for secret in secrets if secret for form in _forms(secret))
-        self._whole = forms.keys()
+        self._all_secret_forms = forms.keys()
         self._secrets = [form for form in forms if len(form) >= SECRET_CHARS_MIN]
         self._margin = max(map(len, forms), default=0)
 
@@ -88,7 +88,7 @@ class ArgumentText:
         except Exception:
             return ""
         if not text.isprintable():
-            text = "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
+            text = "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
         return text if len(text) <= CHARS_MAX else f"{text[: CHARS_MAX - 4]}...)"
 
     def _call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
@@ -191,18 +191,18 @@ class ArgumentText:
             head = self._masked(read(None, size), 0, SCANNED_CHARS)
             return f"{head}...{self._masked(read(-size, None), self._margin)}"
         text = read(None, 2 * size)
-        return MASK if text in self._whole else self._masked(text)
+        return MASK if text in self._all_secret_forms else self._masked(text)
 
     def _masked(self, text: str, start: int = 0, stop: int = sys.maxsize) -> str:
         """Return `text[start:stop]`, with a mask in place of each run of secrets in `text`."""
-        found = []
+        secret_spans = []
         for secret in self._secrets:
-            at = text.find(secret)
-            while 0 <= at < stop:
-                found.append((at, at + len(secret)))
-                at = text.find(secret, at + 1)
+            offset = text.find(secret)
+            while 0 <= offset < stop:
+                secret_spans.append((offset, offset + len(secret)))
+                offset = text.find(secret, offset + 1)
         pieces: list[str] = []
-        for lo, hi in sorted(found):
+        for lo, hi in sorted(secret_spans):
             if hi > start:
                 pieces += [text[start:lo], MASK] if lo > start or not pieces else []
                 start = hi
@@ -253,8 +253,8 @@ def _fields(value: Any) -> list[Part] | None:
 
 def _stored(value: Any, name: str) -> Any:
     """Return an attribute without running a property."""
-    found = inspect.getattr_static(value, name, None)
-    return found.__get__(value) if type(found) is types.MemberDescriptorType else found
+    attribute = inspect.getattr_static(value, name, None)
+    return attribute.__get__(value) if type(attribute) is types.MemberDescriptorType else attribute
 
 
 def _array(value: Any) -> str:

@@ -63,20 +63,20 @@ class Spawning:
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Return a spec that patches the module after loading it, or None for any other module."""
-        change = {
+        patch = {
             "multiprocessing.spawn": self._patch_spawn,
             "subprocess": _drop_options,
             "fsspec.registry": _register,
         }.get(name)
-        spec = PathFinder.find_spec(name, path, target) if change is not None else None
-        if change is None or spec is None or spec.loader is None:
+        spec = PathFinder.find_spec(name, path, target) if patch is not None else None
+        if patch is None or spec is None or spec.loader is None:
             return None
         loader: Any = spec.loader
         load = loader.exec_module
 
         def exec_module(module: Any) -> None:
             load(module)
-            change(module)
+            patch(module)
 
         loader.exec_module = exec_module
         return spec
@@ -157,16 +157,16 @@ def install(own: dict[str, str], fallback: dict[str, str], by_task: bool = False
 
 def prepare(arguments: list[str]) -> int:
     """Set up imports as the arguments say. Return the descriptor of the socket to the peer."""
-    given: dict[str, list[str]] = {}
+    values_by_key: dict[str, list[str]] = {}
     for argument in arguments:
         key, _, value = argument.partition("=")
-        given.setdefault(key, []).append(value)
-    fallback = dict(value.split("=", 1) for value in given.get("fallback", ()))
-    install({"grid": given["grid"][0]}, fallback)
-    if prefix := given.get("prefix", [""])[0]:
+        values_by_key.setdefault(key, []).append(value)
+    fallback = dict(value.split("=", 1) for value in values_by_key.get("fallback", ()))
+    install({"grid": values_by_key["grid"][0]}, fallback)
+    if prefix := values_by_key.get("prefix", [""])[0]:
         sys.prefix = sys.exec_prefix = prefix
-    if "path" in given:
-        sys.path[:] = given["path"]
+    if "path" in values_by_key:
+        sys.path[:] = values_by_key["path"]
 
     # Because of -S, importing `site` has no side effects.
     import site
@@ -174,10 +174,10 @@ def prepare(arguments: list[str]) -> int:
     site.setquit()
     site.setcopyright()
     site.sethelper()
-    known = set(sys.path)
-    for folder in given.get("site", ()):
-        site.addsitedir(folder, known)
-    return int(given["control"][0])
+    known_paths = set(sys.path)
+    for folder in values_by_key.get("site", ()):
+        site.addsitedir(folder, known_paths)
+    return int(values_by_key["control"][0])
 
 
 def main() -> None:

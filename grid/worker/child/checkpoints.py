@@ -131,9 +131,11 @@ class _LoopFiles:
         self._open = files
         self._folder = folder.current
         self._root = self._folder.copy.root if self._folder is not None else ""
-        self._opened = files.of_task()
-        self._emptied = [path for path, empties in self._opened.items() if empties]
-        self._earlier = set(files.files)
+        self._written_paths = files.of_task()
+        self._emptied_before_resume = [
+            path for path, empties in self._written_paths.items() if empties
+        ]
+        self._streams_before_resume = set(files.files)
         """The streams that were opened before `grid.resume`. The next attempt opens them again."""
         self._before = self._changed()
         self._began_ns = changes.now_ns()
@@ -145,24 +147,27 @@ class _LoopFiles:
         """Return the open streams that write to the files of a checkpoint, by path."""
         paths = {
             state.inode: path
-            for path in (*self._outside(), *self._inside_and_open())
+            for path in (*self._outside_paths(), *self._open_inside_paths())
             if (state := changes.state_of(path)) is not None
         }
         inodes = {os.fstat(stream.fileno()).st_ino: stream for stream in self._open.files}
         return {path: inodes[inode] for inode, path in paths.items() if inode in inodes}
 
-    def _inside_and_open(self) -> list[str]:
+    def _open_inside_paths(self) -> list[str]:
         if self._folder is None or not (self._open.files or self._folder.touched()):
             return []
         return [os.path.join(self._root, name) for name in open_inodes(self._root).values()]
 
-    def _outside(self) -> list[str]:
+    def _outside_paths(self) -> list[str]:
         """Return the paths of the files to save that are not in the worker's copy."""
         return [
             path
-            for path in self._opened
+            for path in self._written_paths
             if not (self._root and path.startswith(f"{self._root}/"))
-            and (path in self._emptied or ("/." not in path and outside_writes.current.hold(path)))
+            and (
+                path in self._emptied_before_resume
+                or ("/." not in path and outside_writes.current.hold(path))
+            )
             and os.path.isfile(path)
         ]
 
@@ -170,11 +175,11 @@ class _LoopFiles:
         """Flush the task's files. Return why they can't be saved at the moment, or ""."""
         self._open.flush()
         streams = self._streams()
-        for path in (*self._inside_and_open(), *streams):
+        for path in (*self._open_inside_paths(), *streams):
             stream, name = streams.get(path), os.path.basename(path)
             if type(stream) is not io.TextIOWrapper:
                 return f"{name} is open for writing and is not a plain text file; close it first"
-            if stream not in self._earlier and "a" not in stream.mode:
+            if stream not in self._streams_before_resume and "a" not in stream.mode:
                 return f"{name} would be emptied when the task resumes; open it before grid.resume"
         return ""
 
@@ -185,14 +190,14 @@ class _LoopFiles:
         2. For each changed file outside it: the path, whether the task emptied it, and its bytes.
         3. The position of each open stream, by path.
         """
-        streams, now, inside = self._streams(), self._changed(), []
+        streams, current_states, inside = self._streams(), self._changed(), []
         opens.complete()
-        for name in sorted(now.keys() | self._before.keys()):
+        for name in sorted(current_states.keys() | self._before.keys()):
             assert self._folder is not None
             path, base = self._folder.copy.path(name), self._folder.base_state(name)
-            state, old = now.get(name, base), self._before.get(name, base)
+            state, state_at_resume = current_states.get(name, base), self._before.get(name, base)
             # A write in the same clock tick as `resume` may leave a file's state unchanged.
-            if state == old and (state is None or state.changed_ns < self._began_ns):
+            if state == state_at_resume and (state is None or state.changed_ns < self._began_ns):
                 continue
             flags = opens.opened.get(path)
             appends = (
@@ -201,18 +206,18 @@ class _LoopFiles:
                 else path in streams and "a" in streams[path].mode
             )
             was_read = bool(self._folder.copy.since_task.get(name, 0) & watcher.READ_FIRST)
-            change = self._change(name, path, state, old if appends else None)
+            change = self._change(name, path, state, state_at_resume if appends else None)
             inside.append(tuple(_File(change, flags, path in opens.missing, was_read)))
         if self._folder is not None:
             # Saving has read the files, which must not count as the task's doing.
             self._folder.copy.poll(ignored=READ | watcher.READ_FIRST)
         outside = [
-            (path, self._opened[path], changes.read(path))
-            for path in self._outside()
+            (path, self._written_paths[path], changes.read(path))
+            for path in self._outside_paths()
             if os.stat(path).st_mtime_ns >= self._began_ns
         ]
         positions = {
-            path: os.lseek(each.fileno(), 0, os.SEEK_CUR) for path, each in streams.items()
+            path: os.lseek(stream.fileno(), 0, os.SEEK_CUR) for path, stream in streams.items()
         }
         return inside, outside, positions
 

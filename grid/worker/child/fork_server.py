@@ -142,8 +142,13 @@ class ForkServerLoop:
                     # reuse their numbers for other files. Detach the socket objects, so that their
                     # finalizers don't close those files.
                     if child_main is not None:
-                        for own in (self._control, wake_read, wake_write, self._opens.socket):
-                            own.detach()
+                        for server_socket in (
+                            self._control,
+                            wake_read,
+                            wake_write,
+                            self._opens.socket,
+                        ):
+                            server_socket.detach()
                         return child_main
         return None
 
@@ -172,8 +177,8 @@ class ForkServerLoop:
         if isinstance(order, control.Find):
             import shutil
 
-            found = (shutil.which(name, path=order.path) for name in order.programs)
-            self._report(control.Found(tuple(map(bool, found))))
+            program_paths = (shutil.which(name, path=order.path) for name in order.programs)
+            self._report(control.Found(tuple(map(bool, program_paths))))
             return None
         if isinstance(order, control.Filled):
             self._opens.filled(order.number)
@@ -195,8 +200,10 @@ class ForkServerLoop:
             self._report(control.Forked(order.child, 0, f"can't fork: {error.strerror}"))
             pid = -1
         if pid == 0:
-            own = {"opens": self._opens.connection}
-            return enter_child(order, dict(zip(order.fds, fds, strict=True)) | own, self.pid)
+            monitor_fds = {"opens": self._opens.connection}
+            return enter_child(
+                order, dict(zip(order.fds, fds, strict=True)) | monitor_fds, self.pid
+            )
         for fd in fds:
             os.close(fd)
         if pid > 0:
@@ -220,7 +227,7 @@ class ForkServerLoop:
         This runs again when those orphans are reaped. The fork server has then adopted their
         children.
         """
-        finished, self._unreported = self._unreported, {}
+        exits, self._unreported = self._unreported, {}
         for pid in processes.children(self.pid):
             if pid in self._children:
                 continue
@@ -228,10 +235,10 @@ class ForkServerLoop:
                 # Find the exited child from which this orphan descends. Each child stores its pid
                 # in an unused resource limit, which descendants inherit (`set_mark`). That fails if
                 # an administrator has lowered the limit, so the session id is compared too.
-                for ancestor in finished.keys() & {processes.mark_of(pid), os.getsid(pid)}:
+                for ancestor in exits.keys() & {processes.mark_of(pid), os.getsid(pid)}:
                     os.kill(pid, signal.SIGKILL)
-                    self._unreported[ancestor] = finished[ancestor]
-        for pid, report in finished.items():
+                    self._unreported[ancestor] = exits[ancestor]
+        for pid, report in exits.items():
             if pid not in self._unreported:
                 self._report(report)
 
@@ -261,25 +268,25 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    kept = _arrange_descriptors(fds)
+    child_fds = _arrange_descriptors(fds)
     # A peer of an earlier release may still be running after an upgrade. It sends no stack file.
-    if "stack" in kept:
-        stacks.install(kept["stack"])
+    if "stack" in child_fds:
+        stacks.install(child_fds["stack"])
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     processes.set_mark(os.getpid())
     if order.memory_bytes_max:
         processes.limit_allocations(order.memory_bytes_max + RESERVED_BYTES)
     if order.open_files_max:
         descriptors.set_limit(order.open_files_max)
-    open_filter.connect(kept["opens"])
+    open_filter.connect(child_fds["opens"])
     gc.enable()
     if order.role == "driver":
         from grid.worker.child import driver
 
-        return lambda: driver.main(socket.socket(fileno=kept["channel"]))
+        return lambda: driver.main(socket.socket(fileno=child_fds["channel"]))
     from grid.worker.child import worker as child
 
-    return lambda: child.main(socket.socket(fileno=kept["channel"]), kept["progress"])
+    return lambda: child.main(socket.socket(fileno=child_fds["channel"]), child_fds["progress"])
 
 
 def _arrange_descriptors(fds: dict[str, int]) -> dict[str, int]:
@@ -290,16 +297,16 @@ def _arrange_descriptors(fds: dict[str, int]) -> dict[str, int]:
     null = os.open(os.devnull, os.O_RDWR)
     # Copy them to high numbers first, so that none is overwritten before it has been moved.
     first_free = 16 + max([null, *fds.values()])
-    kept = [name for name in ("channel", "progress", "opens", "stack") if name in fds]
-    places = [
+    kept_names = [name for name in ("channel", "progress", "opens", "stack") if name in fds]
+    old_fds = [
         fds.get("stdin", null),
         fds.get("stdout", null),
         fds.get("stderr", null),
-        *(fds[name] for name in kept),
+        *(fds[name] for name in kept_names),
     ]
-    for place, fd in enumerate(places):
-        os.dup2(fd, first_free + place, inheritable=False)
-    for place in range(len(places)):
-        os.dup2(first_free + place, place, inheritable=place < 3)
-    os.closerange(len(places), max(files.descriptors()) + 1)
-    return {name: place for place, name in enumerate(kept, start=3)}
+    for new_fd, fd in enumerate(old_fds):
+        os.dup2(fd, first_free + new_fd, inheritable=False)
+    for new_fd in range(len(old_fds)):
+        os.dup2(first_free + new_fd, new_fd, inheritable=new_fd < 3)
+    os.closerange(len(old_fds), max(files.descriptors()) + 1)
+    return {name: new_fd for new_fd, name in enumerate(kept_names, start=3)}

@@ -35,17 +35,17 @@ def enter(setup: wire.Setup) -> None:
     is_submitted = setup.in_place or setup.script.startswith(setup.code + os.sep)
     if not setup.peer.strip("0") or not is_submitted:
         return
-    described: dict[str, Any] = {"path": [], "module": ""}
+    description: dict[str, Any] = {"path": [], "module": ""}
     if setup.code and os.path.exists(path := os.path.join(setup.code, DESCRIPTION)):
         import json
 
         with open(path, "rb") as file:
-            described = json.load(file)
-    module = described["module"]
-    folders = [os.path.normpath(os.path.join(setup.code, name)) for name in described["path"]]
+            description = json.load(file)
+    module = description["module"]
+    folders = [os.path.normpath(os.path.join(setup.code, name)) for name in description["path"]]
     sys.path[:0] = [setup.workdir if module else os.path.dirname(setup.script), *folders]
     if setup.script.endswith(".ipynb"):
         module, notebook = "grid.worker.child.notebook", setup.script
     if folders:
-        given = filter(None, [os.environ.get("PYTHONPATH")])
-        os.environ["PYTHONPATH"] = os.pathsep.join([*folders, *given])
+        inherited_path = filter(None, [os.environ.get("PYTHONPATH")])
+        os.environ["PYTHONPATH"] = os.pathsep.join([*folders, *inherited_path])

@@ -63,18 +63,20 @@ class KeptCaches:
             return function, []
         contexts = {name: _context(cache, states) for name, cache in caches.items()}
         classes: dict[str, type] = {}
-        valid = [name for name in caches if self._holds(name, script, contexts[name], classes)]
+        valid_names = [
+            name for name in caches if self._holds(name, script, contexts[name], classes)
+        ]
         if classes:
             script.module = main_module.TaskMain(script)
             script.module.classes.update(classes)
             main_module.enter(script)
             function, caches = load(), _caches()
         bindings: Bindings = []
-        for name, new in caches.items():
-            cache = self._kept[name].cache if name in valid else new
+        for name, new_cache in caches.items():
+            cache = self._kept[name].cache if name in valid_names else new_cache
             script.module.named[name] = main_module.namespace()[name] = cache
-            self._kept[name] = _Kept(cache, new.__wrapped__, script, contexts[name])
-            bindings.append((cache, new.__wrapped__))
+            self._kept[name] = _Kept(cache, new_cache.__wrapped__, script, contexts[name])
+            bindings.append((cache, new_cache.__wrapped__))
         bind(bindings)
         return function, bindings
 
@@ -83,19 +85,21 @@ class KeptCaches:
         kept = self._kept.get(name)
         if kept is None or kept.context != context or not kept.cache.cache_info().currsize:
             return False
-        new = main_module.namespace()[name]
-        if kept.cache.cache_parameters() != new.cache_parameters():
+        new_cache = main_module.namespace()[name]
+        if kept.cache.cache_parameters() != new_cache.cache_parameters():
             return False
         # A user's pickling methods may raise anything.
         with contextlib.suppress(Exception):
             try:
                 main_module.enter(kept.script)
-                before, used = _digest(kept.function)
+                old_digest, used_definitions = _digest(kept.function)
             finally:
                 main_module.enter(script)
-            if before == _digest(new.__wrapped__)[0]:
-                known = kept.script.module.classes  # type: ignore[union-attr]
-                classes.update((key, each) for key, each in known.items() if each in used)
+            if old_digest == _digest(new_cache.__wrapped__)[0]:
+                old_classes = kept.script.module.classes  # type: ignore[union-attr]
+                classes.update(
+                    (key, cls) for key, cls in old_classes.items() if cls in used_definitions
+                )
                 return True
         return False
 
@@ -108,11 +112,11 @@ def bind(bindings: Bindings) -> None:
 
 
 def _caches() -> dict[str, Any]:
-    named = getattr(main_module.current(), "named", {})
+    definitions = getattr(main_module.current(), "named", {})
     return {
-        name: each
-        for name, each in named.items()
-        if type(each) is reducers.CACHE and each in reducers.forwarders  # type: ignore[operator]
+        name: definition
+        for name, definition in definitions.items()
+        if type(definition) is reducers.CACHE and definition in reducers.forwarders  # type: ignore[operator]
     }
 
 
@@ -125,16 +129,20 @@ def _context(cache: Any, states: States) -> object:
     uses = uses_of(cache.__wrapped__)
     if not uses.is_complete:
         return object()
-    named = texts_in(uses)
-    return settings, setups, [_versions(path) for path in named if os.access(path, os.F_OK)]
+    possible_paths = texts_in(uses)
+    return (
+        settings,
+        setups,
+        [_versions(path) for path in possible_paths if os.access(path, os.F_OK)],
+    )
 
 
 def _versions(path: str) -> list[tuple[int, int]]:
     """Return the size and time of a file, or of those directly in a folder."""
     with contextlib.suppress(OSError):
         names = sorted(os.listdir(path)) if os.path.isdir(path) else [""]
-        found = (os.stat(os.path.join(path, name).removesuffix("/")) for name in names)
-        return [(each.st_size, each.st_mtime_ns) for each in found]
+        stats = (os.stat(os.path.join(path, name).removesuffix("/")) for name in names)
+        return [(stat.st_size, stat.st_mtime_ns) for stat in stats]
     return []
 
 

@@ -79,7 +79,7 @@ class Loader:
         self._functions: dict[int, LoadedFunction] = {}
         self._mains: WeakValueDictionary[Any, main_module.TaskMain] = WeakValueDictionary()
         """The `__main__` of each pool with an initializer."""
-        self._entered: States | None = {}
+        self._applied_states: States | None = {}
         """The settings that are applied to this process, or None if applying them has failed."""
         self._threads = 0
         self._pool: object = None
@@ -87,9 +87,9 @@ class Loader:
         self._caches = kept_caches.KeptCaches()
         self._segments: deque[tuple[wire.Run, Any, serialize.Segment]] = deque(maxlen=SEGMENTS_KEPT)
         self._mapped: mmap.mmap | None = None
-        os.register_at_fork(after_in_parent=self._fork)
+        os.register_at_fork(after_in_parent=self._note_fork)
 
-    def _fork(self) -> None:
+    def _note_fork(self) -> None:
         self.forked = True
 
     def function(self, run: wire.Run) -> LoadedFunction:
@@ -99,18 +99,18 @@ class Loader:
         """
         data = self.pickled.get(run.fn)
         if data is None:
-            known = self._functions[run.fn]
-            if known.states is not self._entered:
-                self._check_pool(known.states)
-                kept_caches.bind(known.caches)
-            self._enter(known.states, run.threads)
-            return known
-        around, pickled = unwrap(function_table.fetched(data))
-        states = load_states(around)
+            cached_function = self._functions[run.fn]
+            if cached_function.states is not self._applied_states:
+                self._check_pool(cached_function.states)
+                kept_caches.bind(cached_function.caches)
+            self._apply_states(cached_function.states, run.threads)
+            return cached_function
+        pickled_states, pickled = unwrap(function_table.fetched(data))
+        states = load_states(pickled_states)
         self._check_pool(states)
         if (pool := states.get(initializers.POOL)) and (script := states.get(DEFINITIONS.name)):
             script.module = self._mains.setdefault(pool, main_module.TaskMain(script))
-        self._enter(states, run.threads)
+        self._apply_states(states, run.threads)
         with main_module.after_initializer():
             function, caches = self._caches.load(partial(load_function, pickled), states)
         loaded = self._functions[run.fn] = LoadedFunction(function, states, caches)
@@ -129,17 +129,17 @@ class Loader:
         self.pickled.pop(fn, None)
         self._functions.pop(fn, None)
 
-    def _enter(self, states: States, count: int) -> None:
+    def _apply_states(self, states: States, count: int) -> None:
         """Apply a function's settings and a limit of `count` threads, unless they already apply."""
-        if states is not self._entered or count != self._threads:
-            # The next lines may fail halfway. Setting `_entered` to None first ensures that the
+        if states is not self._applied_states or count != self._threads:
+            # The next lines may fail halfway. Setting `_applied_states` to None first ensures that the
             # next function then applies all its settings again.
-            self._entered = None
+            self._applied_states = None
             touches.current.enter(states.get(file_use.STATE))
             process_state.enter(states)
             if count:
                 threads.limit(count)
-            self._entered, self._threads = states, count
+            self._applied_states, self._threads = states, count
 
     def arguments(
         self, run: wire.Run, body: Any, function: Callable[..., Any]
@@ -178,10 +178,11 @@ class Loader:
         Return None if the segment is not cached, or if any of its arguments [lo, hi) was already
         used.
         """
-        for other, data, segment in self._segments:
+        for cached_run, cached_body, segment in self._segments:
             if (
-                (other.stage, other.first, other.path) == (run.stage, run.first, run.path)
-                and data == body
+                (cached_run.stage, cached_run.first, cached_run.path)
+                == (run.stage, run.first, run.path)
+                and cached_body == body
                 and not (
                     isinstance(segment.items, list)
                     and any(map(is_, segment.items[lo:hi], repeat(_USED)))

@@ -75,8 +75,8 @@ def watch(setup: wire.Setup, foreign_ports: set[tuple[int, int]]) -> None:
 def _is_local(host: str) -> bool:
     """Return True for a name or an address of this machine. This sends nothing."""
     if not re.fullmatch(NUMERIC, host):
-        own = socket.gethostname().lower().partition(".")[0]
-        return host.lower().partition(".")[0] in ("localhost", own)
+        own_name = socket.gethostname().lower().partition(".")[0]
+        return host.lower().partition(".")[0] in ("localhost", own_name)
     with (
         suppress(OSError),
         socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe,

@@ -63,9 +63,9 @@ class Prints:
         setup: wire.Setup,
     ) -> None:
         self._send = send
-        self._running = running
-        self._wrote = wrote
-        self._touched = touched
+        self._running_task = running
+        self._on_write = wrote
+        self._on_close = touched
         self._logged = setup.logged
         # The lock is reentrant, because a finalizer that prints may run while we hold it.
         self._lock = threading.RLock()
@@ -83,7 +83,7 @@ class Prints:
         """True if a subprocess has started since the file was last emptied."""
         self._base = 0
         """The offset in the stdout file of the first byte that `take` has not returned yet."""
-        self._copied = 0
+        self._copied_bytes = 0
         """The number of stdout bytes that the peer has got, but `take` has not returned yet."""
         self._seen = 0
         """The value of `size` at the previous call of `tick`."""
@@ -95,9 +95,9 @@ class Prints:
         os.dup2(self._file, 1)
         # If the C library buffered stdout, one task's output could appear during a later task.
         processes.unbuffer_c_stdout()
-        os.register_at_fork(before=self._starting)
+        os.register_at_fork(before=self._before_subprocess)
         for name in ("os.system", "subprocess.Popen._execute_child"):
-            patches.observe(name, before=lambda _: self._starting())
+            patches.observe(name, before=lambda _: self._before_subprocess())
 
     def install(self) -> None:
         """Replace `sys.stdout` and `sys.stderr` with capturing streams, unless already done."""
@@ -113,7 +113,7 @@ class Prints:
     def closed(self) -> None:
         """Record that a task has closed one of the streams, so that `install` replaces them."""
         self._out = None
-        self._touched()
+        self._on_close()
 
     def _stream(self, fd: int) -> io.TextIOWrapper:
         encoding = os.environ.get("PYTHONIOENCODING", "").partition(":")[0] or "utf-8"
@@ -125,22 +125,22 @@ class Prints:
 
     def write_out(self, data: bytes) -> None:
         """Append a task's output to stdout, after that of its subprocesses. Raises OSError."""
-        self._note()
+        self._note_write()
         _write_all(1, data)
 
-    def _note(self) -> None:
+    def _note_write(self) -> None:
         if not self.noted:
             self.noted = True
-            self._wrote()
+            self._on_write()
 
-    def _starting(self) -> None:
+    def _before_subprocess(self) -> None:
         """Move the stdout file's contents to memory before a subprocess starts.
 
         The subprocess might open /dev/stdout for writing, which would truncate the file.
         """
         if current.is_forked():
             return
-        self._note()
+        self._note_write()
         with self._lock:
             self._held = self._cut(self.size)
             self._shared = True
@@ -159,7 +159,7 @@ class Prints:
 
     def mark(self) -> int:
         """Return the present position in the running task's stdout, for `since`."""
-        self._note()
+        self._note_write()
         return self.size
 
     def since(self, mark: int) -> bytes:
@@ -168,19 +168,19 @@ class Prints:
         The peer gets its copy first, because a later attempt won't send that text again.
         """
         with self._lock:
-            self._copy_pending()
+            self._copy_new_stdout()
             return self._read(mark, self.size)
 
     def repeat(self, data: bytes) -> None:
         """Append an earlier attempt's output to stdout. The peer has had its copy already."""
         with self._lock:
-            self._copy_pending()
+            self._copy_new_stdout()
             self.write_out(data)
-            self._copied = self.size
+            self._copied_bytes = self.size
 
-    def _copy_pending(self) -> None:
-        if self._logged and (size := self.size) > self._copied:
-            self._copy(self._read(self._copied, size))
+    def _copy_new_stdout(self) -> None:
+        if self._logged and (size := self.size) > self._copied_bytes:
+            self._copy(self._read(self._copied_bytes, size))
 
     def take(self) -> bytes:
         """Remove and return everything that has been written to stdout."""
@@ -191,8 +191,8 @@ class Prints:
                 return b""
             data = self._cut(size)
             if self._logged:
-                self._copy(data[self._copied :])
-            self._held, self._copied, self._seen = b"", 0, 0
+                self._copy(data[self._copied_bytes :])
+            self._held, self._copied_bytes, self._seen = b"", 0, 0
             return data
 
     def _cut(self, size: int) -> bytes:
@@ -207,10 +207,10 @@ class Prints:
 
     def _read(self, start: int, end: int) -> bytes:
         data = self._held[start:end]
-        at, stop = (self._base + max(0, place - len(self._held)) for place in (start, end))
-        while at < stop and (piece := os.pread(self._file, stop - at, at)):
+        offset, stop = (self._base + max(0, place - len(self._held)) for place in (start, end))
+        while offset < stop and (piece := os.pread(self._file, stop - offset, offset)):
             data += piece
-            at += len(piece)
+            offset += len(piece)
         return data
 
     def _copy(self, data: bytes) -> None:
@@ -218,7 +218,7 @@ class Prints:
         if data:
             self.flush()
             self._switch_task()
-            self._copied += len(data)
+            self._copied_bytes += len(data)
             self._send_copy(1, self._allowed(data))
 
     def tick(self) -> None:
@@ -230,11 +230,11 @@ class Prints:
         results.
         """
         with self._lock:
-            size, before = self.size, self._seen
+            size, previous_size = self.size, self._seen
             self._seen = size
-            end = size if self._logged else min(size, before)
-            if end > self._copied:
-                self._copy(self._read(self._copied, end))
+            end = size if self._logged else min(size, previous_size)
+            if end > self._copied_bytes:
+                self._copy(self._read(self._copied_bytes, end))
             self.flush()
 
     # ---- stderr ----
@@ -246,7 +246,7 @@ class Prints:
             return
         with self._lock:
             self._switch_task()
-            self._copy_pending()
+            self._copy_new_stdout()
             self._pending += self._allowed(data)
             if len(self._pending) >= PRINT_FLUSH_BYTES:
                 self.flush()
@@ -262,7 +262,7 @@ class Prints:
 
     def _switch_task(self) -> None:
         """If a new task is running, flush the previous task's output and reset the allowance."""
-        tag = self._running()
+        tag = self._running_task()
         if tag != self._tag:
             self.flush()
             self._tag = tag

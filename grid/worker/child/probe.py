@@ -96,19 +96,21 @@ class Probe:
         # For each user function that was called, this holds the function's globals and their
         # fingerprint (see `_state`) at the first call.
         self._globals: dict[CodeType, tuple[dict[str, Any], object]] = {}
-        self._common = tuple(os.path.join(folder, "") for folder in (*common, *sys.path) if folder)
+        self._common_folders = tuple(
+            os.path.join(folder, "") for folder in (*common, *sys.path) if folder
+        )
         # An audit hook can't be removed, so all probes share one.
         if not Probe._hooked:
             Probe._hooked = True
             sys.addaudithook(Probe._audit)
 
     def __call__(self, item: Any) -> Any:
-        self.reads, before = 0, sys.getprofile()
-        sys.setprofile(self._see)
+        self.reads, previous_profiler = 0, sys.getprofile()
+        sys.setprofile(self._on_profile_event)
         try:
             return self._call(item)
         finally:
-            sys.setprofile(before)
+            sys.setprofile(previous_profiler)
             # `NUMERIC` marks arithmetic that can round differently on different processors. The
             # operators of numpy don't appear as calls. If numpy has been imported, we therefore
             # assume that the task used them.
@@ -134,12 +136,12 @@ class Probe:
             text = os.fsdecode(path)
             if (
                 text.startswith("/")
-                and not f"{text}/".startswith(self._common)
+                and not f"{text}/".startswith(self._common_folders)
                 and ".pyc" not in text
             ):
                 self.reads |= LOCAL
 
-    def _see_frame(self, frame: FrameType, name: str) -> None:
+    def _check_frame(self, frame: FrameType, name: str) -> None:
         """Inspect a Python call's arguments, and record the globals of a user's function."""
         code = frame.f_code
         if name in _TAKE_PATHS and code.co_argcount:
@@ -168,13 +170,13 @@ class Probe:
         if not _NOW.isdisjoint((*code.co_names, *code.co_consts)):
             self.reads |= CLOCK
 
-    def _see(self, frame: FrameType, event: str, function: Any) -> None:
+    def _on_profile_event(self, frame: FrameType, event: str, function: Any) -> None:
         caller: FrameType | None = frame
         if event == "c_call":
             name = getattr(function, "__name__", "")
         elif event == "call":
             name, caller = frame.f_code.co_name, frame.f_back
-            self._see_frame(frame, name)
+            self._check_frame(frame, name)
         else:
             return
         flag = SOURCES.get(name.removesuffix("_ns"))

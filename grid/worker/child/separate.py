@@ -42,8 +42,8 @@ class SeparateReporter(Reporter):
 
     def probing(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
         setup = self._session.setup
-        sent = setup.code, setup.workdir, setup.inputs, setup.models
-        self._probe = Probe(call, (*sent, setup.loans_folder, setup.spool))
+        job_folders = setup.code, setup.workdir, setup.inputs, setup.models
+        self._probe = Probe(call, (*job_folders, setup.loans_folder, setup.spool))
         return self._probe
 
     def add_result(self, index: int, value: Any) -> None:
@@ -54,12 +54,12 @@ class SeparateReporter(Reporter):
             # If pickling fails, `Reporter.add_result` tries again and reports the error.
             with contextlib.suppress(BaseException):
                 item = None if is_large(value) else pickle_value(value, table)
-            alone = (
+            needs_own_segment = (
                 type(item) is not bytes
                 or len(item) > PLAIN_BYTES_MAX
                 or bool(self._effects or self._probe)
             )
-            if alone:
+            if needs_own_segment:
                 self.flush()
                 self._writer = ResultWriter(table=table)
             self._writer.flags = PROBED | self._probe.reads if self._probe else 0
@@ -67,7 +67,11 @@ class SeparateReporter(Reporter):
                 self._writer.add_pickled(item)
             else:
                 super().add_result(index, value)
-            if alone or self._writer.size >= FLUSH_BYTES or self._writer.count >= BATCH_TASKS_MAX:
+            if (
+                needs_own_segment
+                or self._writer.size >= FLUSH_BYTES
+                or self._writer.count >= BATCH_TASKS_MAX
+            ):
                 self.flush()
 
     def _report_results(self, printed: bool) -> int:
@@ -76,13 +80,13 @@ class SeparateReporter(Reporter):
         return super()._report_results(printed=False)
 
     def _take_outside(self, index: int) -> TaskEffects:
-        found = super()._take_outside(index)
+        effects = super()._take_outside(index)
         # The files that the task left in /tmp or the home folder are not returned, so warn the
         # user. The warning is repeated for each task, because printed output may be dropped on its
         # way to the user.
-        if any(leftover.version for leftover in found.leftovers):
+        if any(leftover.version for leftover in effects.leftovers):
             self._print_error(index, LEFT_BEHIND)
-        for notice in found.notices:
+        for notice in effects.notices:
             # Every command on a Mac gives this notice, which is worth printing only once.
             if notice == outside_writes.ON_MACOS:
                 outside_writes.current.macos_results += 1

@@ -78,8 +78,11 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     import_path.enter(setup)
     # A relative path makes `sys.argv[0]` look as it would on the user's own machine. With `-m`,
     # Python itself gives the absolute path.
-    is_typed = setup.code and not import_path.module
-    sys.argv[:] = [os.path.relpath(setup.script) if is_typed else setup.script, *setup.argv]
+    shows_relative_path = setup.code and not import_path.module
+    sys.argv[:] = [
+        os.path.relpath(setup.script) if shows_relative_path else setup.script,
+        *setup.argv,
+    ]
     sys.modules["__main__"] = types.ModuleType("__main__")
     if setup.code:
         exceptions.show_relative_paths(setup.code)
@@ -87,13 +90,13 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     # Install the hooks that notice files which were not uploaded, writes outside the job's folder,
     # and uses of the network.
     unsent_hooks.guard(setup)
-    private = None if setup.sandbox is None else Private(setup, setup.sandbox)
+    private_folders = None if setup.sandbox is None else Private(setup, setup.sandbox)
     journal = (
-        Journal(private, folder.current.copy.watch)
-        if private and folder.current and setup.role == "worker"
+        Journal(private_folders, folder.current.copy.watch)
+        if private_folders and folder.current and setup.role == "worker"
         else None
     )
-    outside_writes.current.begin(setup, private, journal)
+    outside_writes.current.begin(setup, private_folders, journal)
     for warning in setup.sandbox.warnings if setup.sandbox else ():
         outside_writes.current.warn_about_machine(setup.name, warning)
     if setup.foreign_ports is not None:

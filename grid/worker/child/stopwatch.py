@@ -67,7 +67,7 @@ class Stopwatch:
         """The task that is being timed."""
         self._arguments: str | None = None
         """The description of that task, once it has been sent."""
-        self._since_ns = self._since_cpu_us = 0
+        self._task_start_ns = self._task_start_cpu_us = 0
         """The time and the CPU time at which that task began."""
         self._read_ns = self._read_cpu_us = 0
         """The time of the last sample or other reading of the CPU time, and its result."""
@@ -102,8 +102,8 @@ class Stopwatch:
                 self._needs_samples.set()
             if now_ns - self._read_ns > CPU_READ_NS:
                 self._read_ns, self._read_cpu_us = now_ns, own_cpu_us()
-            self._since_ns = now_ns
-            self._since_cpu_us = self._read_cpu_us + (now_ns - self._read_ns) // 1000
+            self._task_start_ns = now_ns
+            self._task_start_cpu_us = self._read_cpu_us + (now_ns - self._read_ns) // 1000
             return now_ns
 
     def _announce(self, now_ns: int) -> int:
@@ -111,7 +111,7 @@ class Stopwatch:
         if now_ns >= self._announce_at_ns:
             interval_ns = SLOW_NS if self._run.timed else ANNOUNCE_NS
             self._announce_at_ns = max(self._announce_at_ns, now_ns - SAVED_NS_MAX) + interval_ns
-        self._tell(0)
+        self._send_description(0)
         return time.monotonic_ns()
 
     def ended(self, end: int) -> int:
@@ -164,31 +164,31 @@ class Stopwatch:
                 self._stop(min(now_ns, self._read_ns + SAMPLE_NS // 2), self._read_cpu_us)
             if self._task == _NONE:
                 # The peer reads the running task's age from the cell.
-                self._task, self._cell[1] = index, self._since_ns
+                self._task, self._cell[1] = index, self._task_start_ns
             self._read_ns, self._read_cpu_us = now_ns, own_cpu_us()
-            if self._arguments is None and now_ns - self._since_ns >= self._slow_ns:
-                self._tell(now_ns - self._since_ns)
+            if self._arguments is None and now_ns - self._task_start_ns >= self._slow_ns:
+                self._send_description(now_ns - self._task_start_ns)
 
     def _stop(self, end_ns: int, cpu_us: int = 0, error: str | None = None) -> None:
         """End the task that is being timed. The time of the group's next task begins here.
 
         `error` is None unless the task has failed, and empty if the task's report will say why.
         """
-        elapsed_ns = end_ns - self._since_ns
+        elapsed_ns = end_ns - self._task_start_ns
         is_slow = elapsed_ns >= self._slow_ns
         self._was_slow = is_slow and not self._run.slow_us
         if error is not None or is_slow:
             cpu_us = cpu_us or own_cpu_us()
-            self._tell(
+            self._send_description(
                 elapsed_ns,
                 has_ended=True,
-                cpu_us=max(0, cpu_us - self._since_cpu_us),
+                cpu_us=max(0, cpu_us - self._task_start_cpu_us),
                 error=error or "",
             )
         self._task, self._arguments = _NONE, None
-        self._since_ns, self._since_cpu_us = end_ns, cpu_us or self._read_cpu_us
+        self._task_start_ns, self._task_start_cpu_us = end_ns, cpu_us or self._read_cpu_us
 
-    def _tell(
+    def _send_description(
         self, elapsed_ns: int, has_ended: bool = False, cpu_us: int = 0, error: str = ""
     ) -> None:
         if self._send is None:

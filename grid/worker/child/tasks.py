@@ -80,13 +80,13 @@ class TaskLoop:
         """The two numbers of `wire.RECALL`, which stay 0 under a peer that never recalls."""
         self._cleanup_reasons: list[str] = []
         """Labels for whatever the current task has changed, such as the process's settings. If the
-        list is not empty, `_after` must run when the task ends.
+        list is not empty, `_after_task` must run when the task ends.
         """
         os.register_at_fork(after_in_child=lambda: self._cleanup_reasons.append("a fork"))
         self._must_exit = False
         """True if a task has changed this process in a way that can't be undone."""
         self._seeder = Seeder(setup.seed)
-        self._modules = 0
+        self._module_count = 0
         """The size of `sys.modules` after the last bundle was loaded. If the size differs later,
         more modules have been imported.
         """
@@ -120,7 +120,7 @@ class TaskLoop:
         )
         warning_hooks.forward = self._warnings.add
         secrets = [setup.env[name] for name in setup.sealed]
-        self._text = ArgumentText(secrets, setup.workdir if setup.code else "")
+        self._argument_text = ArgumentText(secrets, setup.workdir if setup.code else "")
         self.stopwatch = Stopwatch(cell, self._describe_task if setup.traces else None)
         self.session.trace_failure = self.stopwatch.fails
         self.reporter = _reporter_for(setup)(self.session, self.prints, self._files, self.stopwatch)
@@ -136,9 +136,9 @@ class TaskLoop:
 
     def claim(self, bundle: int) -> bool:
         """Show the peer that a bundle begins here. Return False if it has been recalled."""
-        before, self._cell[2] = self._cell[2], bundle
+        previous_bundle, self._cell[2] = self._cell[2], bundle
         if bundle <= self._recall[1] and bundle != self._recall[0]:
-            self._cell[2] = before
+            self._cell[2] = previous_bundle
             return False
         return True
 
@@ -191,13 +191,13 @@ class TaskLoop:
         if self._files is not None and self._files.touched():
             self._files.take()
             outside_writes.current.skip()
-        initializers.on_end = partial(self._initialized, loaded)
+        initializers.on_end = partial(self._after_initializer, loaded)
         if loaded.guard is not None:
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
             if self._files is None:
                 call = partial(self._with_warnings, call)
-        if self._cleanup_reasons or len(sys.modules) != self._modules or self.prints.noted:
-            self._modules = len(sys.modules)
+        if self._cleanup_reasons or len(sys.modules) != self._module_count or self.prints.noted:
+            self._module_count = len(sys.modules)
             # Discard any text that set-ups and newly imported modules have printed. The script has
             # run the same code, so the user has already seen that text.
             self.prints.take()
@@ -205,7 +205,7 @@ class TaskLoop:
             self._restore_process()
         self._cleanup_reasons.clear()
         self.stopwatch.open(
-            run, lambda at: self._text.of_task(loaded.function, kind, items[at - run.lo])
+            run, lambda at: self._argument_text.of_task(loaded.function, kind, items[at - run.lo])
         )
         self._run_all(run, call, items)
         self._cell[3] = last = reporter.taken_until - 1
@@ -229,7 +229,7 @@ class TaskLoop:
         self._seeder.spares_torch = loaded.has_own_seed
         return loaded
 
-    def _initialized(self, loaded: LoadedFunction) -> None:
+    def _after_initializer(self, loaded: LoadedFunction) -> None:
         loaded.watch_again()
         self._seeder.spares_torch = loaded.has_own_seed = self._seeder.has_users_seed()
 
@@ -239,8 +239,8 @@ class TaskLoop:
         cleanup_reasons, recall, bundle = self._cleanup_reasons, self._recall, run.bundle
         scalars, scalar_types, arguments = reporter.scalars, reporter.scalar_types, iter(items)
         one_at_a_time = run.timed
-        step = 1
-        while not self._must_exit and (group := reporter.next_tasks(step)):
+        group_size = 1
+        while not self._must_exit and (group := reporter.next_tasks(group_size)):
             # Write the start time before the index. If the peer reads between the two writes, it
             # then underestimates the task's age, and never kills a task too early.
             cell[1] = began_ns = stopwatch.start(group.start, len(group))
@@ -256,11 +256,11 @@ class TaskLoop:
                 try:
                     value = call(item)
                     if cleanup_reasons:
-                        self._after(None)
+                        self._after_task(None)
                 except ChannelClosed:
                     raise
                 except BaseException as error:
-                    self._failed(index, error)
+                    self._report_failure(index, error)
                     continue
                 if type(value) in scalar_types:
                     scalars.append(value)
@@ -282,12 +282,12 @@ class TaskLoop:
             if recall[1] >= bundle:
                 reporter.give_back(group.stop)
                 break
-            step = 1 if one_at_a_time else _next_step(step, now_ns - began_ns)
+            group_size = 1 if one_at_a_time else _next_group_size(group_size, now_ns - began_ns)
             if self._tidy.due:
                 self._restore_process()
                 # The next task may change the process too, so check again after a single task.
-                step = 1
-            if now_ns >= reporter.flush_at_ns or len(scalars) + step > SCALARS_MAX:
+                group_size = 1
+            if now_ns >= reporter.flush_at_ns or len(scalars) + group_size > SCALARS_MAX:
                 reporter.flush(printed=False)
 
     def _take_files(self, index: int) -> bool:
@@ -337,9 +337,9 @@ class TaskLoop:
     def _seed_of(self, number: int) -> int:
         return task_seed(stage_seed(number, self.session.seed_stage), self._cell[0])
 
-    def _failed(self, index: int, error: BaseException) -> None:
+    def _report_failure(self, index: int, error: BaseException) -> None:
         with contextlib.suppress(Exception):
-            self._after(error)
+            self._after_task(error)
         self._take_files(index)
         main_module.explain(error)
         self.reporter.fail(index, error, error.__traceback__)
@@ -349,7 +349,7 @@ class TaskLoop:
             self._end()
         self._seeder.seed(self._seeder.of(self.session.seed_stage, index))
 
-    def _after(self, error: BaseException | None) -> None:
+    def _after_task(self, error: BaseException | None) -> None:
         """Clean up after a task, which has raised `error` unless that is None.
 
         Raises any error from waiting for the task's own grid calls.
@@ -448,7 +448,7 @@ def _reporter_for(setup: wire.Setup) -> type[Reporter]:
     return SeparateReporter
 
 
-def _next_step(step: int, elapsed_ns: int) -> int:
+def _next_group_size(step: int, elapsed_ns: int) -> int:
     """Return the size of the next group, given that the last `step` tasks took `elapsed_ns`."""
     if elapsed_ns < CHECK_INTERVAL_NS // GROUP_GROWTH:
         return min(GROUP_TASKS_MAX, step * GROUP_GROWTH)

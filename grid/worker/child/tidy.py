@@ -61,12 +61,14 @@ class Tidy:
         self._prints = prints
         PROCESS.add(
             "timers",
-            Setting(_timers, _set_timers, ("signal.alarm", "signal.setitimer"), pack=_nothing),
+            Setting(_timers, _set_timers, ("signal.alarm", "signal.setitimer"), pack=_pack_nothing),
         )
-        PROCESS.add("tracing", Setting(_tracing, _set_tracing, pack=_nothing, sampled=True))
+        PROCESS.add("tracing", Setting(_tracing, _set_tracing, pack=_pack_nothing, sampled=True))
         PROCESS.add(
             "descriptors",
-            Setting(_descriptors, _refuse, ("os.close", "os.dup2", "os.closerange"), pack=_nothing),
+            Setting(
+                _descriptors, _refuse, ("os.close", "os.dup2", "os.closerange"), pack=_pack_nothing
+            ),
         )
         for name in (*POLLED_SETTERS, *STARTERS):
             patches.notify(name, touched)
@@ -98,7 +100,7 @@ def finish(alone: bool) -> None:
             not thread.daemon
             and thread not in (threading.main_thread(), threading.current_thread())
             and thread not in SETUPS.threads
-            and not _is_kept(thread)
+            and not _serves_live_executor(thread)
         ):
             thread.join()
     for program in list(getattr(subprocess, "_active", None) or ()) if alone else ():
@@ -116,7 +118,7 @@ def finish(alone: bool) -> None:
             )
 
 
-def _is_kept(thread: threading.Thread) -> bool:
+def _serves_live_executor(thread: threading.Thread) -> bool:
     """Return True if the thread belongs to a live executor, and so would wait for work forever."""
     # This thread manages a process pool of concurrent.futures or of joblib.
     if type(thread).__name__ == "_ExecutorManagerThread":
@@ -152,20 +154,20 @@ def _set_tracing(value: tuple[Any, Any]) -> None:
 
 def _descriptors() -> list[tuple[int, int] | None]:
     """Return the (device, inode) of each standard stream's descriptor, or None if it is closed."""
-    found: list[tuple[int, int] | None] = []
+    file_ids: list[tuple[int, int] | None] = []
     for fd in range(3):
         try:
             status = os.fstat(fd)
         except OSError:
-            found.append(None)
+            file_ids.append(None)
         else:
-            found.append((status.st_dev, status.st_ino))
-    return found
+            file_ids.append((status.st_dev, status.st_ino))
+    return file_ids
 
 
 def _refuse(_value: Any) -> None:
     raise OSError("a task closed or replaced descriptor 0, 1 or 2")
 
 
-def _nothing(_value: Any, _base: Any) -> Any:
+def _pack_nothing(_value: Any, _base: Any) -> Any:
     return {}
