@@ -65,12 +65,12 @@ class Fetches:
         the tasks of a stage.
         """
         taken: list[TaskRange] = []
-        for waiting in reversed(self._waiting.values()):
-            while waiting.works and count > 0 and can_run(waiting.works[-1].stage):
-                stage, lo, hi = waiting.works[-1]
+        for download in reversed(self._waiting.values()):
+            while download.works and count > 0 and can_run(download.works[-1].stage):
+                stage, lo, hi = download.works[-1]
                 taken.append(TaskRange(stage, max(lo, hi - count), hi))
                 count -= taken[-1].size
-                waiting.remove(*taken[-1])
+                download.remove(*taken[-1])
         return taken
 
     async def _prepare(self, held: HeldSegment) -> None:

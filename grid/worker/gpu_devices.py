@@ -61,9 +61,9 @@ def parse_gpus(text: str) -> tuple[str, ...]:
 
 def available() -> tuple[str, ...] | None:
     """Return the devices that this process may use, or None if there is no way to know."""
-    if (listed := os.environ.get(nvidia.VISIBLE)) is not None:
+    if (visible_devices := os.environ.get(nvidia.VISIBLE)) is not None:
         # CUDA ignores an invalid entry, such as -1, and all entries after it.
-        words = (word.strip() for word in listed.split(","))
+        words = (word.strip() for word in visible_devices.split(","))
         return tuple(dict.fromkeys(itertools.takewhile(_may_exist, words)))
     cards = nvidia.cards()
     return None if cards is None else tuple(map(str, range(len(cards))))
@@ -73,8 +73,8 @@ def card_of(device: str) -> nvidia.Card | None:
     """Return the name and memory of a device, or None if NVML can't tell which GPU it is."""
     cards = nvidia.cards() or ()
     if not device.isdecimal():
-        found = [card for card in cards if card.uuid.startswith(device)]
-        return found[0] if len(found) == 1 else None
+        matching_cards = [card for card in cards if card.uuid.startswith(device)]
+        return matching_cards[0] if len(matching_cards) == 1 else None
     # GPUs of one model are equally fast, so CUDA leaves them in the order of their addresses.
     is_nvml_order = _order() == nvidia.BY_BUS or len({card.name for card in cards}) == 1
     return cards[int(device)] if is_nvml_order and int(device) < len(cards) else None
@@ -127,11 +127,11 @@ def checks(text: str | None, offered: tuple[str, ...] | None = None) -> list[Che
             "so these GPUs may be missing",
             "nvidia-smi",
         )
-    named = []
-    for each in devices:
-        card = card_of(each)
-        named.append(f"{each} ({card.name})" if card else each)
-    return line(ok=True, text=f"offers {', '.join(named)}")
+    labels = []
+    for device in devices:
+        card = card_of(device)
+        labels.append(f"{device} ({card.name})" if card else device)
+    return line(ok=True, text=f"offers {', '.join(labels)}")
 
 
 def _order() -> str:

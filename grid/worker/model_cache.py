@@ -80,6 +80,6 @@ def _put(source: Path, place: Path) -> None:
 
 def variables(folder: Path, network: bool) -> dict[str, str]:
     """Return the environment variables that make Hugging Face's libraries use the cache."""
-    found = {"HF_HOME": str(folder), "HF_HUB_CACHE": str(folder / "hub")}
+    env = {"HF_HOME": str(folder), "HF_HUB_CACHE": str(folder / "hub")}
     # Without the offline mode, the libraries would retry for each optional file that they look for.
-    return found if network else found | {"HF_HUB_OFFLINE": "1"}
+    return env if network else env | {"HF_HUB_OFFLINE": "1"}

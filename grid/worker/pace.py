@@ -137,17 +137,21 @@ class Pace:
         """
         assert remaining > 0, f"a bundle was requested, but {remaining} tasks remain"
         per_task_s = self.per_task_s
-        known = per_task_s is not None
+        is_measured = per_task_s is not None
         per_task_s = per_task_s or self._expected_s
         if per_task_s is None or remaining == 1:
             return 1
-        share = remaining / max(workers, 1)
+        tasks_per_worker = remaining / max(workers, 1)
         long_s = UNSHARED_S if is_repeatable and is_alone else LONG_S
-        aim_s = min(long_s, max(limits.GRAIN_S, LONG_SHARE * share * per_task_s))
+        aim_s = min(long_s, max(limits.GRAIN_S, LONG_SHARE * tasks_per_worker * per_task_s))
         if is_repeatable and workers > FEW_SLOTS:
             aim_s = max(aim_s, min(LONGEST_S, workers / BUNDLES_PER_S))
-        wanted = (
-            min(aim_s / per_task_s, self.largest * GROWTH) if known else EXPECTED_S / per_task_s
+        tasks_by_time = (
+            min(aim_s / per_task_s, self.largest * GROWTH)
+            if is_measured
+            else EXPECTED_S / per_task_s
         )
-        fair = max(ceil(share / 2), max(self._share_s_min, self._cost_s) / per_task_s)
-        return max(1, int(min(wanted, fair, limits.GRAIN_TASKS_MAX, remaining)))
+        tasks_by_balance = max(
+            ceil(tasks_per_worker / 2), max(self._share_s_min, self._cost_s) / per_task_s
+        )
+        return max(1, int(min(tasks_by_time, tasks_by_balance, limits.GRAIN_TASKS_MAX, remaining)))

@@ -55,9 +55,9 @@ async def provide(found: Environment, job: JobId, spec: JobSpec, services: Servi
     return replace(found, sqlglot=copy)
 
 
-def _may_need_copy(found: Environment) -> bool:
+def _may_need_copy(environment: Environment) -> bool:
     """Return whether a job has DataFusion, and this peer lacks the tested sqlglot."""
-    folders = found.path or found.sites
+    folders = environment.path or environment.sites
     # The job's packages are untrusted, so none of their files is opened.
     return any(os.path.lexists(f"{folder}/datafusion") for folder in folders) and not is_tested(
         libraries()["sqlglot"]

@@ -132,8 +132,8 @@ class Loader:
     def _apply_states(self, states: States, count: int) -> None:
         """Apply a function's settings and a limit of `count` threads, unless they already apply."""
         if states is not self._applied_states or count != self._threads:
-            # The next lines may fail halfway. Setting `_applied_states` to None first ensures that the
-            # next function then applies all its settings again.
+            # The next lines may fail halfway. With None here, the next function then applies all
+            # its settings again.
             self._applied_states = None
             touches.current.enter(states.get(file_use.STATE))
             process_state.enter(states)

@@ -91,9 +91,9 @@ class Worker:
     def serve(self) -> NoReturn:
         """Run bundles as they arrive. Raises ChannelClosed when the peer disconnects."""
         # Give the clock thread a small stack, because stacks count against the memory limit.
-        before = threading.stack_size(256 << 10)
+        previous_stack_size = threading.stack_size(256 << 10)
         threading.Thread(target=self._clock, name="grid-clock", daemon=True).start()
-        threading.stack_size(before)
+        threading.stack_size(previous_stack_size)
         if folder.current is not None:
             folder.current.fetch_first()
         reading, order = self._session.reading, self._order
@@ -151,11 +151,11 @@ class Worker:
         checked_s, tick_s = time.monotonic(), TICK_S
         with contextlib.suppress(ChannelClosed):
             while True:
-                before = self._running
+                previous_bundle = self._running
                 self._tasks.stopwatch.watch(NESTED_TICK_S if self._session.nested else tick_s)
                 self._tasks.prints.tick()
-                is_same = before is not None and before == self._running
-                tick_s = tick_s * (1 + TICK_SHARE) if is_same else TICK_S
+                is_same_bundle = previous_bundle is not None and previous_bundle == self._running
+                tick_s = tick_s * (1 + TICK_SHARE) if is_same_bundle else TICK_S
                 tick_s = min(max(tick_s, self._expected_s), TICK_S_MAX)
                 if self._running is None:
                     continue

@@ -60,17 +60,17 @@ class FolderLease:
         this peer is frozen.
         """
         with self._renewing:
-            why = f"the file server {SILENT} {LEASE_S:g} s, or this machine was asleep"
+            stop_reason = f"the file server {SILENT} {LEASE_S:g} s, or this machine was asleep"
             with trio.CancelScope(deadline=self._expires_s) as expiry:
                 while True:
                     allow(expiry.deadline - trio.current_time() + RENEW_S)
                     await trio.sleep(RENEW_S)
                     began_s = trio.current_time()
-                    if why_not := await self._renew():
-                        why = why_not
+                    if renewal_error := await self._renew():
+                        stop_reason = renewal_error
                         break
                     expiry.deadline = began_s + LEASE_S
-            raise LeaseLost(f"the job's processes were stopped: {why}")
+            raise LeaseLost(f"the job's processes were stopped: {stop_reason}")
 
     def step_down(self) -> None:
         """Have the next renewal replace a leader's lease with a helper's.

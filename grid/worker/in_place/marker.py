@@ -99,11 +99,11 @@ class Marker:
 
         def create(folder: int) -> None:
             mode = stat.S_IMODE(os.fstat(folder).st_mode) & ~stat.S_ISVTX
-            with _created(folder, self._name, mode) as marker:
+            with _create_folder(folder, self._name, mode) as marker:
                 _write(marker, ".gitignore", b"*\n")
                 # A peer of an earlier release can't remove a marker that has a subfolder.
                 if has_records:
-                    with _created(marker, patterns.RECORDS, mode):
+                    with _create_folder(marker, patterns.RECORDS, mode):
                         pass
 
         await self._in_folder(create)
@@ -181,7 +181,7 @@ class Marker:
         """Call `function` with a descriptor of the job's folder."""
 
         def call() -> T:
-            with self._opened() as folder:
+            with self._open_job_folder() as folder:
                 return function(folder)
 
         path = self._folder.path
@@ -195,7 +195,7 @@ class Marker:
         raise Interruption(f"the file server of {path} {SILENT} {ANSWER_S:g} s")
 
     @contextmanager
-    def _opened(self) -> Iterator[int]:
+    def _open_job_folder(self) -> Iterator[int]:
         """Open the job's folder through the share by which the sandbox shows it."""
         path = self._folder.path
         is_writable: dict[str, bool] = {}
@@ -231,7 +231,7 @@ def _threads_of(folder: str) -> trio.CapacityLimiter:
 
 
 @contextmanager
-def _created(parent: int, name: str, mode: int) -> Iterator[int]:
+def _create_folder(parent: int, name: str, mode: int) -> Iterator[int]:
     """Create and open a folder."""
     os.mkdir(name, dir_fd=parent)
     with trees.opened(parent, name, 0) as folder:

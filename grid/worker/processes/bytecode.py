@@ -59,19 +59,24 @@ async def compile_missing() -> None:
 
 
 def _stale() -> list[str]:
-    own, *others = libraries().values()
-    roots = [own / "api", own / "worker" / "child", *others, own / "data"]
-    standard = Path(sysconfig.get_path("stdlib"))
+    grid_folder, *library_folders = libraries().values()
+    roots = [
+        grid_folder / "api",
+        grid_folder / "worker" / "child",
+        *library_folders,
+        grid_folder / "data",
+    ]
+    stdlib = Path(sysconfig.get_path("stdlib"))
     # `this.py` serves as a marker. No program imports it, and we compile it last, so its bytecode
     # exists only if the whole standard library has been compiled.
-    last = str(standard / "this.py")
-    found = []
-    for root in [*roots, standard] if _is_stale(last) else roots:
+    marker_source = str(stdlib / "this.py")
+    sources = []
+    for root in [*roots, stdlib] if _is_stale(marker_source) else roots:
         for parent, folders, files in os.walk(root):
             folders[:] = [name for name in folders if name not in UNUSED]
             if os.access(parent, os.W_OK):
-                found += [f"{parent}/{name}" for name in files if name.endswith(".py")]
-    return sorted(filter(_is_stale, found), key=last.__eq__)
+                sources += [f"{parent}/{name}" for name in files if name.endswith(".py")]
+    return sorted(filter(_is_stale, sources), key=marker_source.__eq__)
 
 
 def _is_stale(source: str) -> bool:

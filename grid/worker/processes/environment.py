@@ -173,30 +173,30 @@ class Environment:
         of them at startup.
         """
         if self.script_variables is None:
-            found = loader.variables(self.library_path)
+            env = loader.variables(self.library_path)
         else:
-            found = {
+            env = {
                 name: value
                 for name, value in self.script_variables.items()
                 if name not in NOT_FOR_WORKERS
             }
         # A fixed hash seed gives sets the same order in all workers.
-        if not found.get("PYTHONHASHSEED", "").isdigit():
-            found["PYTHONHASHSEED"] = "0"
-        return found | features.variables()
+        if not env.get("PYTHONHASHSEED", "").isdigit():
+            env["PYTHONHASHSEED"] = "0"
+        return env | features.variables()
 
     def variables(self) -> dict[str, str]:
         """Return the machine-specific environment variables for a job, such as HOME and PATH."""
-        found = {"HOME": os.path.expanduser("~"), "PATH": os.environ.get("PATH") or os.defpath}
+        env = {"HOME": os.path.expanduser("~"), "PATH": os.environ.get("PATH") or os.defpath}
         # In a container, the user may have no name.
         with contextlib.suppress(KeyError, OSError):
-            found["USER"] = found["LOGNAME"] = getpass.getuser()
+            env["USER"] = env["LOGNAME"] = getpass.getuser()
         if self.prefix and not self.is_conda:
-            found["PATH"] = os.path.join(self.prefix, "bin") + os.pathsep + found["PATH"]
+            env["PATH"] = os.path.join(self.prefix, "bin") + os.pathsep + env["PATH"]
         if os.path.isdir(os.environ.get("TMPDIR", "")):
-            found["TMPDIR"] = os.environ["TMPDIR"]
-        found |= loader.variables(self.library_path) | features.variables()
-        return self.conda.activated(found) if self.conda else found
+            env["TMPDIR"] = os.environ["TMPDIR"]
+        env |= loader.variables(self.library_path) | features.variables()
+        return self.conda.activated(env) if self.conda else env
 
 
 def base_python() -> str:
@@ -254,8 +254,8 @@ async def ensure(
     from grid.worker.processes.wheels import Wheel
 
     cache_dir = _folder(cache_dir)
-    offered = [Wheel.local(each) if isinstance(each, Path) else each for each in wheels]
-    chosen = installer or Installer()
+    job_wheels = [Wheel.local(wheel) if isinstance(wheel, Path) else wheel for wheel in wheels]
+    job_installer = installer or Installer()
     conda = lock.read(lock_text)
     solution = conda.for_this_machine() if conda else None
     # If conda supplies the job's Python, this machine needs no other copy of that version.
@@ -263,39 +263,48 @@ async def ensure(
 
     async def packages(venv: Path) -> None:
         if python != python_minor():
-            await chosen.install_own_package(venv)
+            await job_installer.install_own_package(venv)
         if solution is not None:
             from grid.worker.processes.conda import prefix
 
             folders = cache_dir / f"{key}.conda", cache_dir / _DOWNLOADS, venv.parent
-            built = await prefix.install(solution, tool.prefix, chosen, *folders)
-            (folders[0] / _CONDA_RECORD).write_bytes(msgspec.json.encode(built))
-            if built.version:
+            conda_prefix = await prefix.install(
+                solution, rattler_env.prefix, job_installer, *folders
+            )
+            (folders[0] / _CONDA_RECORD).write_bytes(msgspec.json.encode(conda_prefix))
+            if conda_prefix.version:
                 await prefix.add_packages(
-                    built, tool.prefix, chosen, lock_text, offered, venv.parent
+                    conda_prefix,
+                    rattler_env.prefix,
+                    job_installer,
+                    lock_text,
+                    job_wheels,
+                    venv.parent,
                 )
                 return
-        await chosen.install(lock_text, offered, venv)
+        await job_installer.install(lock_text, job_wheels, venv)
 
     # A lock has the hashes of all platforms' wheels. One job could send another platform's wheel
     # under a false name, and must not spoil the environment for other jobs with that lock.
-    contents = "".join([lock_text, *(f"\n{each.name} {each.content_id}" for each in offered)])
+    key_text = "".join([lock_text, *(f"\n{wheel.name} {wheel.content_id}" for wheel in job_wheels)])
     # conda packages contain their own path, and their scripts may do less without a network.
-    contents += f"\n{cache_dir} {chosen.builds} {chosen.sandbox is None}" if conda else ""
-    key = environment_key(contents, python if python != python_minor() else "")
-    found = _open(cache_dir, key, python)
-    if conda and found is None:
+    key_text += (
+        f"\n{cache_dir} {job_installer.builds} {job_installer.sandbox is None}" if conda else ""
+    )
+    key = environment_key(key_text, python if python != python_minor() else "")
+    environment = _open(cache_dir, key, python)
+    if conda and environment is None:
         # This is a build of its own, so it can't happen while `packages` has the build lock.
-        tool = await rattler(cache_dir, nursery)
-    found = found or await _cached(packages, python, cache_dir, key, nursery)
-    venv = Path(found.prefix)
+        rattler_env = await rattler(cache_dir, nursery)
+    environment = environment or await _open_or_build(packages, python, cache_dir, key, nursery)
+    venv = Path(environment.prefix)
     if conda:
-        found = _with_conda(found, conda.runs_job)
+        environment = _with_conda(environment, conda.runs_job)
     if nursery is None:
-        await _compile(found, venv, chosen)
+        await _compile(environment, venv, job_installer)
     else:
-        nursery.start_soon(_compile, found, venv, chosen)
-    return found
+        nursery.start_soon(_compile, environment, venv, job_installer)
+    return environment
 
 
 async def _compile(environment: Environment, venv: Path, installer: Installer) -> None:
@@ -349,40 +358,42 @@ async def rattler(cache_dir: Path, nursery: Nursery | None = None) -> Environmen
 
     install = partial(Installer().install_own_package, requirement=RATTLER)
     key = environment_key(RATTLER)
-    return await _cached(install, python_minor(), _folder(cache_dir), key, nursery)
+    return await _open_or_build(install, python_minor(), _folder(cache_dir), key, nursery)
 
 
-def _with_conda(found: Environment, runs_job: bool) -> Environment:
+def _with_conda(environment: Environment, runs_job: bool) -> Environment:
     """Add its conda packages to an environment. With `runs_job`, they replace its Python."""
     from grid.worker.processes.installer import Prefix
 
     conda = msgspec.json.decode(
-        Path(f"{found.prefix}.conda", _CONDA_RECORD).read_bytes(), type=Prefix
+        Path(f"{environment.prefix}.conda", _CONDA_RECORD).read_bytes(), type=Prefix
     )
     if runs_job:
-        found = replace(found, python=conda.python, sites=(conda.site,), prefix=conda.path)
-    return replace(found, conda=conda)
+        environment = replace(
+            environment, python=conda.python, sites=(conda.site,), prefix=conda.path
+        )
+    return replace(environment, conda=conda)
 
 
-async def _cached(
+async def _open_or_build(
     packages: _Packages, python: str, cache_dir: Path, key: str, nursery: Nursery | None
 ) -> Environment:
     """Return the environment `key`, and build it first if necessary (see `ensure`)."""
     environment = _open(cache_dir, key, python)
     if environment is not None:
         return environment
-    held = await _locked(cache_dir / "build.lock")
-    found: list[Environment | Exception] = []
+    build_lock = await _locked(cache_dir / "build.lock")
+    outcome: list[Environment | Exception] = []
     done = trio.Event()
 
     async def install() -> None:
-        with held:
+        with build_lock:
             try:
-                found.append(await _install(packages, python, cache_dir, key))
+                outcome.append(await _install(packages, python, cache_dir, key))
             # The error is passed to the caller of `ensure`, unless that caller has been cancelled.
             # Raising the error here would cancel all other tasks in the nursery.
             except Exception as error:
-                found.append(error)
+                outcome.append(error)
             done.set()
 
     if nursery is None:
@@ -390,9 +401,9 @@ async def _cached(
     else:
         nursery.start_soon(install)
     await done.wait()
-    if isinstance(found[0], Exception):
-        raise found[0]
-    return found[0]
+    if isinstance(outcome[0], Exception):
+        raise outcome[0]
+    return outcome[0]
 
 
 async def _install(packages: _Packages, python: str, cache_dir: Path, key: str) -> Environment:
@@ -530,16 +541,16 @@ def _remove_stale(cache_dir: Path) -> None:
 
 def _evict(cache_dir: Path, keep: str) -> None:
     """Remove the least recently used environments above the limit. Needs the build lock."""
-    found = []
+    markers_by_age = []
     for marker in cache_dir.glob("*.used"):
         if (cache_dir / marker.stem).is_dir():
-            found.append((marker.stat().st_mtime, marker))
+            markers_by_age.append((marker.stat().st_mtime, marker))
         elif marker.stem != keep:
             # A marker without an environment is left over from a failed build.
             marker.unlink(missing_ok=True)
-    found.sort()
-    excess = len(found) - ENVIRONMENTS_MAX
-    for _, marker in found:
+    markers_by_age.sort()
+    excess = len(markers_by_age) - ENVIRONMENTS_MAX
+    for _, marker in markers_by_age:
         if excess > 0 and marker.stem != keep and _evict_one(cache_dir, marker):
             excess -= 1
     # Each environment has hard links to the downloads that it was built from, and to its own files.

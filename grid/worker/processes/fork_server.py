@@ -102,7 +102,7 @@ class ForkServer:
         self._waiting = trio.CancelScope()
         self._closed = False
         self._found = trio.Event()
-        self._present: tuple[bool, ...] = ()
+        self._programs_present: tuple[bool, ...] = ()
         self.ready = trio.Event()
         """An event that is set when the fork server accepts orders, or when it has died."""
         self.gone = trio.Event()
@@ -247,13 +247,13 @@ class ForkServer:
         WorkerStartError.
         """
         self._found = trio.Event()
-        self._present = ()
+        self._programs_present = ()
         with contextlib.suppress(OSError):
             orders.send_order(self._socket, orders.Find(programs, path), [])
             await self._await_answer(self._found)
-        if len(self._present) != len(programs):
+        if len(self._programs_present) != len(programs):
             raise WorkerStartError(f"the job's fork server ended: {self.last_error_line()}")
-        return [name for at, name in enumerate(programs) if not self._present[at]]
+        return [name for index, name in enumerate(programs) if not self._programs_present[index]]
 
     async def _await_answer(self, answered: trio.Event) -> None:
         """Wait while the fork server itself makes progress. Busy workers say nothing about it."""
@@ -344,15 +344,15 @@ class ForkServer:
         elif isinstance(report, orders.Fill):
             self.on_fill(report)
         elif isinstance(report, orders.Found):
-            self._present = report.present
+            self._programs_present = report.present
             self._found.set()
         elif isinstance(report, orders.Forked):
             if self.sandbox_spec is None and report.pid > 0:
                 self._groups[report.child] = report.pid
-            waiting = self._forks.get(report.child)
-            if waiting is not None:
-                waiting[1].append(report)
-                waiting[0].set()
+            pending_fork = self._forks.get(report.child)
+            if pending_fork is not None:
+                pending_fork[1].append(report)
+                pending_fork[0].set()
         else:
             self._groups.pop(report.child, None)
             on_exit = self._on_exit.pop(report.child, None)

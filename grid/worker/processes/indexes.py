@@ -64,7 +64,7 @@ def configured(uv: str, env: Mapping[str, str]) -> Indexes:
     command = [uv, "pip", "compile", "--quiet", "--no-header", "--offline", "--python"]
     command += [sys.executable, "--emit-index-url", "--emit-find-links", "-"]
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command,
             input="",
             capture_output=True,
@@ -75,7 +75,7 @@ def configured(uv: str, env: Mapping[str, str]) -> Indexes:
         )
     except (OSError, subprocess.SubprocessError):
         return Indexes()
-    options = re.findall(r"(?m)^--([\w-]+) (.+)$", done.stdout)
+    options = re.findall(r"(?m)^--([\w-]+) (.+)$", process.stdout)
     default = next((url for name, url in options if name == "index-url"), "")
     extra = tuple(url for name, url in options if name != "index-url")
     if default != PYPI or extra:
@@ -87,8 +87,8 @@ def configured(uv: str, env: Mapping[str, str]) -> Indexes:
         # Clusters without internet access keep their wheels in folders. uv has no variable that
         # switches indexes off, so its default index becomes a folder that contains nothing.
         links = ",".join(pip.get("find-links", "").split())
-        nowhere = {"UV_DEFAULT_INDEX": "file:///nonexistent"}
-        return Indexes("", (), nowhere | ({"UV_FIND_LINKS": links} if links else {}))
+        empty_index = {"UV_DEFAULT_INDEX": "file:///nonexistent"}
+        return Indexes("", (), empty_index | ({"UV_FIND_LINKS": links} if links else {}))
     default = pip.get("index-url") or PYPI
     variables = {"UV_DEFAULT_INDEX": default} if default != PYPI else {}
     for key, name in (("cert", "SSL_CERT_FILE"), ("proxy", "ALL_PROXY")):
@@ -108,15 +108,15 @@ def without_credentials(text: str) -> str:
 
 def without_repeats(found: list[Any]) -> list[Any]:
     """Keep the first index of each name, and the first default. uv rejects a second in one file."""
-    kept: list[Any] = []
+    unique_indexes: list[Any] = []
     for index in found:
         if not isinstance(index, dict) or not any(
             index.get(key) and isinstance(other, dict) and index[key] == other.get(key)
-            for other in kept
+            for other in unique_indexes
             for key in ("name", "default")
         ):
-            kept.append(index)
-    return kept
+            unique_indexes.append(index)
+    return unique_indexes
 
 
 def uv_files(env: Mapping[str, str]) -> list[Path]:
@@ -125,9 +125,9 @@ def uv_files(env: Mapping[str, str]) -> list[Path]:
         return [Path(env["UV_CONFIG_FILE"]).absolute()]
     if _is_set(env, "UV_NO_CONFIG"):
         return []
-    user = env.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-    shared = [*(env.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(os.pathsep), "/etc"]
-    groups = [[user], [] if _is_set(env, "UV_NO_SYSTEM_CONFIG") else shared]
+    user_folder = env.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+    system_folders = [*(env.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(os.pathsep), "/etc"]
+    groups = [[user_folder], [] if _is_set(env, "UV_NO_SYSTEM_CONFIG") else system_folders]
     candidates = [[Path(folder, "uv/uv.toml") for folder in group] for group in groups]
     return [file for group in candidates for file in list(filter(os.path.isfile, group))[:1]]
 
@@ -138,28 +138,28 @@ def _is_set(env: Mapping[str, str], name: str) -> bool:
 
 def _pip_settings(env: Mapping[str, str]) -> dict[str, str]:
     """Return the settings of `pip install`, by the rules in pip's guide to its configuration."""
-    chosen = env.get("PIP_CONFIG_FILE", "")
+    explicit_file = env.get("PIP_CONFIG_FILE", "")
     home = Path(env.get("HOME") or os.path.expanduser("~"))
-    shared = (env.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(os.pathsep)
-    files = [*(Path(folder, "pip/pip.conf") for folder in shared), Path("/etc/pip.conf")]
-    if not os.path.exists(chosen):
+    system_folders = (env.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(os.pathsep)
+    files = [*(Path(folder, "pip/pip.conf") for folder in system_folders), Path("/etc/pip.conf")]
+    if not os.path.exists(explicit_file):
         files += [
             home / ".pip/pip.conf",
             Path(env.get("XDG_CONFIG_HOME") or home / ".config", "pip/pip.conf"),
             home / "Library/Application Support/pip/pip.conf",
         ]
-    files += [Path(env.get("VIRTUAL_ENV") or sys.prefix, "pip.conf"), Path(chosen)]
+    files += [Path(env.get("VIRTUAL_ENV") or sys.prefix, "pip.conf"), Path(explicit_file)]
     sections: dict[str, dict[str, str]] = {"global": {}, "install": {}}
-    for file in files if chosen != os.devnull else ():
+    for file in files if explicit_file != os.devnull else ():
         parser = configparser.RawConfigParser()
         # pip itself reports a file that it can't parse.
         with contextlib.suppress(configparser.Error, UnicodeDecodeError):
             parser.read(file, encoding="utf-8")
         for name in filter(parser.has_section, sections):
             sections[name] |= {key.replace("_", "-"): value for key, value in parser.items(name)}
-    given = {
+    env_settings = {
         name.removeprefix("PIP_").lower().replace("_", "-"): value
         for name, value in env.items()
         if name.startswith("PIP_") and value
     }
-    return sections["global"] | sections["install"] | given
+    return sections["global"] | sections["install"] | env_settings

@@ -197,36 +197,42 @@ class WorkerPool:
         largest child.
         """
         # A container or a batch system may allow less than the machine has.
-        total = min(resources.machine_bytes()[0], capacity.memory_bytes())
+        total_bytes = min(resources.machine_bytes()[0], capacity.memory_bytes())
         killed_at_s = -RELIEF_S
-        room, used = 0, 0
+        room_bytes, used_bytes = 0, 0
         while True:
-            await next_poll(room)
+            await next_poll(room_bytes)
             began_s = trio.current_time()
             children = self.children()
             for child in children:
                 child.measure()
-            await self._recount(children, total)
+            await self._recount(children, total_bytes)
             for child in children:
                 if child.exceeds():
                     child.kill("memory")
             now, children = trio.current_time(), self.children()
-            before, used = used, sum(child.charged_bytes for child in children)
-            left = min(resources.machine_bytes()[1], total - used)
-            room = min(left, self.offer_bytes - used)
+            previous_bytes, used_bytes = used_bytes, sum(child.charged_bytes for child in children)
+            available_bytes = min(resources.machine_bytes()[1], total_bytes - used_bytes)
+            room_bytes = min(available_bytes, self.offer_bytes - used_bytes)
             # The job's trace needs many samples of memory that grows.
-            if used - before > GROWTH_BYTES_MIN or any(each.memory_bytes_max for each in children):
-                room = 0
-            releasing = on_measured(total, left)
-            left += releasing
-            if children and left < AVAILABLE_SHARE_MIN * total and now - killed_at_s > RELIEF_S:
+            if used_bytes - previous_bytes > GROWTH_BYTES_MIN or any(
+                each.memory_bytes_max for each in children
+            ):
+                room_bytes = 0
+            releasing_bytes = on_measured(total_bytes, available_bytes)
+            available_bytes += releasing_bytes
+            if (
+                children
+                and available_bytes < AVAILABLE_SHARE_MIN * total_bytes
+                and now - killed_at_s > RELIEF_S
+            ):
                 killed_at_s = now
                 # Prefer to kill a worker. Its tasks can run again, but the job depends on its
                 # driver.
                 largest = max(children, key=lambda each: (each.role == "worker", each.used_bytes))
                 largest.kill("memory")
             # Pause after a slow measurement, unless room is being made for tasks that may grow.
-            if not releasing:
+            if not releasing_bytes:
                 await trio.sleep(max(0.0, min(20 * (now - began_s), RELIEF_S) - POLL_S))
 
     async def _recount(self, children: list[Child], total_bytes: int) -> None:
@@ -235,8 +241,10 @@ class WorkerPool:
             self._recounted_s = trio.current_time()
             for child in children:
                 child.overcount_bytes = 0
-        used = sum(child.charged_bytes for child in children)
-        is_short = used > min(self.offer_bytes, (1 - memory.AVAILABLE_SHARE_MIN) * total_bytes)
+        used_bytes = sum(child.charged_bytes for child in children)
+        is_short = used_bytes > min(
+            self.offer_bytes, (1 - memory.AVAILABLE_SHARE_MIN) * total_bytes
+        )
         async with trio.open_nursery() as nursery:
             for child in children:
                 if is_short or child.exceeds():
@@ -261,7 +269,7 @@ class JobProcesses:
         self.environment = environment
         self.children: list[Child] = []
         """The job's running workers and driver."""
-        self._opened: list[Child] = []
+        self._children_to_close: list[Child] = []
         self._pool = pool
         self._setup = setup
         self._gpu_variables = gpu_variables
@@ -280,7 +288,7 @@ class JobProcesses:
 
         `open_workspace` assigns it, because the filler needs the runner.
         """
-        self._fills = 0
+        self._pending_fills = 0
         self._expiry: orders.Expire | None = None
         self._exceeded = ""
         self._watch = (
@@ -288,8 +296,8 @@ class JobProcesses:
             if sandbox_spec and sandbox_spec.limits
             else None
         )
-        self._watching = trio.CancelScope()
-        self._roots = 0
+        self._watch_scope = trio.CancelScope()
+        self._started_children = 0
         self._removals = trio.CapacityLimiter(1)
         self._memory_bytes_max = memory_bytes_max
         self._servers: dict[bool, ForkServer] = {}
@@ -321,7 +329,7 @@ class JobProcesses:
                 server.close()
                 with trio.CancelScope(shield=True):
                     await server.gone.wait()
-            for child in self._opened:
+            for child in self._children_to_close:
                 child.close()
                 child.printed = lambda message, data: None
             # The callbacks are reset because their references would otherwise keep all of the job's
@@ -329,7 +337,7 @@ class JobProcesses:
             self.relieve = lambda size: False
             self.on_exceeded = lambda error: None
             self.fill = None
-            self._watching.cancel()
+            self._watch_scope.cancel()
             self._pool.forget(self)
             self._closed.set()
 
@@ -343,7 +351,7 @@ class JobProcesses:
             self.on_exceeded(error)
 
         if self._watch is not None:
-            with self._watching:
+            with self._watch_scope:
                 await self._watch.run(exceeded)
         if self._exceeded:
             await self._closed.wait()
@@ -434,7 +442,7 @@ class JobProcesses:
                 self._servers[gpu], self._spare = self._spare, None
                 # If the spare has died in the meantime, fall through and start a new server.
                 with contextlib.suppress(WorkerStartError):
-                    return await self._confined(self._servers[gpu])
+                    return await self._prepare_server(self._servers[gpu])
             sandbox_spec = self._sandbox_spec
             if gpu and sandbox_spec:
                 sandbox_spec = replace(sandbox_spec, gpu=True)
@@ -443,9 +451,9 @@ class JobProcesses:
                 if self._closing.is_set():
                     raise WorkerStartError("the job's processes are closed")
             self._servers[gpu] = self._pool.start_server(self.environment, sandbox_spec)
-            return await self._confined(self._servers[gpu])
+            return await self._prepare_server(self._servers[gpu])
 
-    async def _confined(self, server: ForkServer) -> ForkServer:
+    async def _prepare_server(self, server: ForkServer) -> ForkServer:
         """Wait until the server is ready, and apply the kernel's resource limits to it."""
         await server.wait_ready()
         server.on_fill = functools.partial(self._on_fill, server)
@@ -460,11 +468,16 @@ class JobProcesses:
 
         async def answer(fill: Callable[[Path, bool], Awaitable[None]]) -> None:
             await fill(Path(os.fsdecode(report.path)), report.keeps_inode)
-            self._fills -= 1
+            self._pending_fills -= 1
             server.send(orders.Filled(report.number))
 
-        self._fills += 1
-        if self._nursery and self.fill and self._fills <= FILLS_MAX and not self._closing.is_set():
+        self._pending_fills += 1
+        if (
+            self._nursery
+            and self.fill
+            and self._pending_fills <= FILLS_MAX
+            and not self._closing.is_set()
+        ):
             self._nursery.start_soon(answer, self.fill)
         else:
             server.close()
@@ -485,9 +498,9 @@ class JobProcesses:
         setup = msgspec.structs.replace(setup, pinned=self._gpu_variables(devices, gpu))
         server = await self._ready_server(gpu and self._sandbox_spec is not None)
         assert self._nursery is not None, f"a {role} was started before its job was opened"
-        self._roots += 1
-        setup = with_root(setup, f"{role}-{self._roots}")
-        async with self._forks, _open_child(role, fds) as (child, handed, pipes):
+        self._started_children += 1
+        setup = with_root(setup, f"{role}-{self._started_children}")
+        async with self._forks, _open_child(role, fds) as (child, child_fds, pipes):
             if len(self._pool.children()) >= descriptors.children_max():
                 raise WorkerStartError(
                     f"the limit of {descriptors.limit()} open files allows no further {role}: "
@@ -496,10 +509,10 @@ class JobProcesses:
             if role == "worker":
                 await overlay.mount(server.pid, setup)
             child.stack_file = StackFile(setup, self._setup.code)
-            handed["stack"] = child.stack_file.fd
+            child_fds["stack"] = child.stack_file.fd
             number, pid = await server.fork(
                 role,
-                handed,
+                child_fds,
                 memory_bytes_max,
                 functools.partial(self._on_exit, child),
             )
@@ -509,7 +522,9 @@ class JobProcesses:
             child.root = setup.code
             child.machine, child.share_bytes = setup.name, memory_bytes_max
             child.on_fork(pid, functools.partial(server.kill, number))
-            self._opened = [other for other in self._opened if not other.closed] + [child]
+            self._children_to_close = [
+                other for other in self._children_to_close if not other.closed
+            ] + [child]
             if not child.exited.is_set():
                 self.children.append(child)
             for pipe in pipes:
@@ -576,8 +591,8 @@ class JobProcesses:
 
 def _why_missing(program: str, path: str) -> str:
     """Explain why a job can't run a program, given the job's PATH."""
-    if found := shutil.which(program, path=path):
-        folder = shlex.quote(os.path.dirname(os.path.realpath(found)))
+    if program_path := shutil.which(program, path=path):
+        folder = shlex.quote(os.path.dirname(os.path.realpath(program_path)))
         return f"the sandbox hides the program {program}: to show it, join with --share {folder}"
     advice = ", or is not on the peer's PATH (to send it from conda, add -r environment.yml)"
     return f"the program {program} is not installed{'' if '/' in program else advice}"
@@ -616,24 +631,24 @@ async def _open_child(
     ours, theirs = socket.socketpair()
     for end in (ours, theirs):
         end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, CHANNEL_BUFFER_BYTES)
-    mine = [theirs.detach()]
-    handed = {"channel": mine[0], **fds}
+    fds_to_close = [theirs.detach()]
+    child_fds = {"channel": fds_to_close[0], **fds}
     pipes: list[int] = []
     cell = None
     try:
         if role == "worker":
             cell_fd, cell = shared_cell()
-            mine.append(cell_fd)
-            handed["progress"] = cell_fd
-            read, handed["stderr"] = os.pipe()
-            mine.append(handed["stderr"])
-            pipes.append(read)
+            fds_to_close.append(cell_fd)
+            child_fds["progress"] = cell_fd
+            stderr_reader, child_fds["stderr"] = os.pipe()
+            fds_to_close.append(child_fds["stderr"])
+            pipes.append(stderr_reader)
         child = Child(role, ours, cell)
         try:
-            yield child, handed, pipes
+            yield child, child_fds, pipes
         except BaseException:
             child.close()
             raise
     finally:
-        for fd in (*mine, *pipes):
+        for fd in (*fds_to_close, *pipes):
             os.close(fd)

@@ -76,26 +76,26 @@ class Channels(msgspec.Struct):
     @classmethod
     def configured(cls) -> Channels:
         """Return this machine's settings. Raises EnvironmentFailed if a file is malformed."""
-        found: dict[str, Any] = {}
-        final: list[str] = []
+        settings: dict[str, Any] = {}
+        final_keys: list[str] = []
         for path in _files():
             try:
                 text = path.read_bytes()
-                table = {
+                file_settings = {
                     key: value
                     for key, value in (yaml.safe_load(text) or {}).items()
-                    if value is not None and key not in final
+                    if value is not None and key not in final_keys
                 }
-                found = _merged(found, table)
-                final += map(bytes.decode, _FINAL.findall(text))
-                msgspec.convert(found, cls)
+                settings = _merged(settings, file_settings)
+                final_keys += map(bytes.decode, _FINAL.findall(text))
+                msgspec.convert(settings, cls)
             # The parser's message is left out, because it may quote a password.
             except (OSError, yaml.YAMLError, AttributeError, msgspec.ValidationError):
                 raise EnvironmentFailed(f"{CANT_BUILD}{path} is not a valid .condarc") from None
         for key in ("channel_alias", "ssl_verify", "channel_priority"):
             if value := os.environ.get(f"CONDA_{key.upper()}"):
-                found[key] = value
-        return msgspec.convert(found, cls)
+                settings[key] = value
+        return msgspec.convert(settings, cls)
 
     def urls(self, channel: str) -> list[str]:
         """Return the URLs, with credentials, of an entry in a list of channels."""
@@ -104,14 +104,14 @@ class Channels(msgspec.Struct):
 
     def name(self, url: str, public_text: str = "") -> str:
         """Return what a lock calls the channel at `url`. `public_text` is the environment file."""
-        bare = _bare(url)
-        for name, place in (*self._places.items(), *_default_places(DEFAULTS).items()):
-            if bare == _bare(os.path.expandvars(place)):
+        bare = _without_secrets(url)
+        for name, channel_url in (*self._places.items(), *_default_urls_by_name(DEFAULTS).items()):
+            if bare == _without_secrets(os.path.expandvars(channel_url)):
                 return name
-        for server in (_bare(os.path.expandvars(self.channel_alias)), ANACONDA_ORG):
+        for server in (_without_secrets(os.path.expandvars(self.channel_alias)), ANACONDA_ORG):
             if bare.startswith(f"{server}/"):
                 return bare.removeprefix(f"{server}/")
-        if bare.startswith("http") and bare in _bare(public_text):
+        if bare.startswith("http") and bare in _without_secrets(public_text):
             return bare
         return (
             f"{urlsplit(bare).hostname or 'file'}#{hashlib.sha256(bare.encode()).hexdigest():.16}"
@@ -123,7 +123,7 @@ class Channels(msgspec.Struct):
         `anywhere` allows an http(s) URL that the settings don't list.
         """
         for url in (url for entry in self.channels for url in self.urls(entry)):
-            if name in (self.name(url), _bare(url)):
+            if name in (self.name(url), _without_secrets(url)):
                 return url
         is_url = name.startswith(("http://", "https://"))
         if _NAME.fullmatch(name) or (is_url and anywhere):
@@ -136,21 +136,21 @@ class Channels(msgspec.Struct):
 
     def variables(self) -> dict[str, str]:
         """Return the environment variables that apply the proxies and the certificates."""
-        found = {
+        env = {
             f"{scheme}_proxy".upper(): os.path.expandvars(url)
             for scheme, url in self.proxy_servers.items()
             if scheme in ("http", "https") and isinstance(url, str)
         }
         for place in (os.environ.get("REQUESTS_CA_BUNDLE", ""), str(self.certificates)):
             if os.path.exists(path := os.path.expanduser(place)):
-                found["SSL_CERT_DIR" if os.path.isdir(path) else "SSL_CERT_FILE"] = path
-        return found
+                env["SSL_CERT_DIR" if os.path.isdir(path) else "SSL_CERT_FILE"] = path
+        return env
 
     @property
     def _places(self) -> dict[str, str]:
         """The URLs of the named channels that are not below `channel_alias`."""
         return (
-            _default_places((*DEFAULTS, *self.default_channels))
+            _default_urls_by_name((*DEFAULTS, *self.default_channels))
             | {name: f"{url.rstrip('/')}/{name}" for name, url in self.custom_channels.items()}
             | {name: urls[0] for name, urls in self.mirrored_channels.items() if urls}
         )
@@ -178,11 +178,11 @@ def _merged(earlier: Any, later: Any) -> Any:
     return later
 
 
-def _default_places(urls: tuple[str, ...]) -> dict[str, str]:
+def _default_urls_by_name(urls: tuple[str, ...]) -> dict[str, str]:
     """Name the parts of "defaults" as conda does, such as "pkgs/main", also on a mirror."""
     return {f"pkgs/{url.rstrip('/').rpartition('/')[2]}": url for url in urls if "://" in url}
 
 
-def _bare(text: str) -> str:
+def _without_secrets(text: str) -> str:
     """Return a text without the passwords, tokens and queries of the URLs in it."""
     return re.sub(r"/t/[^/\s]+|\?\S*", "", without_credentials(text)).rstrip("/")

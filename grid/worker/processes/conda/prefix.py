@@ -83,20 +83,20 @@ async def install(
     EnvironmentFailed or OSError.
     """
     channels, path = await trio.to_thread.run_sync(Channels.configured), folder / "env"
-    missing = {
-        each.sha256: f"{channels.locate(each.channel, installer.builds)}/{each.subdir}/{each.file}"
-        for each in solution.packages
-        if not (store / each.sha256).exists()
+    missing_urls = {
+        pkg.sha256: f"{channels.locate(pkg.channel, installer.builds)}/{pkg.subdir}/{pkg.file}"
+        for pkg in solution.packages
+        if not (store / pkg.sha256).exists()
     }
-    for made in (store, path):
-        made.mkdir(parents=True, exist_ok=True)
-    download = {"files": missing, "system": solution.system, "store": str(store)}
+    for new_folder in (store, path):
+        new_folder.mkdir(parents=True, exist_ok=True)
+    download = {"files": missing_urls, "system": solution.system, "store": str(store)}
     await ask(rattler, channels, store.parent, "download", installer.build_limits, **download)
-    for each in solution.packages:
-        os.link(store / each.sha256, folder / each.file)
+    for pkg in solution.packages:
+        os.link(store / pkg.sha256, folder / pkg.file)
     prefix = Prefix(str(path), solution.python)
     arguments = {
-        "archives": [str(folder / each.file) for each in solution.packages],
+        "archives": [str(folder / pkg.file) for pkg in solution.packages],
         "prefix": prefix.path,
         "runs_scripts": installer.sandbox is not None,
     }
@@ -109,16 +109,18 @@ async def install(
         readable=[rattler, _TOOL, str(folder)],
     )
     try:
-        linked = msgspec.json.decode(answer, type=_Linked)
+        link_result = msgspec.json.decode(answer, type=_Linked)
     except msgspec.DecodeError:
         raise tools.EnvironmentFailed(
             f"{tools.CANT_BUILD}its conda packages set too many or invalid variables"
         ) from None
-    if linked.skipped:
-        log.warning("no sandbox, so no post-link script is run for: %s", ", ".join(linked.skipped))
+    if link_result.skipped:
+        log.warning(
+            "no sandbox, so no post-link script is run for: %s", ", ".join(link_result.skipped)
+        )
     # A batch job starts its Python scripts with this interpreter.
     python = {"GRID_CONDA_PYTHON": prefix.python} if solution.python else {}
-    return replace(prefix, variables=linked.variables | python)
+    return replace(prefix, variables=link_result.variables | python)
 
 
 async def add_packages(
@@ -135,15 +137,15 @@ async def add_packages(
     from the index into a virtual environment of the peer's Python, and the files are moved from
     there. Raises what `Installer.install` raises.
     """
-    python, stage = os.readlink(Path(rattler, "bin/python")), work / "stage"
+    python, staging_venv = os.readlink(Path(rattler, "bin/python")), work / "stage"
     await tools.run_uv(
-        work, "venv", "--relocatable", "--no-project", "--python", python, str(stage)
+        work, "venv", "--relocatable", "--no-project", "--python", python, str(staging_venv)
     )
     installer = replace(installer, prefix=prefix, members=None)
-    await installer.install(lock_text, wheels, stage)
-    source = stage / Path(sysconfig.get_path("purelib", "venv", {"base": "."}))
+    await installer.install(lock_text, wheels, staging_venv)
+    source = staging_venv / Path(sysconfig.get_path("purelib", "venv", {"base": "."}))
     argv = _command(rattler, work, "adopt", {"source": str(source), "site": prefix.site})
-    await installer.in_sandbox(argv, work, [stage], python, readable=[rattler, _TOOL])
+    await installer.in_sandbox(argv, work, [staging_venv], python, readable=[rattler, _TOOL])
 
 
 def _command(rattler: str, folder: Path, step: str, arguments: dict[str, Any]) -> list[str]:

@@ -92,15 +92,15 @@ async def solve(
     fails, they are chosen for this machine. As under conda, CUDA builds are chosen only if this
     machine has the driver.
     """
-    own, baseline = (
+    this_system, baseline = (
         _system(),
         {"__unix": "0", "__linux": "4.18", "__archspec": "1", "__glibc": GLIBC},
     )
-    baseline["__glibc"] = str(min(map(rattler.Version, (GLIBC, own.get("__glibc", GLIBC)))))
-    baseline |= {name: own[name] for name in own if name.startswith("__cuda")}
+    baseline["__glibc"] = str(min(map(rattler.Version, (GLIBC, this_system.get("__glibc", GLIBC)))))
+    baseline |= {name: this_system[name] for name in this_system if name.startswith("__cuda")}
     systems = [baseline] if platform.startswith("linux") else []
     if platform == str(rattler.Subdir.current()):
-        systems.append(baseline | own)
+        systems.append(baseline | this_system)
     gateway = rattler.Gateway(Path(cache), client=_client(checks_tls))
     while True:
         try:
@@ -122,8 +122,8 @@ async def solve(
                 add_pip_as_python_dependency=True,
             )
             return [
-                json.loads(each.to_json()) | {"channel": each.channel, "fn": each.file_name}
-                for each in records
+                json.loads(record.to_json()) | {"channel": record.channel, "fn": record.file_name}
+                for record in records
             ]
         except exceptions.SolverError:
             if not systems:
@@ -137,12 +137,12 @@ async def download(files: dict[str, str], system: list[str], checks_tls: bool, s
     `Channels.locate`. Raises ValueError if a file has another hash, or if this machine doesn't meet
     the requirements in `system`, such as "__glibc >=2.28".
     """
-    own = _system()
+    this_system = _system()
     for spec in map(rattler.MatchSpec, system):
         name = spec.name.normalized
-        record = rattler.PackageRecord(name, own.get(name, "0"), _build(), 0, "noarch")
-        if name not in own or not spec.matches(record):
-            has = f"has {own[name]}" if name in own else "has none"
+        record = rattler.PackageRecord(name, this_system.get(name, "0"), _build(), 0, "noarch")
+        if name not in this_system or not spec.matches(record):
+            has = f"has {this_system[name]}" if name in this_system else "has none"
             raise ValueError(f"its conda packages need {str(spec)[2:]}, but this machine {has}")
     client = _client(checks_tls)
     for sha256, url in files.items():
@@ -177,10 +177,10 @@ async def link(archives: list[str], prefix: str, runs_scripts: bool) -> dict[str
             if not runs_scripts:
                 skipped.append(name)
                 continue
-            about = {"PREFIX": prefix, "PKG_NAME": name, "PKG_VERSION": str(record.version)}
-            about["PKG_BUILDNUM"] = str(record.build_number)
+            script_env = {"PREFIX": prefix, "PKG_NAME": name, "PKG_VERSION": str(record.version)}
+            script_env["PKG_BUILDNUM"] = str(record.build_number)
             what = f"the post-link script of {name}"
-            _run_activated(prefix, '. "$0"', str(script), os.environ | about, what)
+            _run_activated(prefix, '. "$0"', str(script), os.environ | script_env, what)
     for name, text in SHIMS.items():
         if not os.path.lexists(path := Path(prefix, name)):
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -191,12 +191,12 @@ async def link(archives: list[str], prefix: str, runs_scripts: bool) -> dict[str
 
 async def adopt(source: str, site: str) -> None:
     """Move the Python packages in `source` to `site`, and remove conda's versions of them."""
-    for new in [*metadata.distributions(path=[source])]:
-        for old in [*metadata.distributions(name=new.name, path=[site])]:
-            for file in old.files or ():
+    for new_package in [*metadata.distributions(path=[source])]:
+        for conda_package in [*metadata.distributions(name=new_package.name, path=[site])]:
+            for file in conda_package.files or ():
                 Path(site, file).unlink(missing_ok=True)
         # These files include the package's programs, as "../../../bin/NAME".
-        for file in new.files or ():
+        for file in new_package.files or ():
             Path(site, file).parent.mkdir(parents=True, exist_ok=True)
             Path(site, file).unlink(missing_ok=True)
             shutil.move(Path(source, file), Path(site, file))
@@ -215,10 +215,10 @@ def _spec(text: str) -> Any:
 
 def _system() -> dict[str, str]:
     """Return the versions of this machine's virtual packages, such as "__glibc"."""
-    found = rattler.VirtualPackage.detect(rattler.VirtualPackageOverrides.from_env())
+    virtual_packages = rattler.VirtualPackage.detect(rattler.VirtualPackageOverrides.from_env())
     return {
         each.name.normalized: str(each.version)
-        for each in (package.into_generic() for package in found)
+        for each in (package.into_generic() for package in virtual_packages)
     }
 
 
@@ -239,11 +239,17 @@ def _client(checks_tls: bool) -> Any:
 
 def _activation(prefix: str) -> dict[str, str]:
     """Return the variables that activation sets. PATH has only the folders that it adds."""
-    before = {"PATH": os.defpath, "HOME": os.path.expanduser("~"), "CONDA_DEFAULT_ENV": prefix}
-    output = _run_activated(prefix, "/usr/bin/env -0", "sh", before, "an activation script")
-    after = dict(entry.split("=", 1) for entry in output.split("\0") if entry)
-    after["PATH"] = ":".join(dict.fromkeys(after["PATH"].replace(f":{os.defpath}", "").split(":")))
-    return {name: after[name] for name in after if name not in ("HOME", "PWD", "SHLVL", "_")}
+    initial_env = {"PATH": os.defpath, "HOME": os.path.expanduser("~"), "CONDA_DEFAULT_ENV": prefix}
+    output = _run_activated(prefix, "/usr/bin/env -0", "sh", initial_env, "an activation script")
+    activated_env = dict(entry.split("=", 1) for entry in output.split("\0") if entry)
+    activated_env["PATH"] = ":".join(
+        dict.fromkeys(activated_env["PATH"].replace(f":{os.defpath}", "").split(":"))
+    )
+    return {
+        name: activated_env[name]
+        for name in activated_env
+        if name not in ("HOME", "PWD", "SHLVL", "_")
+    }
 
 
 def _run_activated(prefix: str, command: str, name: str, env: dict[str, str], what: str) -> str:
@@ -252,7 +258,7 @@ def _run_activated(prefix: str, command: str, name: str, env: dict[str, str], wh
         Path(prefix), shell.ActivationVariables(current_path=[f"{prefix}/bin"]), shell.Shell.bash
     ).script
     argv = [shutil.which("bash") or "/bin/sh", "-c", f"{{\n{script}\n}} >&2\n{command}", name]
-    done = subprocess.run(argv, env=env, cwd=prefix, capture_output=True, errors="replace")
-    if done.returncode:
-        raise ValueError(f"{what} has failed: {(done.stdout + done.stderr)[-300:]}")
-    return done.stdout
+    process = subprocess.run(argv, env=env, cwd=prefix, capture_output=True, errors="replace")
+    if process.returncode:
+        raise ValueError(f"{what} has failed: {(process.stdout + process.stderr)[-300:]}")
+    return process.stdout
