@@ -57,6 +57,7 @@ from grid.transport.meter import METERED_BYTES_MIN, Meter, Traffic
 from grid.transport.noise import Buffer
 
 _HEADER: Final = struct.Struct(">BI")
+"""A frame's (kind, id)."""
 Answer: TypeAlias = Callable[[int, bytes], Awaitable[Buffer]]
 """A function that takes a request's kind and payload and returns the answer. It may raise only
 RemoteError.
@@ -131,17 +132,22 @@ class Link:
         self.tolerated_until_s = -math.inf
         """A read that starts now doesn't give up before this time, even if `DEAD_S` has passed."""
         self._original = channel
+        """The connection on which the link started."""
         self._replies_moving = 0
         """The number of directions in which an answer is being written or read at this moment."""
         self._replied_s = -math.inf
+        """The time at which an answer was last written or read completely."""
         self._moving = trio.Event()
+        """Set when `move` has supplied the new connection."""
         self._moved_directions = 0
         self._answer = answer
         self._handler_slots = trio.Semaphore(at_once)
         self._first = first
         self._numbers = count(1)
         self._asked: dict[int, _PendingRequest] = {}
+        """This side's unanswered requests, by frame id."""
         self._answering: dict[int, trio.CancelScope] = {}
+        """The other side's running and waiting requests, by frame id."""
         self._answering_bytes = 0
         self._scope = trio.CancelScope()
         self._nursery: trio.Nursery
@@ -238,6 +244,7 @@ class Link:
             until_s = trio.current_time() + stalled_s
             while not pending.done.is_set():
                 if (now_s := trio.current_time()) >= until_s:
+                    # Our answer may be queued behind others, so their progress extends the wait.
                     until_s = (now_s if self._replies_moving else self._replied_s) + stalled_s
                     if until_s <= now_s:
                         raise trio.TooSlowError
@@ -254,6 +261,7 @@ class Link:
         return bytes(pending.answer.payload)
 
     async def _write(self) -> None:
+        """Send batches from the outbox until a `BYE` has been sent or the connection breaks."""
         channel = self._original
         try:
             if self._first is not None:
@@ -312,10 +320,12 @@ class Link:
         return await channel.receive(max(DEAD_S, self.tolerated_until_s - trio.current_time()))
 
     def _reply_moved(self) -> None:
+        """Record that an answer has been written or read. This is unrelated to `move`."""
         self._replies_moving -= 1
         self._replied_s = trio.current_time()
 
     async def _take(self, frame: Frame) -> None:
+        """Handle one received frame. Raises ChannelClosed if the link must end."""
         kind, number, payload = frame
         if kind == PING:
             self.kept_there = bool(number)
@@ -324,6 +334,7 @@ class Link:
             self.on_note(bytes(payload))
             return
         self.last_used = trio.current_time()
+        # In a message, the frame's id is a flag that means urgent.
         if kind == MESSAGE and number and self.on_urgent is not None:
             await self.on_urgent(bytes(payload))
         elif kind == MESSAGE:
@@ -358,6 +369,7 @@ class Link:
             raise ChannelClosed("the other end broke the frame format")
 
     async def _reply(self, frame: Frame, scope: trio.CancelScope) -> None:
+        """Run the handler of one incoming request, and queue its answer or error."""
         try:
             with scope:
                 # A request about paths concerns only the transport, so it doesn't wait behind the

@@ -64,6 +64,7 @@ class Meter:
             self._bytes /= 2
 
     def _count(self) -> None:
+        """Add the time since the last call to the busy time, if a transfer was running."""
         now_s = trio.current_time()
         if self._running_transfers:
             self._busy_s += now_s - self._since_s

@@ -142,6 +142,8 @@ class HandshakeState:
     ) -> None:
         """Start a handshake with two 32-byte private keys. `ephemeral` must never be reused."""
         self._initiator = initiator
+        # The specification's names: `s` and `e` are our static and ephemeral keys, and `rs` and
+        # `re` are the remote side's.
         self._s = X25519PrivateKey.from_private_bytes(static)
         self._e = X25519PrivateKey.from_private_bytes(ephemeral)
         self._re = b""
@@ -195,6 +197,7 @@ class HandshakeState:
         Raises NoiseError if the message is invalid. The handshake cannot continue after that.
         """
         tokens = self._tokens(writing=False)
+        # This is undone only on success, so any exception below ends the handshake.
         self._dead = True
         if len(message) > MESSAGE_BYTES_MAX:
             raise NoiseError("a handshake message is too long")

@@ -28,13 +28,17 @@ class Pacing:
         self._counters = counters
         self._source_limits = Buckets(*HANDSHAKES_OF_SOURCE)
         self._all = Buckets(*HANDSHAKES_OF_ALL)
+        """The token bucket that all sources share. Its only key is None."""
         self._source_queues: WeakValueDictionary[str, trio.StrictFIFOLock] = WeakValueDictionary()
         self._shared_queue = trio.StrictFIFOLock()
+        """The queue for `_all`. Only each source's oldest handshake is in it, so sources alternate.
+        """
 
     async def turn(self, source: str) -> None:
         """Wait until `source` may start a handshake."""
         now_s = trio.current_time()
         queue = self._source_queues.setdefault(source, trio.StrictFIFOLock())
+        # Queue if others are waiting, so as not to overtake them, or if either bucket is empty.
         if (
             queue.locked()
             or self._shared_queue.locked()

@@ -174,6 +174,8 @@ class Reception:
             self._credentials.check_member(channel.hello)
         except NotAMember as error:
             chain = channel.hello.chain
+            # The signed membership statements about a chain, such as its revocation, go only to the
+            # machine whose key the chain certifies.
             evidence = (
                 self._credentials.statements_for(chain)
                 if chain and chain[-1].key == channel.hello.public
@@ -184,6 +186,7 @@ class Reception:
             )
             raise
         self._pacing.refund(source_of(channel.path.address[0]))
+        # A knock wants only the handshake, for example to learn who listens at this address.
         if purpose == KNOCK:
             await self._send_and_close(channel, Verdict(Code.OK))
             return

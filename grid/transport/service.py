@@ -27,6 +27,7 @@ from grid.transport.noise import Buffer
 from grid.transport.remote import Remote
 
 Lose = Callable[[Remote, Link, str], None]
+"""A function that closes a peer's link, and takes the reason as its last argument."""
 
 
 class ReadBlob(codec.Struct, frozen=True):

@@ -57,6 +57,7 @@ class _Run:
     """One run of a task that has called `grid.resume`."""
 
     task: Task
+    """The task's (stage, index)."""
     call: bytes = b""
     """The leader's name for the task's function and arguments, or b"" if nothing can be saved."""
     count: int = 0
@@ -68,8 +69,11 @@ class _Run:
     then: Callable[[], None] | None = None
     """The function to call after the last checkpoint. It is None while the task runs."""
     wake: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
+    """`_serve` waits here for a new checkpoint, or for the task to stop."""
     stopped: trio.Event = field(default_factory=trio.Event)
+    """Set when the task has stopped without a result."""
     over: trio.Event = field(default_factory=trio.Event)
+    """Set when the run will send no more checkpoints."""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
@@ -162,6 +166,7 @@ class CheckpointCourier:
             asker.send_nowait(answer)
 
     async def _ask(self, request: Request) -> TaskSaved:
+        """Give a request an id, and repeat it until a leader answers."""
         number = next(self.ids)
         self._answer_channels[number], answers = trio.open_memory_channel[TaskSaved](1)
         try:
@@ -216,6 +221,7 @@ class CheckpointCourier:
         return ""
 
     async def _send_newest(self, run: _Run) -> None:
+        """Store the waiting checkpoint as a blob, and offer it to the leader."""
         with trio.move_on_after(PAUSE_S):
             await run.stopped.wait()
         assert run.newest is not None, f"task {run.task} has no checkpoint to send"

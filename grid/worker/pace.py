@@ -100,6 +100,7 @@ class Pace:
         """Record that one worker took `elapsed_s` seconds to run `tasks` tasks."""
         assert tasks > 0, f"the number of timed tasks must be positive, but is {tasks}"
         assert elapsed_s >= 0, f"the tasks' duration is negative: {elapsed_s} s"
+        # A grain is the work of one normal bundle, whether by its time or by its number of tasks.
         grains = elapsed_s / limits.GRAIN_S + tasks / limits.GRAIN_TASKS_MAX
         weight = DECAY ** min(4.0, max(GRAINS_MIN, grains))
         self._seconds = self._seconds * weight + elapsed_s
@@ -151,6 +152,8 @@ class Pace:
             if is_measured
             else EXPECTED_S / per_task_s
         )
+        # Hand out half of a worker's share, so that the rest can even out the stage's end, but no
+        # less than is worth a bundle's fixed cost.
         tasks_by_balance = max(
             ceil(tasks_per_worker / 2), max(self._share_s_min, self._cost_s) / per_task_s
         )

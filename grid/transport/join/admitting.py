@@ -3,6 +3,8 @@
 The member opens the connection, and then serves it as if the newcomer had opened it. The newcomer
 gets its certificate, closes its port, and starts its peer on the same port. It still can't dial the
 member, so the member connects a second time, now to that peer.
+
+A machine's *hello* is what it says about itself in the handshake, such as its key and name.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ async def admit(mesh: Mesh, network: Network, address: Address) -> Hello:
     """Admit the machine that waits at `address`, and return its hello. Raises JoinError.
 
     If a member's peer is running there instead, connect to it and return its hello, which has a
-    chain. The machine may have joined by itself in the meantime.
+    certificate chain. The machine may have joined by itself in the meantime.
     """
     where = format_address(address)
     until_s = trio.current_time() + APPEAR_S

@@ -80,6 +80,7 @@ class Applicant:
         self._network = network
         self._invite = invite
         self._epoch_s = now_s - trio.current_time()
+        """The Unix time at which trio's clock was zero."""
         invite_addresses = filter(None, map(parse_address, invite.addresses))
         self._addresses = {
             format_address(address): address for address in (*via, *invite_addresses)
@@ -166,6 +167,7 @@ class Applicant:
 
         `authenticated` is passed to `initiate`. Raises HandshakeError.
         """
+        # True once this call has set `_is_presenting`. A concurrent call must not clear that flag.
         is_first = False
 
         def present(hello: Hello) -> None:
@@ -195,6 +197,7 @@ class Applicant:
         return channel, verdict
 
     def _verify_admission(self, verdict: Verdict, address: Address | None) -> Joined:
+        """Check the certificate chain in the answer of the member at `address`. Raises Refused."""
         grid, identity, now_s = self._invite.grid, self._credentials.identity, self._now_s
         roster = Roster(grid, identity.public)
         try:

@@ -48,6 +48,7 @@ async def wait(
     """
     applicant.listening = listener.address
     failures: list[JoinError] = []
+    # Maps each connection's scope to the host or IPv6 prefix that it comes from, oldest first.
     callers: dict[trio.CancelScope, str] = {}
 
     async def serve(stream: HalfCloseableStream, remote: Address, scope: trio.CancelScope) -> None:
@@ -82,6 +83,8 @@ async def wait(
                 await applicant.dial()
                 break
             except JoinError as error:
+                # Only the latest failure is kept, to be raised if the wait ends without an
+                # admission.
                 is_first_failure, failures[:] = not failures, [error]
                 if error.code not in PASSING_CODES:
                     break

@@ -15,6 +15,10 @@ relay, and later attempts are ever rarer.
 
 Several connections may succeed at once. The leader picks the first, and says so on it. Only then
 does either side move the link, so that both always move to the same connection.
+
+To *punch* is to try a simultaneous open (TCP hole punching). The leader here has nothing to do with
+a job's leader. A `Meeting` collects the connections of one attempt, which identify themselves with
+a random *ticket* (see `tickets.py`).
 """
 
 from __future__ import annotations
@@ -117,6 +121,7 @@ class DirectPaths:
             pause_s = min(4 * pause_s, RETRY_S_MAX)
 
     async def _attempt(self, link: Link) -> None:
+        """Propose one attempt, and move `link` to the first connection that succeeds."""
         self._count_attempt(link)
         port = await self._map_port()
         ticket = self.credentials.entropy(TICKET_BYTES)
@@ -186,6 +191,8 @@ class DirectPaths:
         proposal: GoDirect,
         moved: Callable[[], None],
     ) -> None:
+        """Dial and punch until the leader chooses a connection, or the attempt times out."""
+
         async def take_candidate() -> None:
             """Wait for a connection, and move to it if the leader chooses it."""
             channel = await meeting.take()

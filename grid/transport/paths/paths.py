@@ -93,6 +93,7 @@ class Paths:
         that carries blobs.
         """
         own_description = self._credentials.describe()
+        # Of the two ends of a relayed link, the one with the lower id looks for a direct path.
         if (
             features.PATHS not in own_description.features
             or features.PATHS not in link.channel.hello.features
@@ -207,6 +208,7 @@ class Paths:
             meeting = self.tickets.expect(peer, request.ticket)
             self._nursery().start_soon(self._serve_circuit, link, meeting)
             return b""
+        # The only remaining request is `OpenCircuit`, which asks this peer to be the relay.
         target = self.routes.neighbour(PeerId(request.target))
         if not self._is_relay:
             raise RemoteError("refused", "that machine does not relay")

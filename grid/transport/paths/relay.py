@@ -154,6 +154,7 @@ class Relay:
     async def _run(
         self, circuit: _Circuit, caller: Link, target: Link, caller_meeting: Meeting
     ) -> None:
+        """Open both legs, and copy bytes between them until the circuit closes or falls silent."""
         try:
             async with AsyncExitStack() as legs:
                 # The caller's leg comes first, so that only a caller that has paid for a handshake

@@ -103,6 +103,7 @@ class Routes:
         """Return the best guess of the address at which `peer` listens, if there is a route."""
         link = self.links.get(peer)
         linked_member = _member_at(link) if link is not None else None
+        # A direct link shows the peer's address. With a relayed link, a neighbour knows it better.
         if link is not None and linked_member is not None and link.channel.path.relay is None:
             return linked_member.address
         member = next(
@@ -142,6 +143,7 @@ class Routes:
             self._announce()
 
     def _announce(self) -> None:
+        """Send new neighbours the whole list of our neighbours, and the others its changes."""
         links = {peer: link for peer in self.links if (link := self.neighbour(peer))}
         old_members = self._announced
         members = {peer: _member_at(link) for peer, link in links.items()}

@@ -78,7 +78,11 @@ class ArgumentText:
         self._margin = max(map(len, forms), default=0)
 
     def of_task(self, function: Callable[..., Any], kind: int, item: Any) -> str:
-        """Describe an item of a segment of this `kind`. Return "" if that fails."""
+        """Describe one task's arguments, or return "" if that fails.
+
+        `kind` says what `item` is: a tuple of arguments (`MANY`), a pair of args and kwargs
+        (`CALL`), or else the only argument.
+        """
         try:
             args, kwargs = (item, {}) if kind == segment_format.MANY else ((item,), {})
             if kind == segment_format.CALL:
@@ -127,6 +131,7 @@ class ArgumentText:
         return ", ".join(shown)
 
     def _value(self, value: Any, room: int, depth: int) -> str:
+        """Describe any value in about `room` characters, or else by its class's name."""
         kind = type(value)
         try:
             text = self._scalar(value, room) or self._compound(value, room, depth) or _array(value)
@@ -136,6 +141,7 @@ class ArgumentText:
         return text or f"<{kind.__name__}>"
 
     def _scalar(self, value: Any, room: int) -> str:
+        """Describe a number, string, date or the like. Return "" for any other value."""
         kind = type(value)
         if value is None or kind is bool or kind is complex:
             return repr(value)
@@ -163,6 +169,7 @@ class ArgumentText:
         return repr(value) if is_decimal or name in _SHORT_REPR else ""
 
     def _compound(self, value: Any, room: int, depth: int) -> str:
+        """Describe a record or a container. Return "" for any other value."""
         kind = type(value)
         if (fields := _fields(value)) is not None:
             return f"{kind.__name__}({self._parts(fields, room - len(kind.__name__), depth)})"
@@ -204,6 +211,7 @@ class ArgumentText:
         pieces: list[str] = []
         for lo, hi in sorted(secret_spans):
             if hi > start:
+                # Secrets that touch or overlap share one mask.
                 pieces += [text[start:lo], MASK] if lo > start or not pieces else []
                 start = hi
         return "".join(pieces) + text[start:stop]

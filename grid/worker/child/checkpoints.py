@@ -13,6 +13,8 @@ earlier tasks that the worker has not collected yet.
 - Other files may be shared with other tasks, so they are not rolled back. They are saved only if
   they would otherwise be lost: the files in the sandbox's /tmp and home, which stay on this
   machine, and the files that the code before `resume` empties.
+
+The code calls these two groups of files *inside* and *outside*.
 """
 
 from __future__ import annotations
@@ -61,6 +63,7 @@ class WorkerAttempt(Attempt):
         self._open = files
         self._task = session.task
         self._printed = 0
+        """The position in the task's stdout at `grid.resume`."""
         self._files: _LoopFiles | None = None
         self._is_kept = False
         if not session.setup.resumes_tasks:
@@ -70,7 +73,9 @@ class WorkerAttempt(Attempt):
             self._is_kept = reply.text == wire.SAVES
             _warn(reply.warning)
             if reply.path:
+                # The earlier attempt may have read any file, and this worker has not seen which.
                 touches.current.give_up()
+                # The file holds (random bytes, loops), as `_send` wrote it.
                 loops = pickle.loads(serialize.map_file(reply.path, private=False))[1]
                 self.saved = {number: LoopCheckpoint(*loop) for number, loop in loops}
                 session.requests.unlink(reply.path)
@@ -84,6 +89,7 @@ class WorkerAttempt(Attempt):
         return super().obstacle() or (self._files.obstacle() if self._files is not None else "")
 
     def _effects(self) -> Any:
+        """Return (printed text, changed files) since `grid.resume`, or None if nothing is kept."""
         if self._files is None:
             return None
         return paths.relocatable_text(self._prints.since(self._printed)), self._files.save()
@@ -119,6 +125,7 @@ class _File(NamedTuple):
 
     change: Change
     flags: tuple[int, int] | None
+    """The flags of the file's first open for writing, and the union of those of all such opens."""
     was_missing: bool
     was_read: bool
 
@@ -132,12 +139,14 @@ class _LoopFiles:
         self._folder = folder.current
         self._root = self._folder.copy.root if self._folder is not None else ""
         self._written_paths = files.of_task()
+        """Maps each path that the task opens for writing to whether it has emptied the file."""
         self._emptied_before_resume = [
             path for path, empties in self._written_paths.items() if empties
         ]
         self._streams_before_resume = set(files.files)
         """The streams that were opened before `grid.resume`. The next attempt opens them again."""
         self._before = self._changed()
+        """The states of the files that had already changed at `grid.resume`, by name."""
         self._began_ns = changes.now_ns()
 
     def _changed(self) -> dict[str, State | None]:
@@ -200,6 +209,7 @@ class _LoopFiles:
             if state == state_at_resume and (state is None or state.changed_ns < self._began_ns):
                 continue
             flags = opens.opened.get(path)
+            # If the task has only appended to the file, saving the new bytes is enough.
             appends = (
                 flags[1] & (os.O_APPEND | os.O_TRUNC | os.O_RDWR) == os.O_APPEND
                 if flags

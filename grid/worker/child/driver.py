@@ -119,6 +119,7 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
             comparer.take(message, body)
 
     session = current.attach(channel, setup, take)
+    # Describe the script's functions, so that a later job can tell which results it may reuse.
     if setup.logs_keys:
         has_files = Private(setup, setup.sandbox).has_files if setup.sandbox else bool
         session.functions.describe = keys.Describer(bool(setup.reuse), has_files).describe

@@ -43,6 +43,7 @@ class _Kept(NamedTuple):
     script: Script
     """The script's globals, to which `function` belongs."""
     context: object
+    """The value of `_context` when the cache was last loaded."""
 
 
 class KeptCaches:
@@ -128,6 +129,8 @@ def _context(cache: Any, states: States) -> object:
         return settings, setups, touches.current.changes
     uses = uses_of(cache.__wrapped__)
     if not uses.is_complete:
+        # The function's uses are not all known. A new object equals no earlier context, so the
+        # cache is not reused.
         return object()
     possible_paths = texts_in(uses)
     return (

@@ -86,6 +86,7 @@ class Loader:
         """The latest pool whose tasks have run here, or () if only other tasks have."""
         self._caches = kept_caches.KeptCaches()
         self._segments: deque[tuple[wire.Run, Any, serialize.Segment]] = deque(maxlen=SEGMENTS_KEPT)
+        """The partly used segments, as (bundle, its message's body, unpickled segment)."""
         self._mapped: mmap.mmap | None = None
         os.register_at_fork(after_in_parent=self._note_fork)
 
@@ -108,6 +109,8 @@ class Loader:
         pickled_states, pickled = unwrap(function_table.fetched(data))
         states = load_states(pickled_states)
         self._check_pool(states)
+        # All functions of a pool with an initializer share one `__main__`, so that they see the
+        # globals that the initializer has set.
         if (pool := states.get(initializers.POOL)) and (script := states.get(DEFINITIONS.name)):
             script.module = self._mains.setdefault(pool, main_module.TaskMain(script))
         self._apply_states(states, run.threads)

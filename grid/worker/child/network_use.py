@@ -34,7 +34,10 @@ ADVICE: Final = (
 
 
 def watch(setup: wire.Setup, foreign_ports: set[tuple[int, int]]) -> None:
-    """Warn once, at this process's first use of the network."""
+    """Warn once, at this process's first use of the network.
+
+    `foreign_ports` has the (socket type, port) of each local port that was in use before the job.
+    """
     events = set(EVENTS)
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:

@@ -149,6 +149,7 @@ class Prints:
     def size(self) -> int:
         """The number of bytes on stdout that have not been taken yet."""
         end = os.lseek(self._file, 0, os.SEEK_END)
+        # A subprocess may have truncated the file.
         if end < self._base:
             self._base = 0
         return len(self._held) + end - self._base
@@ -206,6 +207,7 @@ class Prints:
         return data
 
     def _read(self, start: int, end: int) -> bytes:
+        """Return a range of the untaken stdout: `_held`, followed by the file from `_base` on."""
         data = self._held[start:end]
         offset, stop = (self._base + max(0, place - len(self._held)) for place in (start, end))
         while offset < stop and (piece := os.pread(self._file, stop - offset, offset)):
@@ -273,6 +275,7 @@ class Prints:
         if self._allowance <= 0:
             return b""
         self._allowance -= len(data)
+        # A negative allowance is the number of bytes to cut from the end.
         return data if self._allowance > 0 else data[: self._allowance or None] + TOO_MUCH
 
     def _send_copy(self, fd: int, data: bytes) -> None:

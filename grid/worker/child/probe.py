@@ -150,15 +150,19 @@ class Probe:
         # from the frame of the Python wrapper that `grid.api.patches` puts around it.
         elif name == FORWARDER_NAME and frame.f_locals["function"] == os.stat:
             self._see_path(next(iter(frame.f_locals["args"]), None))
+        # This is a lookup in `os.environ`.
         elif name == "__getitem__" and frame.f_globals is vars(os):
             if str(frame.f_locals.get("key")).endswith(_VARIABLES):
                 self.reads |= LOCAL
+        # `random.seed()` without an argument takes its seed from the operating system.
         elif (
             name == "seed"
             and frame.f_globals.get("__name__") == "random"
             and frame.f_locals.get("a") is None
         ):
             self.reads |= CHANCE
+        # The rest applies only to the first call of each of the user's own functions. The standard
+        # library and installed packages lie below a folder such as "python3.12".
         if (
             "/python3." in code.co_filename
             or code.co_name == "<module>"

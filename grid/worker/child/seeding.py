@@ -45,6 +45,7 @@ class Seeder:
         self._torch_seed: int | None = None
         """The last seed that this class gave PyTorch, or None if it is not seeding PyTorch."""
         self._loaded: dict[str, Callable[[int], Any]] = {}
+        """The seeding function of each imported generator, by its module's name."""
         for name in MASKS:
             if name in sys.modules:
                 self._imported(sys.modules[name])

@@ -80,6 +80,7 @@ class SeparateReporter(Reporter):
         return super()._report_results(printed=False)
 
     def _take_outside(self, index: int) -> TaskEffects:
+        """Print warnings about a task's writes outside the job's folder, and return no effects."""
         effects = super()._take_outside(index)
         # The files that the task left in /tmp or the home folder are not returned, so warn the
         # user. The warning is repeated for each task, because printed output may be dropped on its

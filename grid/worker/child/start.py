@@ -45,6 +45,7 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     if setup.base_snapshot and (mask := umask.of_job(setup.env)) is not None:
         os.umask(mask)
         del os.environ[umask.VARIABLE]
+    # `setup.sealed` names the variables of `--env`, whose values are secret.
     paths.set_secrets([setup.env[name] for name in setup.sealed])
     if setup.base_snapshot:
         paths.set_proxies(proxies.proxies(setup.env))
@@ -91,6 +92,8 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     # and uses of the network.
     unsent_hooks.guard(setup)
     private_folders = None if setup.sandbox is None else Private(setup, setup.sandbox)
+    # The workers of a sandbox share its /tmp and home, and note in a journal which of those files
+    # they have sent.
     journal = (
         Journal(private_folders, folder.current.copy.watch)
         if private_folders and folder.current and setup.role == "worker"

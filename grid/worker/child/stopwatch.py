@@ -95,6 +95,7 @@ class Stopwatch:
             now_ns, self._group = time.monotonic_ns(), range(first, first + count)
             if count == 1:
                 self._task = first
+                # `slow_us` is set once the trace is full, which ends the periodic announcements.
                 is_due = now_ns >= self._announce_at_ns and not self._run.slow_us
                 if self._was_slow or self._run.attempt or is_due:
                     now_ns = self._announce(now_ns)
@@ -153,6 +154,7 @@ class Stopwatch:
                 self._needs_samples.clear()
 
     def _sample(self) -> None:
+        """Note which task is running, and describe it once it has become slow."""
         with self._lock:
             index = self._cell[0]
             if index not in self._group:

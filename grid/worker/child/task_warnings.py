@@ -65,6 +65,7 @@ class TaskWarnings:
 
 
 def _dump(warning: warnings.WarningMessage) -> bytes:
+    """Pickle (exception, text, file, line, whether Python shows this warning only once)."""
     message, text = warning.message, str(warning.message)
     if not isinstance(message, Warning):
         message = warning.category(message)

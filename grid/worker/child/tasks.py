@@ -93,6 +93,7 @@ class TaskLoop:
         self._open = OpenFiles()
         self._open.watch()
         self._files = folder.current
+        """This worker's private copy of the job's folder, or None if it has none."""
         self._has_warned = False
         opens.on_reread = self._warn_of_journal
         self.session = current.attach(
@@ -151,6 +152,7 @@ class TaskLoop:
         """
         reporter = self.reporter
         reporter.begin(run)
+        # A bundle that has been both claimed and recalled runs only its first task.
         if self._recall[1] >= run.bundle:
             reporter.give_back(run.lo + 1)
         # Collect output from threads and programs that earlier tasks have left running.
@@ -192,6 +194,7 @@ class TaskLoop:
             self._files.take()
             outside_writes.current.skip()
         initializers.on_end = partial(self._after_initializer, loaded)
+        # The guard detects a task's changes to data that the script expects to see changed.
         if loaded.guard is not None:
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
             if self._files is None:
@@ -262,6 +265,7 @@ class TaskLoop:
                 except BaseException as error:
                     self._report_failure(index, error)
                     continue
+                # Simple results, such as numbers, are only collected here, and pickled together.
                 if type(value) in scalar_types:
                     scalars.append(value)
                 else:
@@ -320,6 +324,7 @@ class TaskLoop:
             )
 
     def _with_warnings(self, call: Callable[[Any], Any], item: Any) -> Any:
+        """Run one task, and attach the grid's new warnings to its result."""
         value = call(item)
         self._attach_warnings()
         return value
@@ -345,6 +350,7 @@ class TaskLoop:
         self.reporter.fail(index, error, error.__traceback__)
 
     def _before(self, index: int) -> None:
+        """Seed the generators for a task, or exit if the last task has left the process unfit."""
         if self._must_exit:
             self._end()
         self._seeder.seed(self._seeder.of(self.session.seed_stage, index))

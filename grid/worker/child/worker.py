@@ -77,8 +77,8 @@ class Worker:
     def __init__(self, channel: Channel, setup: wire.Setup, cell: memoryview) -> None:
         self._channel = channel
         self._bundles: dict[int, tuple[wire.Run, Any]] = {}
-        """The bundles that have not started, by number. The main thread and a `wire.Revoke` may
-        both want one. Whichever pops it first has it, so no lock is needed.
+        """The bundles that have not started, by number, as (message, body). The main thread and a
+        `wire.Revoke` may both want one. Whichever pops it first has it, so no lock is needed.
         """
         self._order: SimpleQueue[int] = SimpleQueue()
         """The bundles' numbers in the order of arrival, including those of revoked bundles."""
@@ -96,6 +96,7 @@ class Worker:
         threading.stack_size(previous_stack_size)
         if folder.current is not None:
             folder.current.fetch_first()
+        # `reading.pump(condition, timeout)` handles incoming messages until the condition holds.
         reading, order = self._session.reading, self._order
         while True:
             if self._bundles:
@@ -166,6 +167,7 @@ class Worker:
                 # This does nothing while the main thread is reading the socket.
                 reading.pump(_never, 0.0)
                 if self._session.nested:
+                    # Give up the task's core if it is only waiting for its subtasks.
                     slot.look()
 
 

@@ -95,7 +95,10 @@ class Marker:
         self._shares = shares
 
     async def create(self, has_records: bool = False) -> None:
-        """Create the marker. Whoever may write to the job's folder may also write to it."""
+        """Create the marker. Whoever may write to the job's folder may also write to it.
+
+        `has_records` adds the subfolder in which finished commands are recorded.
+        """
 
         def create(folder: int) -> None:
             mode = stat.S_IMODE(os.fstat(folder).st_mode) & ~stat.S_ISVTX
@@ -203,6 +206,7 @@ class Marker:
             for root in (share.text.removesuffix(":rw"), share.path):
                 if is_within(path, root):
                     is_writable[root] = is_writable.get(root) or share.is_writable
+        # If shared folders are nested, the innermost one decides.
         root = max(is_writable, key=len, default="")
         if not is_writable.get(root) or os.path.normpath(path) != path:
             raise FolderError(self._how_to_share())

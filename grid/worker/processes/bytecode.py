@@ -59,6 +59,7 @@ async def compile_missing() -> None:
 
 
 def _stale() -> list[str]:
+    """Return the source files to compile, leaving out folders that can't be written to."""
     grid_folder, *library_folders = libraries().values()
     roots = [
         grid_folder / "api",

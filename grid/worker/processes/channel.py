@@ -70,6 +70,7 @@ class ChildChannel:
         `JobProcesses` assigns one for the handshake, and `WorkerSupervisor` then replaces it.
         """
         self._out: deque[memoryview] = deque()
+        """The bytes for which the socket has had no room yet."""
         self._out_waiting = trio.Event()
         self._cell: mmap.mmap | bytearray | None = cell
         self._stages: dict[int, int] = {}
@@ -216,7 +217,10 @@ class ChildChannel:
         return bundle, index
 
     def recall(self, kept: int, last: int) -> None:
-        """Forbid a worker to begin tasks of the bundles up to `last`. See `wire.RECALL`."""
+        """Forbid a worker to begin tasks of the bundles up to `last`. See `wire.RECALL`.
+
+        The first task of bundle `kept` runs all the same.
+        """
         assert self._cell is not None, "a driver runs no bundles"
         # `pack_into` would clear the memory first, and so lift an earlier recall for a moment.
         with memoryview(self._cell)[wire.PROGRESS.size :].cast("q") as numbers:
@@ -243,6 +247,7 @@ class ChildChannel:
 
 
 _ENDS = frozenset({wire.Done, wire.Failed})
+"""The reports that end their bundle if they are marked `final`."""
 
 
 def shared_cell() -> tuple[int, mmap.mmap]:

@@ -262,16 +262,19 @@ async def ensure(
     python = python_minor() if conda and conda.runs_job else python
 
     async def packages(venv: Path) -> None:
+        """Fill a new virtual environment. `key` and `rattler_env` are set below, before this runs."""
         if python != python_minor():
             await job_installer.install_own_package(venv)
         if solution is not None:
             from grid.worker.processes.conda import prefix
 
+            # These hold the conda prefix, the shared downloads and temporary files.
             folders = cache_dir / f"{key}.conda", cache_dir / _DOWNLOADS, venv.parent
             conda_prefix = await prefix.install(
                 solution, rattler_env.prefix, job_installer, *folders
             )
             (folders[0] / _CONDA_RECORD).write_bytes(msgspec.json.encode(conda_prefix))
+            # The conda packages include a Python, so the other packages are installed for it.
             if conda_prefix.version:
                 await prefix.add_packages(
                     conda_prefix,

@@ -94,14 +94,18 @@ class ForkServer:
         self._stderr_output = b""
         self._open_files_max = open_files_max
         self._last = 0
+        """The number of the latest child."""
         self._forks: dict[int, tuple[trio.Event, list[orders.Forked]]] = {}
+        """The unanswered forks, by child number: an event, and a list that receives the answer."""
         self._on_exit: dict[int, Callable[[int | None], None]] = {}
         self._groups: dict[int, int] = {}
         """The process group of each running child, by child number. It is unused with a sandbox."""
         self._kills_due_s: dict[int, float] = {}
         self._waiting = trio.CancelScope()
+        """The scope of the wait for reports. `kill` cancels it, so that a new deadline applies."""
         self._closed = False
         self._found = trio.Event()
+        """Set when the server has answered an `orders.Find`, or has exited."""
         self._programs_present: tuple[bool, ...] = ()
         self.ready = trio.Event()
         """An event that is set when the fork server accepts orders, or when it has died."""
@@ -115,7 +119,7 @@ class ForkServer:
         self.sandbox_spec = sandbox_spec
         self.sandbox_info = sandbox_info
         self.on_fill: Callable[[orders.Fill], None] = lambda report: None
-        """Called when a child waits for a stub's content. Answer with `send`.
+        """Called when a child waits for a file to be downloaded. Answer with `send`.
 
         `JobProcesses` assigns it, because a spare server starts before its job is known.
         """
@@ -267,6 +271,7 @@ class ForkServer:
         """
         for init in processes.children(self.pid):
             for server in processes.children(init)[:1]:
+                # Search from the end of the list, where the newest children are.
                 for pid in processes.children(server)[: -resources.PROCESSES_MAX : -1]:
                     if processes.inner_pid(pid) == inner:
                         return pid
@@ -307,6 +312,7 @@ class ForkServer:
                 self._socket.shutdown(socket.SHUT_RDWR)
 
     async def _read_reports(self) -> None:
+        """Handle reports until the socket closes, one is malformed, or a kill is overdue."""
         reader = frames.FrameReader(orders.report_decoder)
         while True:
             try:
@@ -357,6 +363,7 @@ class ForkServer:
             self._groups.pop(report.child, None)
             on_exit = self._on_exit.pop(report.child, None)
             if on_exit is not None:
+                # The server is not trusted, so an impossible status counts as unknown.
                 on_exit(report.status if -signal.NSIG < report.status <= 0xFF else None)
 
     def _forget_children(self) -> None:

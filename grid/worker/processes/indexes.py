@@ -78,6 +78,7 @@ def configured(uv: str, env: Mapping[str, str]) -> Indexes:
     options = re.findall(r"(?m)^--([\w-]+) (.+)$", process.stdout)
     default = next((url for name, url in options if name == "index-url"), "")
     extra = tuple(url for name, url in options if name != "index-url")
+    # uv has indexes of its own, so pip's settings are ignored.
     if default != PYPI or extra:
         return Indexes(
             default, extra, links=tuple(url for name, url in options if name == "find-links")
@@ -129,6 +130,7 @@ def uv_files(env: Mapping[str, str]) -> list[Path]:
     system_folders = [*(env.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(os.pathsep), "/etc"]
     groups = [[user_folder], [] if _is_set(env, "UV_NO_SYSTEM_CONFIG") else system_folders]
     candidates = [[Path(folder, "uv/uv.toml") for folder in group] for group in groups]
+    # uv reads the user's file, and only the first of the system's files that exists.
     return [file for group in candidates for file in list(filter(os.path.isfile, group))[:1]]
 
 

@@ -105,7 +105,8 @@ class WorkerPool:
     ) -> None:
         """Run the pool until cancelled, and then kill all of its processes.
 
-        `on_measured` follows each measurement of the children (see `Slots.measured`).
+        `on_measured` is called after each measurement of the children, with the machine's total and
+        available memory. It returns the bytes that it is about to free (see `Slots.measured`).
         """
         async with trio.open_nursery() as self._nursery:
             try:
@@ -146,6 +147,7 @@ class WorkerPool:
             and spare.sandbox_spec is not None
             and spare.sandbox_spec.gpu != sandbox_spec.gpu
         ):
+            # A running sandbox can't gain or lose access to GPUs, so this spare is of no use.
             spare.close()
             await spare.gone.wait()
             spare = None
@@ -201,6 +203,7 @@ class WorkerPool:
         killed_at_s = -RELIEF_S
         room_bytes, used_bytes = 0, 0
         while True:
+            # The less room is left below the limits, the sooner the next measurement comes.
             await next_poll(room_bytes)
             began_s = trio.current_time()
             children = self.children()
@@ -291,6 +294,7 @@ class JobProcesses:
         self._pending_fills = 0
         self._expiry: orders.Expire | None = None
         self._exceeded = ""
+        """The message about the limit that the job has exceeded, or ""."""
         self._watch = (
             Watch(sandbox_spec.limits, self, sandbox_spec.folder, lambda size: self.relieve(size))
             if sandbox_spec and sandbox_spec.limits
@@ -480,6 +484,7 @@ class JobProcesses:
         ):
             self._nursery.start_soon(answer, self.fill)
         else:
+            # Nobody will download the file, so the process would stay paused for ever.
             server.close()
 
     async def _start(
@@ -571,6 +576,7 @@ class JobProcesses:
     def _on_exit(self, child: Child, status: int | None) -> None:
         with contextlib.suppress(ValueError):
             self.children.remove(child)
+        # A SIGKILL that the peer didn't order may come from the kernel's out-of-memory killer.
         is_unexplained = child.role == "worker" and status == -signal.SIGKILL and not child.why
         if is_unexplained and self._watch is not None and self._watch.take_oom_kill():
             child.why = "memory"

@@ -10,6 +10,8 @@ credentials. A channel without a name appears in the lock in one of two forms:
 - Any other URL could have a secret in any part, so the lock has only its host and its hash. Only a
   machine whose settings list that channel can use it. A folder always has this form, so a job can't
   make a machine read a folder that its owner has not listed.
+
+A *lock* here is a job's list of pinned packages (see `lock.py`).
 """
 
 from __future__ import annotations
@@ -88,6 +90,7 @@ class Channels(msgspec.Struct):
                 }
                 settings = _merged(settings, file_settings)
                 final_keys += map(bytes.decode, _FINAL.findall(text))
+                # Validate after each file, so that an error names the file at fault.
                 msgspec.convert(settings, cls)
             # The parser's message is left out, because it may quote a password.
             except (OSError, yaml.YAMLError, AttributeError, msgspec.ValidationError):

@@ -98,6 +98,7 @@ async def solve(
     )
     baseline["__glibc"] = str(min(map(rattler.Version, (GLIBC, this_system.get("__glibc", GLIBC)))))
     baseline |= {name: this_system[name] for name in this_system if name.startswith("__cuda")}
+    # Each system maps conda's virtual packages to their versions. They are tried in this order.
     systems = [baseline] if platform.startswith("linux") else []
     if platform == str(rattler.Subdir.current()):
         systems.append(baseline | this_system)
