@@ -99,6 +99,9 @@ class OutgoingQueue:
                 # Any other error, such as an oversized message, is a local bug. The peer is not at
                 # fault, so only this message is dropped.
                 except Exception:
-                    log.exception("a message for %s was dropped", self.name(peer))
+                    log.exception(
+                        "a message for %s was dropped. This is a bug in peergrid: please report it",
+                        self.name(peer),
+                    )
         finally:
             del self._queues[peer]

@@ -94,12 +94,17 @@ class Reception:
                 try:
                     stream, remote = await listener.accept()
                 except OSError as error:
-                    log.warning("can't accept connections for now: %s", error)
+                    log.warning(
+                        "can't accept connections for now: %s. The peer keeps trying", error
+                    )
                     await trio.sleep(ACCEPT_PAUSE_S)
                     continue
                 # The peer is shutting down, or a test has simulated a crash of its machine.
                 except trio.ClosedResourceError:
-                    log.warning("no longer listening: the socket was closed")
+                    log.warning(
+                        "no longer listening: the socket was closed. "
+                        "Unless the peer is stopping, restart it: grid set --restart"
+                    )
                     return
                 path = Path(Way.ACCEPTED, remote, local_address(stream)[0])
                 connections.start_soon(self.welcome, stream, path)
@@ -228,7 +233,8 @@ class Reception:
             self._service.fault(channel.peer, error)
             return Verdict(
                 Code.REFUSED,
-                f"the peer failed on this invite with an internal error: {type(error).__name__}",
+                f"the peer failed on this invite with an internal error: {type(error).__name__}. "
+                "The log of that peer has the details",
             )
         return Verdict(
             Code.OK,

@@ -97,7 +97,9 @@ class Service:
         except Exception as error:
             self.fault(peer, error)
             raise RemoteError(
-                "internal", f"the peer failed on this request: {type(error).__name__}"
+                "internal",
+                f"the peer failed on this request: {type(error).__name__}. "
+                "The log of that peer has the details",
             ) from error
 
     async def read_blob(self, peer: PeerId, meter: Meter, kind: int, message: bytes) -> Buffer:

@@ -50,7 +50,9 @@ async def provide(found: Environment, job: JobId, spec: JobSpec, services: Servi
     except EnvironmentFailed as error:
         if "sql-guards" in services.needs(spec):
             raise
-        logging.getLogger(__name__).warning("sqlglot can't be fetched: %s", error)
+        logging.getLogger(__name__).warning(
+            "sqlglot can't be fetched: %s. This matters only if the job uses grid.sql", error
+        )
         return found
     return replace(found, sqlglot=copy)
 

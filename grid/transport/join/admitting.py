@@ -53,7 +53,10 @@ async def admit(mesh: Mesh, network: Network, address: Address) -> Hello:
                 text = f"the machine at {where} was not admitted: {error.text}"
                 raise JoinError(error.code, text) from error
         except WrongGrid as error:
-            text = f"the machine at {where} waits with an invite to another grid"
+            text = (
+                f"the machine at {where} waits with an invite to another grid: "
+                "check the address, or give that machine an invite from this one (grid invite)"
+            )
             raise JoinError("wrong-grid", text) from error
         except VersionMismatch as error:
             raise JoinError("version", f"the machine at {where} can't join: {error}") from error

@@ -206,7 +206,10 @@ class Applicant:
             verify_chain(grid, verdict.chain, now_s, roster.amendments)
             membership = Membership(grid, identity, verdict.chain, roster.amendments)
         except (MembershipError, CodecError) as error:
-            text = f"the peer issued an invalid certificate: {error}"
+            text = (
+                f"the peer issued an invalid certificate: {error}. "
+                "Check both machines' clocks, and ask for a new invite"
+            )
             raise Refused(Code.REFUSED, text) from error
         member_addresses = dict.fromkeys([address, *map(parse_address, verdict.addresses)])
         usable = [each for each in member_addresses if each and each[0] not in UNSPECIFIED]

@@ -67,7 +67,7 @@ class WorkerAttempt(Attempt):
         self._files: _LoopFiles | None = None
         self._is_kept = False
         if not session.setup.resumes_tasks:
-            _warn("this machine's peer is of an earlier release; restart it")
+            _warn("this machine's peer is of an earlier release; restart it: grid set --restart")
         elif is_kept:
             reply = session.requests.ask(lambda id_: wire.ResumeTask(id_, *self._task[:2]))
             self._is_kept = reply.text == wire.SAVES

@@ -197,7 +197,14 @@ class ForkServerLoop:
         try:
             pid = self._opens.fork()
         except OSError as error:
-            self._report(control.Forked(order.child, 0, f"can't fork: {error.strerror}"))
+            self._report(
+                control.Forked(
+                    order.child,
+                    0,
+                    f"can't fork: {error.strerror}. "
+                    "Check the machine's free memory and its limit on processes (ulimit -u)",
+                )
+            )
             pid = -1
         if pid == 0:
             monitor_fds = {"opens": self._opens.connection}

@@ -194,7 +194,10 @@ class Marker:
                     call, abandon_on_cancel=True, limiter=_threads_of(path)
                 )
         except OSError as error:
-            raise FolderError(f"the folder {path} can't be used: {error.strerror}") from None
+            raise FolderError(
+                f"the folder {path} can't be used: {error.strerror}. "
+                "Check that it is mounted, and that the peer's user can write to it"
+            ) from None
         raise Interruption(f"the file server of {path} {SILENT} {ANSWER_S:g} s")
 
     @contextmanager

@@ -324,7 +324,12 @@ async def _compile(environment: Environment, venv: Path, installer: Installer) -
             if not os.access(venv / _COMPILED, os.F_OK):
                 await _add_bytecode(environment.conda, venv, installer)
     except (EnvironmentFailed, OSError, trees.TooDeepError) as error:
-        log.warning("the packages in %s can't be compiled: %s", venv, error)
+        log.warning(
+            "the packages in %s can't be compiled: %s. "
+            "They still work, but import more slowly. The next job that uses them tries again",
+            venv,
+            error,
+        )
     finally:
         _compiling.remove(venv)
 
@@ -426,7 +431,8 @@ def _folder(path: Path) -> Path:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise EnvironmentFailed(
-            f"no environments can be stored in {path}: {error.strerror}"
+            f"no environments can be stored in {path}: {error.strerror}. "
+            "Make it a writable folder on a disk with free space"
         ) from error
     return Path(os.path.abspath(path))
 
@@ -487,7 +493,8 @@ async def _build(packages: _Packages, python: str, cache_dir: Path, key: str) ->
             await packages(venv)
         if scope.cancelled_caught:
             raise EnvironmentFailed(
-                f"building the job's environment took longer than {BUILD_S_MAX:.0f} s"
+                f"building the job's environment took longer than {BUILD_S_MAX:.0f} s: "
+                "check this machine's connection to its package index, or use fewer packages"
             )
         for folder in filter(os.path.exists, (venv, cache_dir / f"{key}.conda")):
             await trio.to_thread.run_sync(_freeze, folder)
@@ -498,7 +505,8 @@ async def _build(packages: _Packages, python: str, cache_dir: Path, key: str) ->
         (cache_dir / key).chmod(0o555)
     except OSError as error:
         raise EnvironmentFailed(
-            f"the job's environment can't be built here: {error.strerror or error}"
+            f"the job's environment can't be built here: {error.strerror or error}. "
+            f"Check the free space and the permissions of {cache_dir}"
         ) from error
     finally:
         with trio.CancelScope(shield=True):

@@ -76,7 +76,8 @@ def read(lock_text: str) -> Lock | None:
         return msgspec.json.decode(lock_text.partition("\n")[0].removeprefix(MARK), type=Lock)
     except msgspec.DecodeError as error:
         raise EnvironmentFailed(
-            f"{CANT_BUILD}its list of conda packages is not valid: {error!s:.200}"
+            f"{CANT_BUILD}its list of conda packages is not valid: {error!s:.200}. "
+            "Submit the job again with the release of peergrid that this machine runs"
         ) from None
 
 

@@ -112,11 +112,14 @@ async def install(
         link_result = msgspec.json.decode(answer, type=_Linked)
     except msgspec.DecodeError:
         raise tools.EnvironmentFailed(
-            f"{tools.CANT_BUILD}its conda packages set too many or invalid variables"
+            f"{tools.CANT_BUILD}its conda packages set too many or invalid variables: "
+            "check their activation scripts (etc/conda/activate.d)"
         ) from None
     if link_result.skipped:
         log.warning(
-            "no sandbox, so no post-link script is run for: %s", ", ".join(link_result.skipped)
+            "no sandbox, so no post-link script is run for: %s. "
+            "If these packages fail, see why there is no sandbox: grid doctor",
+            ", ".join(link_result.skipped),
         )
     # A batch job starts its Python scripts with this interpreter.
     python = {"GRID_CONDA_PYTHON": prefix.python} if solution.python else {}

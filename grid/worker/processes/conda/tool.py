@@ -156,7 +156,10 @@ async def download(files: dict[str, str], system: list[str], checks_tls: bool, s
             raise ValueError(f"{url} can't be downloaded: {error}") from None
         with open("download", "rb") as file:
             if hashlib.file_digest(file, "sha256").hexdigest() != sha256:
-                raise ValueError(f"{url} doesn't have the hash in the job's lock")
+                raise ValueError(
+                    f"{url} doesn't have the hash in the job's lock: "
+                    "check that this machine's channel has the same files as the submitter's"
+                )
         os.rename("download", Path(store, sha256))
 
 
