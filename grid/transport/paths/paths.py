@@ -93,7 +93,6 @@ class Paths:
         that carries blobs.
         """
         own_description = self._credentials.describe()
-        # Of the two ends of a relayed link, the one with the lower id looks for a direct path.
         if (
             features.PATHS not in own_description.features
             or features.PATHS not in link.channel.hello.features
@@ -104,6 +103,7 @@ class Paths:
         if control:
             link.on_note = partial(self._handle_note, link)
             self.routes.add(link)
+        # Of the two ends of a relayed link, the one with the lower id looks for a direct path.
         if (
             link.channel.path.way is Way.RELAYED
             and self._credentials.identity.id < link.channel.peer

@@ -45,7 +45,7 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     if setup.base_snapshot and (mask := umask.of_job(setup.env)) is not None:
         os.umask(mask)
         del os.environ[umask.VARIABLE]
-    # `setup.sealed` names the variables of `--env`, whose values are secret.
+    # `setup.sealed` names the secret variables, whose values must be kept out of pickles.
     paths.set_secrets([setup.env[name] for name in setup.sealed])
     if setup.base_snapshot:
         paths.set_proxies(proxies.proxies(setup.env))

@@ -96,7 +96,7 @@ class Worker:
         threading.stack_size(previous_stack_size)
         if folder.current is not None:
             folder.current.fetch_first()
-        # `reading.pump(condition, timeout)` handles incoming messages until the condition holds.
+        # `reading.pump(condition, deadline)` handles incoming messages until the condition holds.
         reading, order = self._session.reading, self._order
         while True:
             if self._bundles:

@@ -262,7 +262,7 @@ async def ensure(
     python = python_minor() if conda and conda.runs_job else python
 
     async def packages(venv: Path) -> None:
-        """Fill a new virtual environment. `key` and `rattler_env` are set below, before this runs."""
+        """Fill a new virtual environment. `key` and `rattler_env` are assigned below."""
         if python != python_minor():
             await job_installer.install_own_package(venv)
         if solution is not None:
