@@ -56,18 +56,18 @@ def advance(worker: WorkerHandle) -> list[tuple[Bundle, int]]:
     Return the bundles that must be cut short, each with the first task that it loses.
     """
     oldest, *later = worker.bundles.values()
-    kept, last = worker.recalled
-    if max(worker.bundles) > last and is_overdue(worker):
+    first_recalled, last_recalled = worker.recalled
+    if max(worker.bundles) > last_recalled and is_overdue(worker):
         worker.recalled = oldest.number, max(worker.bundles)
         worker.child.recall(*worker.recalled)
         return []
-    begun, index = worker.child.position()
+    current_bundle, current_task = worker.child.position()
     cuts = []
     for bundle in (oldest, *later):
-        if bundle.number == begun <= last and index >= bundle.lo:
-            cuts.append((bundle, index + 1))
-        elif begun < bundle.number == kept:
+        if bundle.number == current_bundle <= last_recalled and current_task >= bundle.lo:
+            cuts.append((bundle, current_task + 1))
+        elif current_bundle < bundle.number == first_recalled:
             cuts.append((bundle, bundle.lo + 1))
-        elif begun < bundle.number <= last:
+        elif current_bundle < bundle.number <= last_recalled:
             cuts.append((bundle, bundle.lo))
     return cuts

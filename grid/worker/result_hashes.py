@@ -51,7 +51,7 @@ def plain(body: Payload) -> list[bytes]:
     if not isinstance(body, bytes) or not HEAD.size <= len(body) <= limits.RESULT_INLINE_BYTES:
         return []
     magic, kind, flags, count, buffers, classes = HEAD.unpack_from(body)
-    at = HEAD.size + count * CHUNK.size
+    offset = HEAD.size + count * CHUNK.size
     if (
         magic != MAGIC
         or kind
@@ -59,15 +59,15 @@ def plain(body: Payload) -> list[bytes]:
         or buffers
         or classes
         or count > BATCH_TASKS_MAX
-        or at > len(body)
+        or offset > len(body)
     ):
         return []
     pickles = []
-    for length, values, buffers in CHUNK.iter_unpack(body[HEAD.size : at]):
-        if values or buffers or length > PLAIN_BYTES_MAX or at + length > len(body):
+    for length, values, buffers in CHUNK.iter_unpack(body[HEAD.size : offset]):
+        if values or buffers or length > PLAIN_BYTES_MAX or offset + length > len(body):
             return []
-        pickles.append(body[at : at + length])
-        at += length
+        pickles.append(body[offset : offset + length])
+        offset += length
     return pickles
 
 

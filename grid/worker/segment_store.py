@@ -147,8 +147,10 @@ class SegmentStore:
         stage = self.stages.get(index)
         if stage is None:
             key = code or function.digest
-            earlier = self._paces.get(key)
-            pace = Pace(earlier, has_new_values=earlier is not None and not function.was_called)
+            earlier_pace = self._paces.get(key)
+            pace = Pace(
+                earlier_pace, has_new_values=earlier_pace is not None and not function.was_called
+            )
             self._paces[key], function.was_called = pace, True
             stage = HeldStage(index, options, options.needs, function, pace, name)
             self.stages[index], self.needs[stage.needs] = stage, None
@@ -167,20 +169,25 @@ class SegmentStore:
         held = self.stages[stage].held
         self.stages[stage].segments.add(segment)
         ready = body is not None and not segment.refs
-        known = held.get(segment.first)
-        if known is None:
+        existing = held.get(segment.first)
+        if existing is None:
             held[segment.first] = HeldSegment(segment, body, blob, holders, ready, digest or blob)
         # The bytes are still missing, so use the new blob and holders. The holders that were named
         # before may have left the grid.
-        elif known.body is None:
-            known.body, known.blob, known.holders, known.ready = body, blob, holders, ready
+        elif existing.body is None:
+            existing.body, existing.blob, existing.holders, existing.ready = (
+                body,
+                blob,
+                holders,
+                ready,
+            )
 
     def forget(self, stage: int, lo: int, hi: int) -> None:
         """Release the segments that lie entirely within the tasks [lo, hi)."""
-        known = self.stages[stage]
-        for segment in known.segments.overlapping(lo, hi):
+        held_stage = self.stages[stage]
+        for segment in held_stage.segments.overlapping(lo, hi):
             if lo <= segment.first and segment.end <= hi:
-                known.release(segment)
+                held_stage.release(segment)
 
     def remove(self, stages: Iterable[int], finished: Container[int]) -> list[int]:
         """Remove `stages`, which must have no tasks on this machine.

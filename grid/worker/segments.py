@@ -64,23 +64,23 @@ class SegmentTable:
             self._firsts.append(segment.first)
             self._segments.append(segment)
             return
-        at = bisect_left(self._firsts, segment.first, self._removed)
-        if at < len(self._firsts) and self._firsts[at] == segment.first:
-            assert self._segments[at].count == segment.count, (
-                f"{segment} and {self._segments[at]} start at the same task but differ in length"
+        position = bisect_left(self._firsts, segment.first, self._removed)
+        if position < len(self._firsts) and self._firsts[position] == segment.first:
+            assert self._segments[position].count == segment.count, (
+                f"{segment} and {self._segments[position]} start at the same task but differ in length"
             )
             return
         assert self.fits(segment), f"{segment} overlaps another segment"
-        self._firsts.insert(at, segment.first)
-        self._segments.insert(at, segment)
+        self._firsts.insert(position, segment.first)
+        self._segments.insert(position, segment)
 
     def remove(self, first: int) -> None:
         """Remove the segment that begins at task `first`, if there is one."""
-        at = bisect_left(self._firsts, first, self._removed)
-        if at == len(self._firsts) or self._firsts[at] != first:
+        position = bisect_left(self._firsts, first, self._removed)
+        if position == len(self._firsts) or self._firsts[position] != first:
             return
-        if at > self._removed:
-            del self._firsts[at], self._segments[at]
+        if position > self._removed:
+            del self._firsts[position], self._segments[position]
             return
         self._removed += 1
         if self._removed > 32 and 2 * self._removed > len(self._firsts):

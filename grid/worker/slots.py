@@ -150,7 +150,7 @@ class Slots:
         """True if the last `fill` has kept all free slots for a task that needs more of them."""
         self._turns: dict[str, Turns] = {}
         """The order of turns for each of `COUNTED`. It is empty while no tasks compete."""
-        self._shared_s = 0.0
+        self._turns_updated_s = 0.0
 
     @property
     def tags(self) -> frozenset[str]:
@@ -283,7 +283,7 @@ class Slots:
         self._promised, self._is_holding_back = {}, False
         queued: _Queued = {}
         in_use: dict[Party, Resources] = {}
-        free, room, now_s = self.total, self.memory_bytes, trio.current_time()
+        free_slots, free_bytes, now_s = self.total, self.memory_bytes, trio.current_time()
         for runner in self.runners:
             if self.rests_because:
                 _guarded(runner, runner.end_workers, not self._lets_tasks_finish)
@@ -292,25 +292,25 @@ class Slots:
             in_use[runner.party] = (
                 in_use[runner.party].plus(used) if runner.party in in_use else used
             )
-            free, room = free - used.cpus, room - used.memory_bytes
+            free_slots, free_bytes = free_slots - used.cpus, free_bytes - used.memory_bytes
             for each_demand in () if self.draining else runner.demands():
                 queued[each_demand] = runner
         if self.reservations.by_job:
-            free, room = self._add_reservations(queued, in_use)
+            free_slots, free_bytes = self._add_reservations(queued, in_use)
         bids = self._open_bids(queued, now_s)
         waiting = [*bids, *queued]
         if self._turns or len(waiting) > 1 or len(in_use) > 1:
             self._advance(now_s, in_use, waiting)
         if self._is_shrinking:
             # Surplus workers would keep their memory until their jobs end.
-            self._is_shrinking = free < 0
+            self._is_shrinking = free_slots < 0
             for each in self.runners:
                 _guarded(each, each.end_workers, busy_too=False)
-        needs_room = False
-        while free > 0 and not queued.keys().isdisjoint(waiting):
-            if (demand := self._next(waiting, queued, free, room)) is None:
+        claimed_memory = False
+        while free_slots > 0 and not queued.keys().isdisjoint(waiting):
+            if (demand := self._next(waiting, queued, free_slots, free_bytes)) is None:
                 break
-            promised = demand.promised
+            promised_before = demand.promised
             if demand in bids:
                 bids[demand].won(now_s)
                 self.timed.set()
@@ -325,15 +325,15 @@ class Slots:
                 self.runners.remove(source)
                 self.runners.append(source)
                 in_use[source.party] = self._in_use_by(source.party)
-                needs_room |= demand.needs.memory_bytes > 0
+                claimed_memory |= demand.needs.memory_bytes > 0
                 if self.reservations.by_job and source.busy:
                     self.reservations.note_running(source.party)
             else:
                 waiting.remove(demand)
                 continue
             party, cpus = demand.party, min(demand.needs.cpus, self.total)
-            free, room = free - cpus, room - demand.needs.memory_bytes
-            if demand.promised > promised:
+            free_slots, free_bytes = free_slots - cpus, free_bytes - demand.needs.memory_bytes
+            if demand.promised > promised_before:
                 self._promised[party] = self._promised.get(party, 0) + cpus
             for name, turns in self._turns.items():
                 if amount := cpus if name == "cpus" else getattr(demand.needs, name):
@@ -345,7 +345,7 @@ class Slots:
                 waiting.remove(demand)
         self.meter.read(now_s, in_use)
         # A task may take the memory that it has declared before the next measurement.
-        if needs_room:
+        if claimed_memory:
             self._make_room(now_s)
         # A worker that always has its next batch queued never frees its slot, so workers may queue
         # ahead only while no other tasks wait, and no slot has to be given up.
@@ -369,25 +369,25 @@ class Slots:
         for each in self.reservations.in_state(State.GRANTED):
             in_use[each.party] = each.needs
         room = self.room
-        wanting = [demand.party for demand in queued if not room.shortage(demand.needs)]
-        starved = {party for party in wanting if not in_use[party].cpus}
+        runnable_parties = [demand.party for demand in queued if not room.shortage(demand.needs)]
+        starved = {party for party in runnable_parties if not in_use[party].cpus}
         if not self.draining:
             queued |= dict.fromkeys(self.reservations.demands(room, starved), self.reservations)
         return self.total - self.busy, room.memory_bytes
 
     def _open_bids(self, queued: Iterable[Demand], now_s: float) -> dict[Demand, Bid]:
         """Return a demand for each job that bids against the queued tasks of other jobs."""
-        found = {}
+        open_bids = {}
         for party, bid in self.bids.items():
             if not queued or party in map(_PARTY, queued):
                 bid.reset()
             elif bid.is_open(now_s):
-                found[Demand(party, ONE_SLOT, self.total)] = bid
-        return found
+                open_bids[Demand(party, ONE_SLOT, self.total)] = bid
+        return open_bids
 
     def _advance(self, now_s: float, in_use: dict[Party, Resources], waiting: list[Demand]) -> None:
         """Bring the orders of turns up to date."""
-        elapsed_s, self._shared_s = now_s - self._shared_s, now_s
+        elapsed_s, self._turns_updated_s = now_s - self._turns_updated_s, now_s
         parties = {party for party, used in in_use.items() if used.cpus or used.gpus}
         is_alone = len(waiting) <= 1 and len(parties | {demand.party for demand in waiting}) <= 1
         if is_alone and not (self._turns and self._turns["cpus"].has_rivals):
@@ -417,20 +417,24 @@ class Slots:
             "cpus": lambda demand: min(demand.needs.cpus, self.total) <= free,
         }
         for demand in filter(self.reservations.is_owed, waiting):
-            if all(fits[name](demand) for name in COUNTED if getattr(demand.needs, name)):
+            if all(
+                fits[resource](demand) for resource in COUNTED if getattr(demand.needs, resource)
+            ):
                 return demand
-        for name in COUNTED:
-            rivals = [demand for demand in waiting if getattr(demand.needs, name)]
+        for resource in COUNTED:
+            rivals = [demand for demand in waiting if getattr(demand.needs, resource)]
             if not rivals:
                 continue
-            if name == "gpus":
+            if resource == "gpus":
                 rivals = [each for each in rivals if queued[each].keeps_gpus(each)] or rivals
             if self._turns:
-                winner = self._turns[name].pick(rivals, fits[name])
+                winner = self._turns[resource].pick(rivals, fits[resource])
             else:
-                winner = rivals[0] if fits[name](rivals[0]) else None
-            waiting = [each for each in waiting if each is winner or not getattr(each.needs, name)]
-            self._is_holding_back = name == "cpus" and winner is None
+                winner = rivals[0] if fits[resource](rivals[0]) else None
+            waiting = [
+                each for each in waiting if each is winner or not getattr(each.needs, resource)
+            ]
+            self._is_holding_back = resource == "cpus" and winner is None
         return waiting[0] if waiting else None
 
     async def watch(self) -> None:
@@ -454,11 +458,13 @@ class Slots:
         while True:
             if self.timed.is_set():
                 await trio.sleep(TIMEOUT_CHECK_S)
-                timed = [_guarded(runner, runner.check_timeouts) for runner in self.runners]
-                ends_s = [bid.until_s for bid in self.bids.values() if bid.is_holding]
-                if ends_s and min(ends_s) <= trio.current_time():
+                has_timed_tasks = [
+                    _guarded(runner, runner.check_timeouts) for runner in self.runners
+                ]
+                hold_ends_s = [bid.until_s for bid in self.bids.values() if bid.is_holding]
+                if hold_ends_s and min(hold_ends_s) <= trio.current_time():
                     self.fill()
-                elif not ends_s and not any(timed):
+                elif not hold_ends_s and not any(has_timed_tasks):
                     self.timed = trio.Event()
             else:
                 with trio.move_on_after(IDLE_CHECK_S):

@@ -347,11 +347,11 @@ class WorkerSupervisor:
         Return True if any worker had waiting tasks, so that the checks must continue.
         """
         workers = [worker for worker in self.workers if recall.has_waiting_tasks(worker)]
-        queued = self._runner.queue.total
+        queued_before = self._runner.queue.total
         for worker in workers:
             for bundle, first in recall.advance(worker):
                 self._cut(worker, bundle, first)
-        if self._runner.queue.total > queued:
+        if self._runner.queue.total > queued_before:
             self._runner.slots.fill()
         return bool(workers)
 
@@ -406,10 +406,11 @@ class WorkerSupervisor:
         if worker.has_nested_calls:
             self._runner.scheduler.relay_closed(worker)
         index, _ = worker.child.progress()
-        blamed = not worker.retired and worker.child.why not in ON_PURPOSE
+        counts_as_failure = not worker.retired and worker.child.why not in ON_PURPOSE
         bundles = list(worker.bundles.values())
         culprit = next(
-            (bundle for bundle in bundles if blamed and bundle.at <= index < bundle.hi), None
+            (bundle for bundle in bundles if counts_as_failure and bundle.at <= index < bundle.hi),
+            None,
         )
         # Don't queue the tasks again if the runner is closed. The same applies if the worker was
         # killed to give its task back to the job's leader. This peer's heartbeats then stop listing
@@ -420,7 +421,11 @@ class WorkerSupervisor:
         tracer = self._runner.tracer
         death = tracer.noted(worker, culprit, worker.death(culprit, index)) if culprit else None
         tracer.ended(worker, death)
-        if not blamed and not self._runner.runs_commands and worker.child.why == "dropped":
+        if (
+            not counts_as_failure
+            and not self._runner.runs_commands
+            and worker.child.why == "dropped"
+        ):
             self._count_rerun(worker.running, index)
         for bundle in bundles:
             worker.close(bundle)
@@ -435,7 +440,7 @@ class WorkerSupervisor:
             self._fail(worker, culprit.stage, death, b"")
         # The worker died outside any task. If that keeps happening, the first task that was sent to
         # the worker must eventually fail. Otherwise the job would start new workers forever.
-        elif bundles and blamed:
+        elif bundles and counts_as_failure:
             self._start_failures += 1
             if self._start_failures > limits.RETRIES_LOST_MAX:
                 first = bundles[0]

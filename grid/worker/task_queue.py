@@ -61,10 +61,10 @@ class TaskQueue:
 
         With `first`, a new stage is placed at the head instead, and a queued stage keeps its place.
         """
-        known = self._stages.get(work.stage)
-        ranges = RangeSet() if known is None else known
+        existing = self._stages.get(work.stage)
+        ranges = RangeSet() if existing is None else existing
         self.total += size_of(ranges.add(work.lo, work.hi))
-        if ranges and (known is None or not first):
+        if ranges and (existing is None or not first):
             self._stages[work.stage] = ranges
             self._stages.move_to_end(work.stage, last=not first)
 
@@ -113,34 +113,34 @@ class TaskQueue:
         stages = (
             each for each in self._stages if each not in self.placed or self.room(each) < math.inf
         )
-        seconds = {
-            stage: max(SECONDS_MIN, each_s)
+        task_s_by_stage = {
+            stage: max(SECONDS_MIN, task_s)
             for stage in stages
-            if (each_s := seconds_of(stage)) is not None
+            if (task_s := seconds_of(stage)) is not None
         }
-        left_s = share * sum(
-            self._stages[stage].count * each_s for stage, each_s in seconds.items()
+        budget_s = share * sum(
+            self._stages[stage].count * task_s for stage, task_s in task_s_by_stage.items()
         )
         # The ranges are collected from the tail backwards.
         taken: list[TaskRange] = []
-        for stage, each_s in reversed(seconds.items()):
+        for stage, task_s in reversed(task_s_by_stage.items()):
             ranges = self._stages[stage]
-            while ranges and left_s > 0 and len(taken) < STEAL_RANGES_MAX:
+            while ranges and budget_s > 0 and len(taken) < STEAL_RANGES_MAX:
                 lo, hi = next(reversed(ranges))
-                at = lo
-                if (hi - lo) * each_s > left_s:
-                    count = max(round(left_s / each_s), 0 if taken else 1)
-                    at = max(lo, hi - count)
-                    rounded = boundary(stage, at)
-                    at = rounded if lo < rounded < hi else at
+                split = lo
+                if (hi - lo) * task_s > budget_s:
+                    count = max(round(budget_s / task_s), 0 if taken else 1)
+                    split = max(lo, hi - count)
+                    rounded = boundary(stage, split)
+                    split = rounded if lo < rounded < hi else split
                 if (room := self.room(stage)) <= 0:
                     break
                 if room < math.inf:
                     lo, end = next(iter(ranges))
-                    at, hi, left_s = lo, min(end, lo + hi - at, lo + int(room)), 0
-                left_s -= (hi - lo) * each_s
-                if at < hi:
-                    taken.append(TaskRange(stage, at, hi))
+                    split, hi, budget_s = lo, min(end, lo + hi - split, lo + int(room)), 0
+                budget_s -= (hi - lo) * task_s
+                if split < hi:
+                    taken.append(TaskRange(stage, split, hi))
                     self.remove(*taken[-1])
         return joined(taken[::-1])
 

@@ -31,7 +31,7 @@ ENDED_MAX: Final = 64
 
 
 @dataclass(slots=True)
-class _Seen:
+class _WorkerState:
     """The facts about one worker that have not become a part of the trace yet."""
 
     row: int
@@ -66,7 +66,7 @@ class WorkerTracer:
         self.lane = LaneRecorder(time.time)
         self._store = store
         self._totals = totals
-        self._seen: dict[WorkerHandle, _Seen] = {}
+        self._seen: dict[WorkerHandle, _WorkerState] = {}
         self._measured_us = 0
         self._sharing = [self]
         """The tracers of all of the job's workspaces on this machine."""
@@ -84,24 +84,26 @@ class WorkerTracer:
 
     def started(self, worker: WorkerHandle) -> None:
         """Give a new worker the lowest row that is free."""
-        taken = {seen.row for each in self._sharing for seen in each._seen.values()}
-        self._seen[worker] = _Seen(next(row for row in itertools.count() if row not in taken))
+        used_rows = {state.row for tracer in self._sharing for state in tracer._seen.values()}
+        self._seen[worker] = _WorkerState(
+            next(row for row in itertools.count() if row not in used_rows)
+        )
 
     def slow(self, worker: WorkerHandle, message: wire.Slow) -> None:
         """Take a worker's description of a single task."""
-        bundle, seen = worker.bundles.get(message.bundle), self._seen[worker]
+        bundle, state = worker.bundles.get(message.bundle), self._seen[worker]
         if bundle is None or not bundle.at <= message.index < bundle.hi:
             return
-        task = self._task(seen, bundle, message.index, message.elapsed_us)
-        task.arguments, task.cpu_us = message.arguments[:TEXT_CHARS_MAX], _limited(message.cpu_us)
+        task = self._task(state, bundle, message.index, message.elapsed_us)
+        task.arguments, task.cpu_us = message.arguments[:TEXT_CHARS_MAX], _clamp(message.cpu_us)
         task.error = message.error[:TEXT_CHARS_MAX]
-        if message.has_ended and len(seen.ended) < ENDED_MAX:
-            seen.ended[task.index], seen.current = task, None
+        if message.has_ended and len(state.ended) < ENDED_MAX:
+            state.ended[task.index], state.current = task, None
 
     def noted(self, worker: WorkerHandle, bundle: Bundle, failure: wire.Failed) -> wire.Failed:
         """Return a failure with the note that names its task. Call this before recording it."""
-        seen = self._seen[worker]
-        task = seen.ended.get(failure.index, seen.current)
+        state = self._seen[worker]
+        task = state.ended.get(failure.index, state.current)
         is_known = task is not None and (task.stage, task.index) == (bundle.stage, failure.index)
         name = self._store.stages[bundle.stage].name
         return task_notes.noted(
@@ -112,21 +114,21 @@ class WorkerTracer:
         self, worker: WorkerHandle, bundle: Bundle, first: int, report: wire.Done | wire.Failed
     ) -> None:
         """Record the tasks from `first` to `bundle.at`, which have succeeded or failed."""
-        seen, lane, now_us = self._seen[worker], self.lane, self.lane.now_us()
-        elapsed_us, end = _limited(report.elapsed_us), bundle.at
-        peak_bytes = max(seen.peak_bytes, seen.last_bytes, _limited(report.peak_bytes))
-        span = Span(trace.TASKS, seen.row % ROWS_MAX, now_us - elapsed_us, now_us, elapsed_us)
-        span.count, span.size, span.cpu_us = end - first, peak_bytes, _limited(report.cpu_us)
-        span.wait_us = _limited(int((time.monotonic() - bundle.arrived_s) * 1e6) - elapsed_us)
+        state, lane, now_us = self._seen[worker], self.lane, self.lane.now_us()
+        elapsed_us, end = _clamp(report.elapsed_us), bundle.at
+        peak_bytes = max(state.peak_bytes, state.last_bytes, _clamp(report.peak_bytes))
+        span = Span(trace.TASKS, state.row % ROWS_MAX, now_us - elapsed_us, now_us, elapsed_us)
+        span.count, span.size, span.cpu_us = end - first, peak_bytes, _clamp(report.cpu_us)
+        span.wait_us = _clamp(int((time.monotonic() - bundle.arrived_s) * 1e6) - elapsed_us)
         span.function = lane.function(self._store.stages[bundle.stage].name)
         span.stage, span.first = bundle.stage, first
         if isinstance(report, wire.Failed):
-            task = seen.ended.pop(first, None) or self._task(seen, bundle, first, elapsed_us)
+            task = state.ended.pop(first, None) or self._task(state, bundle, first, elapsed_us)
             task.state, task.error, task.peak_bytes = trace.RAISED, headline(report), peak_bytes
             lane.add_task(task)
-            seen.current, span.failed = None, 1
-        for index in [index for index in seen.ended if index < end] if seen.ended else ():
-            task = seen.ended.pop(index)
+            state.current, span.failed = None, 1
+        for index in [index for index in state.ended if index < end] if state.ended else ():
+            task = state.ended.pop(index)
             task.state = trace.FAILED if task.error else trace.DONE
             span.failed += bool(task.error)
             if span.count == 1 or not task.peak_bytes:
@@ -134,7 +136,7 @@ class WorkerTracer:
             lane.add_task(task)
         self._totals.add(span.count - span.failed, span.failed, elapsed_us)
         lane.add(span)
-        seen.peak_bytes = 0
+        state.peak_bytes = 0
 
     def ended(self, worker: WorkerHandle, death: wire.Failed | None = None) -> None:
         """Record the last task of a worker that has exited. `death` is given if the task failed."""
@@ -161,12 +163,12 @@ class WorkerTracer:
         """Record the workers' memory, which the pool has just measured."""
         largest: Task | None = None
         size = 0
-        for worker, seen in self._seen.items():
+        for worker, state in self._seen.items():
             task = self.running(worker)
-            seen.last_bytes = worker.child.used_bytes
-            seen.peak_bytes = max(seen.peak_bytes, seen.last_bytes)
-            if task is not None and seen.last_bytes > size:
-                largest, size = task, seen.last_bytes
+            state.last_bytes = worker.child.used_bytes
+            state.peak_bytes = max(state.peak_bytes, state.last_bytes)
+            if task is not None and state.last_bytes > size:
+                largest, size = task, state.last_bytes
         since_us, now_us = self._measured_us, self.lane.now_us()
         self._measured_us = now_us
         if largest is not None:
@@ -186,12 +188,12 @@ class WorkerTracer:
         index, started_ns = worker.child.progress()
         if not bundle.at <= index < bundle.hi:
             return None
-        seen = self._seen[worker]
-        task = self._task(seen, bundle, index, (time.monotonic_ns() - started_ns) // 1000)
+        state = self._seen[worker]
+        task = self._task(state, bundle, index, (time.monotonic_ns() - started_ns) // 1000)
         task.peak_bytes = max(task.peak_bytes, worker.child.used_bytes)
         return task
 
-    def _task(self, seen: _Seen, bundle: Bundle, index: int, elapsed_us: int) -> Task:
+    def _task(self, seen: _WorkerState, bundle: Bundle, index: int, elapsed_us: int) -> Task:
         """Return the record of the task that a worker has been running for this long."""
         task = seen.current
         if task is None or (task.stage, task.index) != (bundle.stage, index):
@@ -199,7 +201,7 @@ class WorkerTracer:
             task = seen.current = Task(bundle.stage, index, name, trace.RUNNING, 0, 0)
             task.row, task.start_bytes = seen.row % ROWS_MAX, seen.last_bytes
         now_us = self.lane.now_us()
-        task.elapsed_us = min(_limited(elapsed_us), now_us)
+        task.elapsed_us = min(_clamp(elapsed_us), now_us)
         task.start_us = now_us - task.elapsed_us
         return task
 
@@ -209,7 +211,7 @@ def headline(failure: wire.Failed) -> str:
     return ": ".join(filter(None, (failure.type_name, failure.message)))
 
 
-def _limited(number: int) -> int:
+def _clamp(number: int) -> int:
     if 0 <= number <= NUMBER_MAX:
         return number
     return NUMBER_MAX if number > 0 else 0

@@ -231,7 +231,7 @@ class WorkerHandle:
             self.post(wire.Function(function.number), payloads.read(function.body))
         path, data, shared = self._arguments(bundle, held, spool)
         bundle.attempt, timed = stage.attempts.get(bundle.lo, 0), bool(options.task_timeout_s)
-        place = (
+        leading_fields = (
             bundle.number,
             bundle.stage,
             function.number,
@@ -242,7 +242,7 @@ class WorkerHandle:
         probe = stage.probed is not None and stage.probed.touches(bundle.lo, bundle.hi)
         self.post(
             wire.Run(
-                *place,
+                *leading_fields,
                 bundle.attempt,
                 path,
                 timed,
@@ -369,10 +369,10 @@ class WorkerHandle:
                 bundle.number, index, wire.TIMEOUT, "", message, stack, 0, final=False
             )
         status, why = self.child.status, self.child.why
-        how = why or (
+        cause = why or (
             f"signal {-status}" if status is not None and status < 0 else f"exit status {status}"
         )
-        kind, message = wire.DIED, f"the worker process died while it ran the task ({how})"
+        kind, message = wire.DIED, f"the worker process died while it ran the task ({cause})"
         if why == "memory":
             kind, message = wire.MEMORY, f"{OUT_OF_MEMORY}: {self.child.explain_memory()}"
         return wire.Failed(bundle.number, index, kind, "", message, "", 0, final=False)

@@ -129,9 +129,9 @@ class Services:
         """Return the recorder of this machine's part of a job's trace."""
         self.lanes[job] = lane = self.lanes.pop(job, None) or LaneRecorder(self.wall_s)
         in_use = [runner.tracer.lane for runner in self.slots.runners]
-        for each in list(self.lanes)[:-LANES_KEPT_MAX]:
-            if self.lanes[each] not in in_use:
-                del self.lanes[each]
+        for old_job in list(self.lanes)[:-LANES_KEPT_MAX]:
+            if self.lanes[old_job] not in in_use:
+                del self.lanes[old_job]
         return lane
 
     def marker(self, job: JobId, spec: JobSpec) -> Marker | None:
@@ -198,12 +198,12 @@ class Services:
 
     async def usual_sandbox_specs(self) -> list[SandboxSpec | None]:
         """Return the settings of the kinds of sandbox that submitted jobs usually get here."""
-        found = [await self.sandbox_spec(trusted=True)]
+        specs = [await self.sandbox_spec(trusted=True)]
         if self.sandbox is not None and self.allows_network:
-            found += [
+            specs += [
                 await self.sandbox_spec(network=True, trusted=trusted) for trusted in (True, False)
             ]
-        return found
+        return specs
 
 
 @dataclass(eq=False)

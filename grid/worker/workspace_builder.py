@@ -200,8 +200,8 @@ class _Builder:
         self.spool = payloads.Spool(
             folder / "held", folder / "spool", hostile=sandbox_spec is not None
         )
-        for made in (self.spool.folder, self.spool.exchange.folder):
-            made.mkdir(parents=True, exist_ok=True)
+        for subfolder in (self.spool.folder, self.spool.exchange.folder):
+            subfolder.mkdir(parents=True, exist_ok=True)
         data.exchange = self.spool.exchange
         data.quota = Quota(services.name, services.limits.scratch_bytes)
         data.lane = services.lane(job)
@@ -256,8 +256,8 @@ class _Builder:
         if self._sandbox_spec is not None:
             variables = self._sandbox_spec.sandbox.variables(variables, environment.python)
         if spec.options.network:
-            given = [*dict(spec.env), *decrypted]
-            variables |= network_settings.variables(self._services.trusts(spec), given)
+            names_set_by_job = [*dict(spec.env), *decrypted]
+            variables |= network_settings.variables(self._services.trusts(spec), names_set_by_job)
         if self._models is not None:
             await model_cache.fill(self._models, self._data, self._services.name)
             variables |= model_cache.variables(self._models, spec.options.network)
@@ -439,9 +439,9 @@ def _check_accepted(spec: JobSpec, services: Services, caller: Caller | None) ->
     """Raise RefusedError if this peer refuses the job, or can't load its compiled code."""
     if (refusal := services.refusal(spec)) and (caller is None or services.slots.total):
         raise RefusedError(refusal.reason)
-    foreign = [executables.why_foreign(each, "the job's code") for each in spec.platforms]
-    if foreign and all(foreign):
-        raise RefusedError(foreign[0])
+    mismatches = [executables.why_foreign(each, "the job's code") for each in spec.platforms]
+    if mismatches and all(mismatches):
+        raise RefusedError(mismatches[0])
 
 
 def _stores_results(services: Services, spec: JobSpec) -> bool:
@@ -547,22 +547,22 @@ async def _prepare_environment(
     services.installing[data.job] = spec.name
     data.lane.begin(trace.INSTALL)
     try:
-        found = await environment.ensure(
+        job_env = await environment.ensure(
             lock, spec.python, services.environments, services.nursery, installer, wheels
         )
         # Another Python than the peer's needs its own copy of `OWN_PACKAGE`. For conda's Python,
         # which must not run outside the sandbox, the lock includes that package.
-        if found.is_conda:
-            return found
+        if job_env.is_conda:
+            return job_env
         is_complete = spec.python == environment.python_minor() or (
-            await trio.Path(found.sites[0], OWN_PACKAGE).exists()
+            await trio.Path(job_env.sites[0], OWN_PACKAGE).exists()
         )
         if is_complete or members is None:
-            return found
+            return job_env
         # A copy from another member must stay out of the environment, which other jobs share.
         site = folder / "site-packages"
-        await members.unpack_own_package(os.readlink(found.python), site)
-        return replace(found, sites=(*found.sites, str(site)))
+        await members.unpack_own_package(os.readlink(job_env.python), site)
+        return replace(job_env, sites=(*job_env.sites, str(site)))
     finally:
         data.lane.end(trace.INSTALL)
         services.installing.pop(data.job, None)

@@ -34,13 +34,13 @@ def libraries() -> dict[str, Path]:
 
     A job uses these copies of the libraries only if its own environment lacks them.
     """
-    found = {"grid": Path(__file__).parents[2]}
+    folders = {"grid": Path(__file__).parents[2]}
     for name in ("cloudpickle", "msgspec", "fsspec", "sqlglot"):
         spec = importlib.util.find_spec(name)
         assert spec is not None, f"{name} is not installed"
         assert spec.origin is not None, f"the package {name} has no location on disk"
-        found[name] = Path(spec.origin).parent
-    return found
+        folders[name] = Path(spec.origin).parent
+    return folders
 
 
 def _linked_libraries() -> list[Path]:

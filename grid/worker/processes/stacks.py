@@ -85,7 +85,7 @@ class StackFile:
             first = distinct.setdefault((thread.name == MAIN, thread.frames), thread)
             first.count += first is not thread
         for thread in distinct.values():
-            thread.frames = tuple(self._readable(frame, sources) for frame in thread.frames)
+            thread.frames = tuple(self._for_display(frame, sources) for frame in thread.frames)
         return sorted(distinct.values(), key=lambda thread: thread.name != MAIN)
 
     def _text(self) -> str:
@@ -94,7 +94,7 @@ class StackFile:
         size = min(os.lseek(self.fd, 0, os.SEEK_CUR), FILE_BYTES)
         return os.pread(self.fd, size, 0).decode("ascii", "replace")
 
-    def _readable(self, frame: Frame, sources: dict[str, list[bytes]]) -> Frame:
+    def _for_display(self, frame: Frame, sources: dict[str, list[bytes]]) -> Frame:
         """Return a frame with a short file name, and with its source if the file is the job's."""
         file, source, setup = os.path.normpath(frame.file), "", self._setup
         # With `python job.py`, the process uses the files in the script's folder, and not a copy.
@@ -114,43 +114,48 @@ class StackFile:
 
 def _parse(text: str) -> list[Thread]:
     """Return the threads of the first dump in `text`, with all their frames."""
-    found: list[tuple[Thread, list[Frame]]] = []
+    stacks: list[tuple[Thread, list[Frame]]] = []
     lines = text.partition(END)[0].split("\n")
     for line in lines:
         if header := _THREAD.fullmatch(line):
-            found.append((Thread(_printable(_unescaped(header[1] or "")), ()), []))
-        elif found and (call := _FRAME.fullmatch(line)):
-            number = int(call[2]) if call[2].isdigit() and len(call[2]) < 10 else 0
+            stacks.append((Thread(_printable(_unescaped(header[1] or "")), ()), []))
+        elif stacks and (call := _FRAME.fullmatch(line)):
+            line_number = int(call[2]) if call[2].isdigit() and len(call[2]) < 10 else 0
             function = _printable(_unescaped(call[3]))
-            found[-1][1].append(Frame(_unescaped(call[1]), number, function, ""))
-        elif found and line == "  ...":
-            found[-1][0].is_cut = True
-    for thread, frames in found:
+            stacks[-1][1].append(Frame(_unescaped(call[1]), line_number, function, ""))
+        elif stacks and line == "  ...":
+            stacks[-1][0].is_cut = True
+    for thread, frames in stacks:
         thread.frames = tuple(reversed(frames))
     # `faulthandler` puts the main thread last, or writes "..." if there are too many threads.
-    if found and found[0][0].name != MAIN and "..." not in lines:
-        found[-1][0].name = MAIN
-    return [thread for thread, _ in found]
+    if stacks and stacks[0][0].name != MAIN and "..." not in lines:
+        stacks[-1][0].name = MAIN
+    return [thread for thread, _ in stacks]
 
 
 def _hide_own_frames(thread: Thread) -> bool:
     """Remove peergrid's frames from a thread. Return False if the thread itself is peergrid's."""
     frames = thread.frames
-    own = [frame.file.removeprefix(_OWN_CODE) for frame in frames if _is_own(frame)]
+    peergrid_files = [
+        frame.file.removeprefix(_OWN_CODE) for frame in frames if _is_peergrid_frame(frame)
+    ]
     calls = [(frame.file, frame.function) for frame in frames]
     if _WAIT in calls:
         frames = frames[: calls.index(_WAIT)]
-        thread.waits_for = next((_WAITS[file] for file in own if file in _WAITS), "the grid")
+        thread.waits_for = next(
+            (_WAITS[file] for file in peergrid_files if file in _WAITS), "the grid"
+        )
     thread.frames = tuple(
         frame
         for frame in frames
-        if not _is_own(frame) and not _STARTERS.fullmatch(f"{frame.file} {frame.function}")
+        if not _is_peergrid_frame(frame)
+        and not _STARTERS.fullmatch(f"{frame.file} {frame.function}")
     )
-    is_users = any(not _STANDARD.search(frame.file) for frame in thread.frames)
-    return thread.name == MAIN or is_users or not own
+    has_user_code = any(not _STANDARD.search(frame.file) for frame in thread.frames)
+    return thread.name == MAIN or has_user_code or not peergrid_files
 
 
-def _is_own(frame: Frame) -> bool:
+def _is_peergrid_frame(frame: Frame) -> bool:
     return frame.file.startswith(_OWN_CODE)
 
 

@@ -75,14 +75,18 @@ async def for_installs(cache_dir: Path) -> AsyncIterator[Settings]:
             env["UV_CONFIG_FILE"] = str(folder / "uv.toml")
         # uv locks the credentials of `uv auth login` in order to read them, and silently goes
         # without them if their folder is read-only. It therefore gets a copy.
-        stored = (await tools.run([tools.uv_program(), "auth", "dir"], folder, env)).strip()
+        credentials_dir = (
+            await tools.run([tools.uv_program(), "auth", "dir"], folder, env)
+        ).strip()
         env["UV_CREDENTIALS_DIR"] = str(folder / "credentials")
         with suppress(FileNotFoundError, PermissionError):
-            await trio.to_thread.run_sync(shutil.copytree, stored, env["UV_CREDENTIALS_DIR"])
-        found = await trio.to_thread.run_sync(
+            await trio.to_thread.run_sync(
+                shutil.copytree, credentials_dir, env["UV_CREDENTIALS_DIR"]
+            )
+        machine_indexes = await trio.to_thread.run_sync(
             indexes.configured, tools.uv_program(), env, abandon_on_cancel=True
         )
-        yield Settings(env | dict(found.variables), found, folder)
+        yield Settings(env | dict(machine_indexes.variables), machine_indexes, folder)
 
 
 def _write_filtered(target: Path, env: tools.Variables) -> None:

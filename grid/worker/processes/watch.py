@@ -201,7 +201,7 @@ class Watch:
         self._watched = watched
         self._folder = folder
         self._free = usage.free_bytes(folder)
-        self._free_min = min(FREE_BYTES_MIN, self._free[0] // 20)
+        self._disk_free_min = min(FREE_BYTES_MIN, self._free[0] // 20)
         self._disk_max = limits.scratch_bytes or max(
             WRITTEN_BYTES_MAX, int(DISK_SHARE * self._free[0])
         )
@@ -209,12 +209,12 @@ class Watch:
         self._threads_max = limits.threads_max
         # The kernel's limits are set a little higher than ours. The watch then usually notices an
         # excess first, and can tell the user which limit was exceeded.
-        higher = int(self._memory_max * KERNEL_MARGIN), self._threads_max + 16
-        self._cgroup = kernel.Cgroup(limits.cgroup, *higher) if limits.cgroup else None
+        kernel_limits = int(self._memory_max * KERNEL_MARGIN), self._threads_max + 16
+        self._cgroup = kernel.Cgroup(limits.cgroup, *kernel_limits) if limits.cgroup else None
         self._threads: usage.Threads = {}
         self._counts = usage.Memory()
         self._limiter = trio.CapacityLimiter(4)
-        self._written: int | None = None
+        self._written_when_full: int | None = None
         self._denials = 0
         self._oom_since_s = math.inf
         self._began_s = 0.0
@@ -253,9 +253,9 @@ class Watch:
 
     def _threads_below(self, roots: Sequence[int]) -> usage.Threads:
         return {
-            pid: own
+            pid: thread_ids
             for root in roots
-            for pid, own in usage.threads_below(root, self._threads_max).items()
+            for pid, thread_ids in usage.threads_below(root, self._threads_max).items()
         }
 
     async def _run(self, exceeded: Callable[[LimitError], None]) -> None:
@@ -321,37 +321,45 @@ class Watch:
         await trio.lowlevel.checkpoint()
         newest, due_s = None, -math.inf
         while True:
-            before, newest = newest, resources.newest_process()
-            room = self._free[0] - self._free_min
-            is_quiet = newest == before and not self._limits.cores and not is_near(room)
+            previous_newest, newest = newest, resources.newest_process()
+            disk_room = self._free[0] - self._disk_free_min
+            is_quiet = (
+                newest == previous_newest and not self._limits.cores and not is_near(disk_room)
+            )
             if not is_quiet or trio.current_time() > due_s:
                 _, pause_s = await self._in_thread(self._check_processes, self._watched.pids)
-                due_s = self._due_s(pause_s, room, RECOUNT_S)
-            await next_poll(room)
+                due_s = self._due_s(pause_s, disk_room, RECOUNT_S)
+            await next_poll(disk_room)
 
     async def _watch_memory(self) -> None:
         """Enforce the memory limit. A job can make this measurement slow, so it has its own loop
         and can't delay the other checks.
         """
-        relieved_s, due_s, at_most, available = math.inf, -math.inf, 0, 0
-        counted = self._threads
+        relieved_s, due_s, used_bound, available = math.inf, -math.inf, 0, 0
+        measured_threads = self._threads
         while True:
-            await next_poll(min(available, self._memory_max - at_most))
-            before, (total, available) = available, resources.machine_bytes()
-            short = available < AVAILABLE_SHARE_LOW * total
+            await next_poll(min(available, self._memory_max - used_bound))
+            previous_available, (total, available) = available, resources.machine_bytes()
+            is_machine_low = available < AVAILABLE_SHARE_LOW * total
             # The job's memory can have grown by at most the drop in the machine's available memory.
-            at_most += max(0, before - available)
-            is_safe = at_most <= self._memory_max and not short and counted == self._threads
+            used_bound += max(0, previous_available - available)
+            is_safe = (
+                used_bound <= self._memory_max
+                and not is_machine_low
+                and measured_threads == self._threads
+            )
             if is_safe and trio.current_time() < due_s:
                 continue
-            counted, children = self._threads, set(self._watched.children)
-            used, pause_s = await self._in_thread(self._memory, 0 if short else self._memory_max)
-            at_most = used.size
-            due_s = self._due_s(pause_s, self._memory_max - at_most, RECOUNT_S) - POLL_S_MAX
+            measured_threads, children = self._threads, set(self._watched.children)
+            used, pause_s = await self._in_thread(
+                self._memory, 0 if is_machine_low else self._memory_max
+            )
+            used_bound = used.size
+            due_s = self._due_s(pause_s, self._memory_max - used_bound, RECOUNT_S) - POLL_S_MAX
             if used.size <= self._memory_max:
                 relieved_s = math.inf
-                if short and not used.exact and sum(usage.ownerless_bytes()) > total // 4:
-                    self._make_room()
+                if is_machine_low and not used.exact and sum(usage.ownerless_bytes()) > total // 4:
+                    self._kill_for_machine_memory()
                 continue
             if not children.issubset(self._watched.children):
                 # The measurement may include a process that has exited since.
@@ -383,30 +391,30 @@ class Watch:
         return used
 
     def _memory_error(self) -> LimitError:
-        given = self._limits.memory_bytes
-        parts = (
-            f" (the limit of {format_limit(given)}, "
+        configured_bytes = self._limits.memory_bytes
+        breakdown = (
+            f" (the limit of {format_limit(configured_bytes)}, "
             f"and {format_limit(OVERHEAD_BYTES)} for Python itself)"
-            if given
+            if configured_bytes
             else ""
         )
         return self._error(
-            f"used more than {format_limit(self._memory_max)} of memory{parts}", "--memory SIZE"
+            f"used more than {format_limit(self._memory_max)} of memory{breakdown}", "--memory SIZE"
         )
 
     async def _watch_machine(self) -> None:
         """Kill the sandbox if the machine stays almost out of memory for `RELIEF_S`."""
-        enough_s = trio.current_time()
+        last_enough_s = trio.current_time()
         while True:
             total, available = resources.machine_bytes()
             if available >= AVAILABLE_SHARE_MIN * total:
-                enough_s = trio.current_time()
-            elif trio.current_time() - enough_s > RELIEF_S:
-                enough_s = trio.current_time()
-                self._make_room()
+                last_enough_s = trio.current_time()
+            elif trio.current_time() - last_enough_s > RELIEF_S:
+                last_enough_s = trio.current_time()
+                self._kill_for_machine_memory()
             await next_poll(available)
 
-    def _make_room(self) -> None:
+    def _kill_for_machine_memory(self) -> None:
         """Kill the sandbox, which also frees its unmeasured memory. The job may start a new one."""
         for child in self._watched.children:
             child.kill(
@@ -456,15 +464,15 @@ class Watch:
             self._cgroup.add(pids)
 
     def _check_cores(self, threads: usage.Threads) -> None:
-        every, cores = (
-            [thread for own in threads.values() for thread in own],
+        all_threads, cores = (
+            [thread for thread_ids in threads.values() for thread in thread_ids],
             capacity.allowed_cores(),
         )
         running_max = RUNNING_PER_CORE_MAX * len(cores)
         # The whole machine's count is much cheaper to read than the state of each thread.
-        at_most = min(len(every), usage.running_on_machine())
-        is_crowding = at_most > running_max and usage.running(threads) > running_max
-        for thread in every:
+        running_bound = min(len(all_threads), usage.running_on_machine())
+        is_crowding = running_bound > running_max and usage.running(threads) > running_max
+        for thread in all_threads:
             with suppress(OSError):
                 if is_crowding:
                     os.setpriority(os.PRIO_PROCESS, thread, 19)
@@ -474,11 +482,11 @@ class Watch:
                     )
 
     def _check_free_disk(self, threads: usage.Threads) -> None:
-        if usage.free_bytes(self._folder)[0] >= self._free_min:
-            self._written = None
-        elif self._written is None:
-            self._written = usage.written_bytes(threads)
-        elif usage.written_bytes(threads) - self._written > WRITTEN_BYTES_MAX:
+        if usage.free_bytes(self._folder)[0] >= self._disk_free_min:
+            self._written_when_full = None
+        elif self._written_when_full is None:
+            self._written_when_full = usage.written_bytes(threads)
+        elif usage.written_bytes(threads) - self._written_when_full > WRITTEN_BYTES_MAX:
             raise self._full_error("went on writing")
 
     def _full_error(self, what: str) -> LimitError:
@@ -490,17 +498,19 @@ class Watch:
     async def _watch_disk(self) -> None:
         """Enforce the limit on the job's files, without walking its folder at every poll.
 
-        `at_most` is the size at the last walk, plus each drop in the disk's free space since. The
+        `used_bound` is the size at the last walk, plus each drop in the disk's free space since. The
         folder is walked when that estimate exceeds the limit, or when the next walk is due.
         """
-        at_most, due_s = 0, trio.current_time() + POLL_S_MAX
+        used_bound, due_s = 0, trio.current_time() + POLL_S_MAX
         while True:
-            await next_poll(self._disk_max - at_most)
-            before, self._free = self._free, usage.free_bytes(self._folder)
-            at_most += sum(max(0, old - new) for old, new in zip(before, self._free, strict=True))
-            if at_most > self._disk_max or trio.current_time() > due_s:
-                at_most, pause_s = await self._in_thread(self._count_files)
-                due_s = self._due_s(max(POLL_S_MAX, pause_s), self._disk_max - at_most, WALK_S)
+            await next_poll(self._disk_max - used_bound)
+            previous_free, self._free = self._free, usage.free_bytes(self._folder)
+            used_bound += sum(
+                max(0, old - new) for old, new in zip(previous_free, self._free, strict=True)
+            )
+            if used_bound > self._disk_max or trio.current_time() > due_s:
+                used_bound, pause_s = await self._in_thread(self._count_files)
+                due_s = self._due_s(max(POLL_S_MAX, pause_s), self._disk_max - used_bound, WALK_S)
 
     def _count_files(self) -> int:
         # `lent/` holds data that the peer provides to the job, so it never counts. Input files
@@ -529,7 +539,7 @@ class Watch:
                 f"had more than {format_limit(self._disk_max)} of files", "--scratch SIZE"
             )
             raise excess if self._limits.scratch_bytes else NoSpaceError(str(excess))
-        if not exact and self._free[0] < self._free_min:
+        if not exact and self._free[0] < self._disk_free_min:
             raise self._full_error("kept deleted files of unknown size open")
         return used
 
@@ -540,15 +550,20 @@ class Watch:
         explain. This one check limits every table that a job can fill in the peer. Those tables
         hold, for example, the job's functions, its arguments and its unread replies.
         """
-        charged, credit, size = 0, 0, resources.own_bytes(os.getpid())
-        while charged <= (allowed := PEER_BYTES + self._memory_max // 2):
-            before = {child: child.received_bytes for child in self._watched.children}
-            await next_poll(allowed - charged)
-            before = dict.fromkeys(self._watched.children, 0) | before
-            sent = sum(child.received_bytes - count for child, count in before.items())
-            grown = resources.own_bytes(os.getpid()) - size
-            size, credit = size + grown, credit // 2 + GROWTH_PER_BYTE_MAX * sent
-            charged = max(0, charged + min(grown, credit))
+        charged_bytes, explainable_bytes, peer_bytes = 0, 0, resources.own_bytes(os.getpid())
+        while charged_bytes <= (allowed := PEER_BYTES + self._memory_max // 2):
+            received_before = {child: child.received_bytes for child in self._watched.children}
+            await next_poll(allowed - charged_bytes)
+            received_before = dict.fromkeys(self._watched.children, 0) | received_before
+            sent_bytes = sum(
+                child.received_bytes - count for child, count in received_before.items()
+            )
+            growth = resources.own_bytes(os.getpid()) - peer_bytes
+            peer_bytes, explainable_bytes = (
+                peer_bytes + growth,
+                explainable_bytes // 2 + GROWTH_PER_BYTE_MAX * sent_bytes,
+            )
+            charged_bytes = max(0, charged_bytes + min(growth, explainable_bytes))
         raise self._error(
             f"sent calls and requests that took more than {format_limit(allowed)} of memory",
             "--memory SIZE",

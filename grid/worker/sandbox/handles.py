@@ -67,7 +67,7 @@ class Handles:
         self._due_s = time.thread_time() + spent_s_max
         self._devices = devices
         self._seen: set[tuple[int, int]] = set()
-        self._sizes: dict[int, int] = {}
+        self._size_by_inode: dict[int, int] = {}
         self._ends: dict[int, int] = {}
         self._kernel_bytes = self._charged_bytes = self._unread_bytes = 0
         self.unix_sockets = 0
@@ -79,14 +79,14 @@ class Handles:
     @property
     def file_bytes(self) -> int:
         """The total size of the unnamed files whose size is known."""
-        return sum(self._sizes.values())
+        return sum(self._size_by_inode.values())
 
     @property
     def mapped_bytes(self) -> int:
         """The estimated total size of the mapped files whose real size is unknown. Each file is
         assumed to end at its last mapped byte.
         """
-        return sum(end for inode, end in self._ends.items() if inode not in self._sizes)
+        return sum(end for inode, end in self._ends.items() if inode not in self._size_by_inode)
 
     @property
     def buffer_bytes(self) -> int:
@@ -110,9 +110,9 @@ class Handles:
             with suppress(OSError), os.scandir(f"/proc/{thread}/fdinfo") as entries:
                 for entry in entries:
                     with suppress(OSError):
-                        self._descriptor(pid, thread, int(entry.name))
+                        self._count_descriptor(pid, thread, int(entry.name))
             with suppress(OSError):
-                self._mappings(Path(f"/proc/{thread}"))
+                self._count_mappings(Path(f"/proc/{thread}"))
         except _OverdueError:
             self.missed = self.overdue = True
 
@@ -120,32 +120,32 @@ class Handles:
         if time.thread_time() > self._due_s:
             raise _OverdueError
 
-    def _descriptor(self, pid: int, thread: int, number: int) -> None:
+    def _count_descriptor(self, pid: int, thread: int, number: int) -> None:
         self._check_time()
         # `stat` is denied if the process runs a program whose file is executable but not readable.
         # The descriptor is then inspected through a duplicate.
         with suppress(PermissionError):
             status = os.stat(f"/proc/{thread}/fd/{number}")
             if not _has_buffer(status) or (status.st_dev, status.st_ino) in self._seen:
-                self._note(status)
+                self._count_once(status)
                 return
-        with _borrowed(pid, number) as fd:
-            self._open_file(fd, NESTING_MAX)
+        with _duplicate_descriptor(pid, number) as fd:
+            self._count_open_file(fd, NESTING_MAX)
 
-    def _note(self, status: os.stat_result) -> bool:
+    def _count_once(self, status: os.stat_result) -> bool:
         """Count a file and return True. If the file has been counted before, only return False."""
         if (status.st_dev, status.st_ino) in self._seen:
             return False
         self._seen.add((status.st_dev, status.st_ino))
         self._kernel_bytes += DESCRIPTOR_BYTES
         if status.st_dev in self._devices and not status.st_nlink:
-            self._sizes[status.st_ino] = status.st_blocks * 512
+            self._size_by_inode[status.st_ino] = status.st_blocks * 512
         return True
 
-    def _open_file(self, fd: int, levels: int) -> None:
+    def _count_open_file(self, fd: int, levels: int) -> None:
         """Count an open file with its buffers, and follow queued descriptors `levels` deep."""
         self._check_time()
-        if not self._note(status := os.fstat(fd)) or not _has_buffer(status):
+        if not self._count_once(status := os.fstat(fd)) or not _has_buffer(status):
             return
         unread = array.array("i", [0])
         # This call fails for a listening socket.
@@ -154,24 +154,24 @@ class Handles:
         if stat.S_ISFIFO(status.st_mode):
             self._kernel_bytes += unread[0]
             return
-        with socket.fromfd(fd, socket.AF_UNIX, socket.SOCK_STREAM) as end:
+        with socket.fromfd(fd, socket.AF_UNIX, socket.SOCK_STREAM) as sock:
             received, _, sent, _, _, queued, options = array.array(
-                "I", end.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, 28)
+                "I", sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, 28)
             )
             self._charged_bytes += received + max(sent, queued) + options
             self._unread_bytes += unread[0]
             self.unix_sockets += (
-                end.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN) == socket.AF_UNIX  # type: ignore[attr-defined, unused-ignore]
+                sock.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN) == socket.AF_UNIX  # type: ignore[attr-defined, unused-ignore]
             )
-            if found := re.search(
+            if queued_count := re.search(
                 rb"scm_fds: ([1-9]\d*)", Path(f"/proc/self/fdinfo/{fd}").read_bytes()
             ):
-                left = int(found[1])
-                for waiting in _waiting(end) if levels else ():
+                uninspected = int(queued_count[1])
+                for queued_fd in _waiting(sock) if levels else ():
                     with suppress(OSError):
-                        self._open_file(waiting, levels - 1)
-                        left -= 1
-                self.missed |= left > 0
+                        self._count_open_file(queued_fd, levels - 1)
+                        uninspected -= 1
+                self.missed |= uninspected > 0
 
     def _removed(self, process: Path) -> Iterator[tuple[bytes, ...]]:
         """Count all mappings of a process. For each mapping of a deleted file, yield the fields of
@@ -185,11 +185,11 @@ class Handles:
                     b"".join(line for line in lines if line.endswith(b")\n"))
                 )
 
-    def _mappings(self, process: Path) -> None:
+    def _count_mappings(self, process: Path) -> None:
         mounts: list[list[bytes]] = []
         for *numbers, inode, path in self._removed(process):
             start, end, offset, major, minor = (int(number, 16) for number in numbers)
-            if os.makedev(major, minor) not in self._devices or int(inode) in self._sizes:
+            if os.makedev(major, minor) not in self._devices or int(inode) in self._size_by_inode:
                 continue
             if path != b"/dev/zero" and not path.startswith(b"/memfd:"):
                 mounts = mounts or [
@@ -200,7 +200,7 @@ class Handles:
                 if _is_read_only(path, mounts):
                     continue
             try:
-                self._note((process / f"map_files/{start:x}-{end:x}").stat())
+                self._count_once((process / f"map_files/{start:x}-{end:x}").stat())
             except OSError:
                 self._ends[int(inode)] = max(self._ends.get(int(inode), 0), offset + end - start)
 
@@ -221,7 +221,7 @@ def _is_read_only(path: bytes, mounts: list[list[bytes]]) -> bool:
 
 
 @contextmanager
-def _borrowed(pid: int, number: int) -> Iterator[int]:
+def _duplicate_descriptor(pid: int, number: int) -> Iterator[int]:
     """Yield a duplicate of another process's descriptor.
 
     Raises OSError if that fails, which it always does before Linux 5.6.
@@ -250,11 +250,11 @@ def _waiting(end: socket.socket) -> Iterator[int]:
         # With a peek offset, each peek continues where the previous one ended.
         end.setsockopt(socket.SOL_SOCKET, _SO_PEEK_OFF, 0)
         for _ in range(MESSAGES_MAX):
-            data, extras, _, _ = end.recvmsg(64 << 10, 2 << 10, flags)
-            if not data and not extras:
+            data, ancillary, _, _ = end.recvmsg(64 << 10, 2 << 10, flags)
+            if not data and not ancillary:
                 return
             packed = b"".join(
-                extra for _, kind, extra in extras if kind in (socket.SCM_RIGHTS, _SCM_PIDFD)
+                extra for _, kind, extra in ancillary if kind in (socket.SCM_RIGHTS, _SCM_PIDFD)
             )
             fds = [fd for fd in array.array("i", packed) if fd >= 0]
             try:

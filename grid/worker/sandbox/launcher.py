@@ -153,9 +153,9 @@ def supervise_start(
     if the sandbox has shares that can't be guarded.
     """
     wait_closed(info, parents)
-    if not (facts := os.read(info, 4096)):
+    if not (info_json := os.read(info, 4096)):
         raise EOFError
-    init = int(facts.split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n "))
+    init = int(info_json.split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n "))
     mounts = guard.MountGuard(init, plan)
     try:
         mounts.take_capabilities()
@@ -208,9 +208,9 @@ def set_last_pid(init: int, pid_max: int) -> None:
     This function forks such a process and waits for it to exit. If the kernel refuses, process ids
     simply start at 1.
     """
-    machines = os.open(PID_MAX, os.O_RDONLY)
-    pids = os.open(f"/proc/{init}/ns/pid", os.O_RDONLY)
-    if libc.setns(pids, 0) < 0:
+    machine_limit_fd = os.open(PID_MAX, os.O_RDONLY)
+    pid_namespace = os.open(f"/proc/{init}/ns/pid", os.O_RDONLY)
+    if libc.setns(pid_namespace, 0) < 0:
         return
     if child := os.fork():
         os.waitpid(child, 0)
@@ -222,8 +222,8 @@ def set_last_pid(init: int, pid_max: int) -> None:
         if os.getppid() == 0:
             # A PID namespace has its own pid_max only from Linux 6.14 on. On older kernels, writing
             # the file would change the limit for the whole machine.
-            is_own = not os.path.samestat(os.fstat(machines), os.stat(PID_MAX))
-            if pid_max and is_own:
+            has_own_limit = not os.path.samestat(os.fstat(machine_limit_fd), os.stat(PID_MAX))
+            if pid_max and has_own_limit:
                 with open(PID_MAX, "wb") as limit:
                     limit.write(b"%d" % pid_max)
             with open(PID_MAX, "rb") as most, open("/proc/sys/kernel/ns_last_pid", "wb") as last:

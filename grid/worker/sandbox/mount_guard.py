@@ -98,20 +98,20 @@ class MountGuard:
         self._unanswered = [word[1:] for word in plan if word[0] == UNANSWERED]
         self._copies: set[str] = set()
         self._init = init
-        self._inside = self._inside_table = self._outside = self._outside_table = -1
+        self._inside_ns = self._inside_table = self._outside_ns = self._outside_table = -1
         """The descriptors of the sandbox's and of our own mount namespace, and of their tables."""
 
     def take_capabilities(self) -> None:
         """Enter the user namespace that owns the sandbox, in which its creator may do anything."""
-        self._inside = os.open(f"/proc/{self._init}/ns/mnt", os.O_RDONLY)
-        checked(libc.setns(libc.ioctl(self._inside, NS_GET_USERNS), CLONE_NEWUSER))
+        self._inside_ns = os.open(f"/proc/{self._init}/ns/mnt", os.O_RDONLY)
+        checked(libc.setns(libc.ioctl(self._inside_ns, NS_GET_USERNS), CLONE_NEWUSER))
         self._enter_own_namespace()
 
     def _enter_own_namespace(self) -> None:
         """Create a namespace that follows the machine's. Only its owner can copy a mount."""
         checked(libc.unshare(CLONE_NEWNS))
         checked(mount("/", MS_REC | MS_SLAVE))
-        self._outside = os.open("/proc/self/ns/mnt", os.O_RDONLY)
+        self._outside_ns = os.open("/proc/self/ns/mnt", os.O_RDONLY)
         self._outside_table = os.open("/proc/self/mountinfo", os.O_RDONLY)
 
     def is_setting_up(self) -> bool:
@@ -122,7 +122,7 @@ class MountGuard:
     def stop_propagation(self) -> None:
         """End the propagation of mounts into the finished sandbox, and copy those that it lacks."""
         self._inside_table = os.open(f"/proc/{self._init}/mountinfo", os.O_RDONLY)
-        checked(libc.setns(self._inside, CLONE_NEWNS))
+        checked(libc.setns(self._inside_ns, CLONE_NEWNS))
         checked(mount("/", MS_REC | MS_PRIVATE))
         for path, row in read_table(self._inside_table).items():
             # Such a mount has arrived during bubblewrap's setup, or bubblewrap has left it alone.
@@ -130,17 +130,17 @@ class MountGuard:
             if row[5].startswith(b"rw") and (is_late or self._kind_at(path) == READ_ONLY):
                 _restrict(path, row, READ_ONLY)
         for path in self._unanswered:
-            self._stand_in(path)
+            self._mount_placeholder(path)
         self._copy_new_mounts()
-        checked(libc.setns(self._outside, CLONE_NEWNS))
+        checked(libc.setns(self._outside_ns, CLONE_NEWNS))
 
     def follow(self) -> None:
         """Copy the machine's new mounts until the sandbox has ended."""
-        _close_all_but(self._inside, self._inside_table, self._outside, self._outside_table)
+        _close_all_but(self._inside_ns, self._inside_table, self._outside_ns, self._outside_table)
         poll = select.poll()
-        poll.register(ended := checked(libc.syscall(PIDFD_OPEN, self._init, 0)), select.POLLIN)
+        poll.register(init_fd := checked(libc.syscall(PIDFD_OPEN, self._init, 0)), select.POLLIN)
         poll.register(self._outside_table, select.POLLPRI)
-        while ended not in dict(poll.poll()):
+        while init_fd not in dict(poll.poll()):
             self._copy_new_mounts()
 
     def _kind_at(self, path: str) -> str:
@@ -155,7 +155,7 @@ class MountGuard:
     def _copy_new_mounts(self) -> None:
         """Copy the machine's new mounts into the sandbox, and drop the copies of removed ones."""
         outside, inside = read_table(self._outside_table), read_table(self._inside_table)
-        checked(libc.setns(self._inside, CLONE_NEWNS))
+        checked(libc.setns(self._inside_ns, CLONE_NEWNS))
         for path in sorted(self._copies - outside.keys(), reverse=True):
             # A copy keeps its disk in use. The call fails if the job is using it too.
             if libc.umount2(os.fsencode(path), 0) == 0:
@@ -178,7 +178,7 @@ class MountGuard:
 
         The copy includes the sandbox's own mounts below `path`, so that they all appear at once.
         """
-        checked(libc.setns(self._outside, CLONE_NEWNS))
+        checked(libc.setns(self._outside_ns, CLONE_NEWNS))
         folder = os.open(path, os.O_PATH)  # type: ignore[attr-defined, unused-ignore]
         try:
             # In a writable share, the job could have replaced a part of the path with a link.
@@ -199,18 +199,18 @@ class MountGuard:
             libc.umount2(STAGING.encode(), MNT_DETACH)
 
     def _attach(self, copy: int, path: str) -> None:
-        checked(libc.setns(self._inside, CLONE_NEWNS))
+        checked(libc.setns(self._inside_ns, CLONE_NEWNS))
         _move(copy, path)
 
-    def _stand_in(self, share: str) -> None:
+    def _mount_placeholder(self, share: str) -> None:
         """Make accesses to a share wait, and start a process that copies it once it answers.
 
         Without FUSE, an access fails until then, because bubblewrap's folder has no permissions.
         The job is then warned (see `shares.job_warnings`).
         """
-        checked(libc.setns(self._outside, CLONE_NEWNS))
+        checked(libc.setns(self._outside_ns, CLONE_NEWNS))
         fuse = libc.open(b"/dev/fuse", os.O_RDWR)
-        checked(libc.setns(self._inside, CLONE_NEWNS))
+        checked(libc.setns(self._inside_ns, CLONE_NEWNS))
         # Inside another share, the job reaches the silent server through that one.
         if self._kind_at(os.path.dirname(share)) == OTHER:
             options = f"fd={fuse},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()}"
@@ -221,8 +221,8 @@ class MountGuard:
             return
         try:
             libc.prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(SIGKILL))
-            checked(libc.setns(self._outside, CLONE_NEWNS))
-            _close_all_but(self._inside, fuse)
+            checked(libc.setns(self._outside_ns, CLONE_NEWNS))
+            _close_all_but(self._inside_ns, fuse)
             self._enter_own_namespace()
             self._attach(self._copy(share), share)
             _send_back(fuse)

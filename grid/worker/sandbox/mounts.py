@@ -80,16 +80,16 @@ class MountPlan(NamedTuple):
 def resolve(path: str, kind: Kind, source: str = "") -> list[Mount]:
     """Return a mount for each symbolic link in an absolute path, and then for the resolved path."""
     links: list[Mount] = []
-    real, left = "/", path.split("/")
-    while left and len(links) < LINKS_MAX:
-        step = os.path.normpath(os.path.join(real, left.pop(0)))
+    real, parts = "/", path.split("/")
+    while parts and len(links) < LINKS_MAX:
+        step = os.path.normpath(os.path.join(real, parts.pop(0)))
         try:
             target = os.readlink(step)
         except OSError:
             real = step
             continue
         links.append(Mount(step, Kind.LINK, target))
-        real, left = "/" if target.startswith("/") else real, target.split("/") + left
+        real, parts = "/" if target.startswith("/") else real, target.split("/") + parts
     return [*links, Mount(real, kind, source)]
 
 
@@ -105,68 +105,68 @@ def plan_mounts(mounts: Iterable[Mount], unanswered: Sequence[str] = ()) -> Moun
 
     bubblewrap would wait forever for the `unanswered` shares, so they are left to `mount_guard.py`.
     """
-    made = {"/": Mount("/", Kind.HIDDEN)}
+    planned = {"/": Mount("/", Kind.HIDDEN)}
     facades: dict[str, None] = {}
     for mount in sorted(mounts):
-        if mount.path in made:
+        if mount.path in planned:
             continue
-        between, above = list[str](), os.path.dirname(mount.path)
-        while above not in made:
-            between.insert(0, above)
-            above = os.path.dirname(above)
-        outer = made[above].kind
-        if not _is_needed(mount.kind, outer):
+        parents, ancestor = list[str](), os.path.dirname(mount.path)
+        while ancestor not in planned:
+            parents.insert(0, ancestor)
+            ancestor = os.path.dirname(ancestor)
+        outer_kind = planned[ancestor].kind
+        if not _is_needed(mount.kind, outer_kind):
             continue
         # Inside a writable mount, a job could rename a parent folder of this path. The files would
         # then be at a different path, where the next sandbox would not protect them. Mount points
         # can't be renamed, so make each parent a mount point.
-        if outer is Kind.WRITABLE:
-            made.update((path, Mount(path, Kind.WRITABLE)) for path in between)
-        elif outer not in SHOWN:
-            facades.update(dict.fromkeys(between))
+        if outer_kind is Kind.WRITABLE:
+            planned.update((path, Mount(path, Kind.WRITABLE)) for path in parents)
+        elif outer_kind not in SHOWN:
+            facades.update(dict.fromkeys(parents))
             # A private folder is writable, so facades inside it need a separate read-only mount.
             # Dot folders such as ~/.cache stay writable, because programs expect to write there.
             if (
-                outer is Kind.PRIVATE
-                and between
-                and not os.path.basename(between[0]).startswith(".")
+                outer_kind is Kind.PRIVATE
+                and parents
+                and not os.path.basename(parents[0]).startswith(".")
             ):
-                made[between[0]] = Mount(between[0], Kind.HIDDEN)
-        made[mount.path] = mount
+                planned[parents[0]] = Mount(parents[0], Kind.HIDDEN)
+        planned[mount.path] = mount
     hidden, private = (
-        [mount.path for mount in made.values() if mount.kind is kind]
+        [mount.path for mount in planned.values() if mount.kind is kind]
         for kind in (Kind.HIDDEN, Kind.PRIVATE)
     )
-    guarded = [_guard_letter(mount) + mount.path for mount in made.values()]
-    silent = [path for path in made if any(is_within(path, share) for share in unanswered)]
-    late = sorted({_late_root(path, made) for path in silent})
-    late = [path for path in late if not _is_below(path, late) and _can_come_late(path, made)]
+    guarded = [_guard_letter(mount) + mount.path for mount in planned.values()]
+    silent = [path for path in planned if any(is_within(path, share) for share in unanswered)]
+    late = sorted({_late_root(path, planned) for path in silent})
+    late = [path for path in late if not _is_below(path, late) and _can_come_late(path, planned)]
     guarded += [mount_guard.UNANSWERED + path for path in late]
     options: list[str] = []
-    for path, mount in made.items():
-        if path in late and _outer(path, made).kind not in SHOWN:
+    for path, mount in planned.items():
+        if path in late and _outer(path, planned).kind not in SHOWN:
             options += "--perms", "0000", "--tmpfs", path
         elif path not in ("/", *late) and not _is_below(path, late):
             options += _options(mount)
     for path in hidden:
         if not _is_below(path, late):
             options += "--remount-ro", path
-    inside = tuple(f"{folder}/" for folder in private)
-    mounted = tuple(path for path in made if path.startswith(inside))
-    unreal = tuple(facades | dict.fromkeys(hidden))
-    return MountPlan(options, unreal, tuple(private), mounted, guarded)
+    private_prefixes = tuple(f"{folder}/" for folder in private)
+    mounted = tuple(path for path in planned if path.startswith(private_prefixes))
+    all_facades = tuple(facades | dict.fromkeys(hidden))
+    return MountPlan(options, all_facades, tuple(private), mounted, guarded)
 
 
 def _is_below(path: str, folders: Iterable[str]) -> bool:
     return any(path != folder and is_within(path, folder) for folder in folders)
 
 
-def _outer(path: str, made: dict[str, Mount]) -> Mount:
+def _outer(path: str, planned: dict[str, Mount]) -> Mount:
     """Return the innermost mount above `path`."""
-    return made[max((each for each in made if _is_below(path, [each])), key=len)]
+    return planned[max((each for each in planned if _is_below(path, [each])), key=len)]
 
 
-def _late_root(path: str, made: dict[str, Mount]) -> str:
+def _late_root(path: str, planned: dict[str, Mount]) -> str:
     """Return the mount that must be left out until the file server of `path` answers.
 
     Leaving out only `path` may be unsafe, because an enclosing mount shows the same files with its
@@ -174,18 +174,24 @@ def _late_root(path: str, made: dict[str, Mount]) -> str:
     meanwhile, so /data is left out too. That is unnecessary if /data/raw is a mount point of the
     machine, which can be made read-only without asking its server.
     """
-    outer = _outer(path, made)
-    hides = any(each.kind is Kind.HIDDEN and is_within(each.path, path) for each in made.values())
+    outer = _outer(path, planned)
+    contains_hidden = any(
+        each.kind is Kind.HIDDEN and is_within(each.path, path) for each in planned.values()
+    )
     is_mount_point = any(each.path == path for each in mount_table.read())
-    if (outer.kind is Kind.WRITABLE and not is_mount_point) or (hides and outer.kind in SHOWN):
-        return _late_root(outer.path, made)
+    if (outer.kind is Kind.WRITABLE and not is_mount_point) or (
+        contains_hidden and outer.kind in SHOWN
+    ):
+        return _late_root(outer.path, planned)
     return path
 
 
-def _can_come_late(path: str, made: dict[str, Mount]) -> bool:
+def _can_come_late(path: str, planned: dict[str, Mount]) -> bool:
     """Return False if the job's own folders lie below `path`, as they do in the peer's home."""
-    inner = [each for each in made if _is_below(each, [path])]
-    return made[path].kind in SHOWN and all(_outer(each, made).kind in SHOWN for each in inner)
+    inner = [each for each in planned if _is_below(each, [path])]
+    return planned[path].kind in SHOWN and all(
+        _outer(each, planned).kind in SHOWN for each in inner
+    )
 
 
 def _guard_letter(mount: Mount) -> str:

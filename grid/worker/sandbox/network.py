@@ -32,12 +32,12 @@ def variables(trusted: bool, given: Collection[str]) -> dict[str, str]:
     Both spellings of a given name are left out, or the machine's `https_proxy` would take
     precedence over the job's `HTTPS_PROXY`.
     """
-    found = proxies.proxies(os.environ)
+    env = proxies.proxies(os.environ)
     if not trusted:
-        found = {name: proxies.without_password(value) for name, value in found.items()}
+        env = {name: proxies.without_password(value) for name, value in env.items()}
     overridden = {name.upper() for name in given}
-    found |= proxies.certificates(os.environ)
-    return {name: value for name, value in found.items() if name.upper() not in overridden}
+    env |= proxies.certificates(os.environ)
+    return {name: value for name, value in env.items() if name.upper() not in overridden}
 
 
 def certificate_files(trusted: bool) -> tuple[str, ...]:

@@ -100,15 +100,15 @@ class Sandbox:
         `unanswered` shares is touched.
         """
         paths = [*visible.NETWORK, *more, *(mount.path for mount in self._mounts)]
-        found: list[object] = []
+        identities: list[object] = []
         for path in paths:
             if not any(is_within(path, share) for share in unanswered):
                 with contextlib.suppress(OSError):
                     status = os.stat(path)
-                    found.append((status.st_dev, status.st_ino))
+                    identities.append((status.st_dev, status.st_ino))
         folders = tuple(f"{path}/" for path in paths)
-        found += [each.device for each in mount_table.read() if each.path.startswith(folders)]
-        return tuple(found)
+        identities += [each.device for each in mount_table.read() if each.path.startswith(folders)]
+        return tuple(identities)
 
     @property
     def has_writable_shares(self) -> bool:
@@ -121,18 +121,18 @@ class Sandbox:
             os.path.dirname(python) if visible.is_shims(each) else each
             for each in outside["PATH"].split(os.pathsep)
         ]
-        found = outside | {"TMPDIR": TMPDIR, "PATH": os.pathsep.join(path)}
+        env = outside | {"TMPDIR": TMPDIR, "PATH": os.pathsep.join(path)}
         home = os.path.realpath(os.path.expanduser("~"))
         if home == "/" or any(
             mount.kind is Kind.READ_ONLY and is_within(home, mount.path) for mount in self._mounts
         ):
             # The home folder is read-only in this case, so caches need another place.
-            found |= {"XDG_CACHE_HOME": f"{TMPDIR}/cache", "MPLCONFIGDIR": f"{TMPDIR}/matplotlib"}
+            env |= {"XDG_CACHE_HOME": f"{TMPDIR}/cache", "MPLCONFIGDIR": f"{TMPDIR}/matplotlib"}
         # When it runs as root, tar tries to restore the owners of files. That would fail, because
         # other users don't exist in the sandbox.
         if os.geteuid() == 0:
-            found["TAR_OPTIONS"] = "--no-same-owner"
-        return found
+            env["TAR_OPTIONS"] = "--no-same-owner"
+        return env
 
     @contextlib.contextmanager
     def command(
@@ -168,11 +168,13 @@ class Sandbox:
 
         Raises OSError if the private folders can't be created.
         """
-        settings = self._accounts | ({} if network else visible.hosts())
+        etc_files = self._accounts | ({} if network else visible.hosts())
         mounts = [
-            mount for mount in self._mounts if mount.path != "/etc/hosts" or "hosts" not in settings
+            mount
+            for mount in self._mounts
+            if mount.path != "/etc/hosts" or "hosts" not in etc_files
         ]
-        mounts += self._private(folder, settings)
+        mounts += self._private_mounts(folder, etc_files)
         network_files = visible.NETWORK if network else ()
         mounts += show([folder, *protected, *network_files])
         mounts += show(
@@ -196,15 +198,21 @@ class Sandbox:
         devices: list[str] = []
         if os.geteuid() == 0:
             devices = [*visible.DEVICES, *gpus]
-        fd = anonymous_file("seccomp")
+        seccomp_fd = anonymous_file("seccomp")
         try:
             refuses_setgid = self.has_writable_shares and not allows_setgid
-            os.pwrite(fd, seccomp.program(os.uname().machine, refuses_setgid), 0)
+            os.pwrite(seccomp_fd, seccomp.program(os.uname().machine, refuses_setgid), 0)
             options = [*ISOLATION]
             if network:
                 options.append("--share-net")
-            options += ["--seccomp", str(fd), "--chdir", "/"]
-            options += [*_dev(gpus), *_proc(bool(gpus)), *layout.options, "--remount-ro", "/dev"]
+            options += ["--seccomp", str(seccomp_fd), "--chdir", "/"]
+            options += [
+                *_dev_options(gpus),
+                *_proc_options(bool(gpus)),
+                *layout.options,
+                "--remount-ro",
+                "/dev",
+            ]
             private = tuple(path for path in layout.private if path != TMPDIR)
             facades = tuple(
                 path for path in layout.facades if not path.startswith(("/dev", "/sys"))
@@ -215,9 +223,11 @@ class Sandbox:
             )
             plan = [*layout.guarded, *(mount_guard.SHARE + share.path for share in self.shares)]
             launcher = _launcher(plan, pid_max, devices)
-            yield Command([*launcher, self._bwrap, *options, "--", *argv], (fd,), sandbox_info)
+            yield Command(
+                [*launcher, self._bwrap, *options, "--", *argv], (seccomp_fd,), sandbox_info
+            )
         finally:
-            os.close(fd)
+            os.close(seccomp_fd)
 
     def read_only(self, writable: Paths) -> list[str]:
         """Return a command prefix that confines a trusted program which reads untrusted data.
@@ -236,23 +246,23 @@ class Sandbox:
         system = "--ro-bind", "/", "/", "--dev", "/dev", "--proc", "/proc", "--remount-ro", "/proc"
         return [*_launcher(plan), self._bwrap, *ISOLATION, "--share-net", *system, *binds, "--"]
 
-    def _private(self, folder: Path, settings: dict[str, str]) -> Iterator[Mount]:
+    def _private_mounts(self, folder: Path, settings: dict[str, str]) -> Iterator[Mount]:
         """Yield mounts for new temporary and home folders, startup files and files in /etc.
 
         `settings` maps the name of each file in /etc to its content.
         """
         (folder / "private").mkdir(parents=True, exist_ok=True)
-        own = Path(tempfile.mkdtemp(dir=folder / "private"))
+        private_root = Path(tempfile.mkdtemp(dir=folder / "private"))
         for number, path in enumerate((TMPDIR, *visible.TEMPORARY, os.path.expanduser("~"))):
-            (own / str(number)).mkdir()
-            yield from resolve(path, Kind.PRIVATE, str(own / str(number)))
-        (startup := own / "startup").mkdir()
+            (private_root / str(number)).mkdir()
+            yield from resolve(path, Kind.PRIVATE, str(private_root / str(number)))
+        (startup := private_root / "startup").mkdir()
         for path in visible.STARTUP_FILES:
             (startup / os.path.basename(path)).touch()
         yield Mount(STARTUP, Kind.WRITABLE, str(startup))
         for name, text in settings.items():
-            (own / name).write_bytes(os.fsencode(text))
-            yield Mount(f"/etc/{name}", Kind.READ_ONLY, str(own / name))
+            (private_root / name).write_bytes(os.fsencode(text))
+            yield Mount(f"/etc/{name}", Kind.READ_ONLY, str(private_root / name))
 
 
 def _is_in_the_way(mount: Mount, link: str) -> bool:
@@ -265,14 +275,14 @@ def _launcher(plan: list[str], pid_max: int = 0, devices: Sequence[str] = ()) ->
     return [sys.executable, "-I", "-S", str(LAUNCHER), *numbers, *devices, *plan, "--"]
 
 
-def _dev(gpus: list[str]) -> Iterator[str]:
+def _dev_options(gpus: list[str]) -> Iterator[str]:
     size = int(physical_bytes() * SHARED_MEMORY_SHARE)
     yield from ("--dev", "/dev", "--size", str(size), "--tmpfs", "/dev/shm")
     for device in gpus:
         yield from ("--dev-bind", device, device)
 
 
-def _proc(gpus: bool) -> Iterator[str]:
+def _proc_options(gpus: bool) -> Iterator[str]:
     """Yield the options that mount /proc read-only.
 
     It must be read-only because root can change kernel settings there without any capability.

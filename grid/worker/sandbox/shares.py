@@ -70,10 +70,10 @@ def resolved(texts: Iterable[str]) -> tuple[Share, ...]:
     doesn't answer is assumed to have none.
     """
     shares = tuple(map(Share, texts))
-    found: dict[Share, list[Mount]] = {}
+    resolved_mounts: dict[Share, list[Mount]] = {}
 
     def follow(share: Share) -> None:
-        found[share] = resolve(*share.mounts[0])
+        resolved_mounts[share] = resolve(*share.mounts[0])
 
     threads = [threading.Thread(target=follow, args=[share], daemon=True) for share in shares]
     due_s = time.monotonic() + RESOLVE_S
@@ -81,7 +81,7 @@ def resolved(texts: Iterable[str]) -> tuple[Share, ...]:
         thread.start()
     for share, thread in zip(shares, threads, strict=True):
         thread.join(due_s - time.monotonic())
-        share.mounts = found.get(share, share.mounts)
+        share.mounts = resolved_mounts.get(share, share.mounts)
     return shares
 
 
@@ -113,11 +113,11 @@ def job_warnings(shares: Iterable[Share], silent: Sequence[str]) -> tuple[str, .
     A failed access is not enough, because `os.path.exists` and `test -e` take any error for a
     missing file. `silent` lists the shares that don't answer.
     """
-    found = [f"{warning}: {hint}" for warning, hint in unseen_mounts(shares)]
+    warnings = [f"{warning}: {hint}" for warning, hint in unseen_mounts(shares)]
     if silent and not _can_make_accesses_wait():
         risk = "so its files may look missing: check its server"
-        found += [f"{path} doesn't answer, {risk}" for path in silent]
-    return tuple(found)
+        warnings += [f"{path} doesn't answer, {risk}" for path in silent]
+    return tuple(warnings)
 
 
 def _can_make_accesses_wait() -> bool:

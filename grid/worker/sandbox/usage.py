@@ -63,16 +63,16 @@ def total(path: str | Path, *keys: bytes) -> int:
 
 def threads_below(root: int, count_max: int) -> Threads:
     """Return the threads of `root` and its descendants, stopping once `count_max` is exceeded."""
-    found: Threads = {}
+    threads_by_pid: Threads = {}
     pending = [root] if root else []
     while pending and count_max >= 0:
         pid = pending.pop()
         with suppress(OSError):
-            found[pid] = threads = [int(name) for name in os.listdir(f"/proc/{pid}/task")]
+            threads_by_pid[pid] = threads = [int(name) for name in os.listdir(f"/proc/{pid}/task")]
             count_max -= len(threads)
             for thread in threads if count_max >= 0 else ():
                 pending += map(int, read(f"/proc/{pid}/task/{thread}/children").split())
-    return found
+    return threads_by_pid
 
 
 def _overlays(folder: Path, threads: Threads) -> set[int]:
@@ -102,14 +102,14 @@ def ownerless_bytes() -> tuple[int, int]:
 
     These two kinds of memory can't be attributed to a single process.
     """
-    size = {
+    meminfo = {
         key.decode(): int(number) << 10 for key, number in _NUMBER.findall(read("/proc/meminfo"))
     }
-    known = sum(
-        size.get(key, 0) for key in ("MemFree", "Active", "Inactive", "Unevictable", "Hugetlb")
+    non_kernel = sum(
+        meminfo.get(key, 0) for key in ("MemFree", "Active", "Inactive", "Unevictable", "Hugetlb")
     )
-    return size["Shmem"] + size["SwapTotal"] - size["SwapFree"], max(
-        0, size["MemTotal"] - known - size.get("SReclaimable", 0)
+    return meminfo["Shmem"] + meminfo["SwapTotal"] - meminfo["SwapFree"], max(
+        0, meminfo["MemTotal"] - non_kernel - meminfo.get("SReclaimable", 0)
     )
 
 
@@ -130,9 +130,12 @@ class Memory:
         An exact measurement is slow. If a quick upper bound is at most `exact_above`, return that
         bound.
         """
-        folders = [f"/proc/{thread}" for _, thread in living(threads)]
-        own = (
-            sum(total(f"{folder}/status", b"RssAnon", b"VmSwap", b"VmPTE") for folder in folders)
+        proc_folders = [f"/proc/{thread}" for _, thread in living(threads)]
+        process_bytes = (
+            sum(
+                total(f"{folder}/status", b"RssAnon", b"VmSwap", b"VmPTE")
+                for folder in proc_folders
+            )
             << 10
         )
         shared, kernel = ownerless_bytes()
@@ -140,31 +143,36 @@ class Memory:
             min(self._others_shared, shared),
             min(self._others_kernel, kernel),
         )
-        if own + shared + kernel <= exact_above:
-            return Used(own + shared + kernel)
-        network = _own_network(folders)
+        if process_bytes + shared + kernel <= exact_above:
+            return Used(process_bytes + shared + kernel)
+        network = _own_network(proc_folders)
         sockets = _unix_sockets(network) if network else 0
         with open(anonymous_file("probe"), "rb") as probe:
             handles = _handles(threads, {os.fstat(probe.fileno()).st_dev}, HANDLES_S_MAX)
-        files = _dev_shm_bytes(folders) + min(shared, handles.file_bytes + handles.mapped_bytes)
+        file_bytes = _dev_shm_bytes(proc_folders) + min(
+            shared, handles.file_bytes + handles.mapped_bytes
+        )
         buffers = handles.buffer_bytes
         if network and not handles.overdue:
             # Sockets may have opened or closed during the scan, so use the smaller of two counts.
-            unseen = max(0, min(sockets, _unix_sockets(network)) - handles.unix_sockets)
+            unseen_sockets = max(0, min(sockets, _unix_sockets(network)) - handles.unix_sockets)
             buffers = max(
                 buffers,
-                min(kernel, buffers + unseen * _socket_bytes_max() + _unowned_tcp_bytes(network)),
+                min(
+                    kernel,
+                    buffers + unseen_sockets * _socket_bytes_max() + _unowned_tcp_bytes(network),
+                ),
             )
         if not handles.missed:
-            self._others_shared = shared - files
+            self._others_shared = shared - file_bytes
         if not handles.overdue:
             self._others_kernel = kernel - buffers
-        files, buffers = (
-            max(files, shared - self._others_shared),
+        file_bytes, buffers = (
+            max(file_bytes, shared - self._others_shared),
             max(buffers, kernel - self._others_kernel),
         )
-        own, mapped = proportional_bytes(threads)
-        return Used(own + max(mapped, files) + buffers, handles.exact)
+        process_bytes, mapped = proportional_bytes(threads)
+        return Used(process_bytes + max(mapped, file_bytes) + buffers, handles.exact)
 
 
 def _own_network(folders: list[str]) -> str:
@@ -238,8 +246,8 @@ def disk(folder: Path, threads: Threads, bytes_max: int, skipped: tuple[str, ...
         size = handles.file_bytes + handles.mapped_bytes
         for name, status in trees.walk(top):
             if not name.startswith(skipped):
-                names = 1 if stat.S_ISDIR(status.st_mode) else max(1, status.st_nlink)
-                size += max(FILE_BYTES_MIN, status.st_blocks * 512) // names
+                link_count = 1 if stat.S_ISDIR(status.st_mode) else max(1, status.st_nlink)
+                size += max(FILE_BYTES_MIN, status.st_blocks * 512) // link_count
             if size > bytes_max:
                 break
     return Used(size, handles.exact)
@@ -268,7 +276,7 @@ def running(threads: Threads) -> int:
     """Return the number of threads that are running or waiting for a core."""
     states = (
         read(f"/proc/{pid}/task/{thread}/stat").rpartition(b") ")[2]
-        for pid, own in threads.items()
-        for thread in own
+        for pid, thread_ids in threads.items()
+        for thread in thread_ids
     )
     return sum(state.startswith(b"R") for state in states)

@@ -112,8 +112,8 @@ def is_personal(folder: str) -> bool:
     visible, with `--share`.
     """
     real = os.path.realpath(folder)
-    kept = "~", "~/.local/share", "~/.config", "/etc", "/run", *TEMPORARY
-    return any(is_within(os.path.realpath(os.path.expanduser(each)), real) for each in kept)
+    private = "~", "~/.local/share", "~/.config", "/etc", "/run", *TEMPORARY
+    return any(is_within(os.path.realpath(os.path.expanduser(each)), real) for each in private)
 
 
 def program(path: str) -> Iterator[str]:
@@ -139,7 +139,7 @@ def on_path() -> Iterator[str]:
     """Yield the paths that the programs on this process's PATH need in order to run."""
     folders = [os.path.normpath(folder) for folder in os.get_exec_path() if os.path.isabs(folder)]
     folders = [folder for folder in dict.fromkeys(folders) if not is_shims(folder)]
-    linked: dict[str, None] = {}
+    target_folders: dict[str, None] = {}
     for folder in folders:
         if os.path.dirname(folder) not in ("/", "/usr"):
             with contextlib.suppress(OSError), os.scandir(folder) as entries:
@@ -148,15 +148,15 @@ def on_path() -> Iterator[str]:
                     for entry in entries
                     if entry.is_symlink()
                 )
-                linked.update(
+                target_folders.update(
                     (os.path.dirname(os.path.normpath(target)), None) for target in targets
                 )
-    installed = [
+    installations = [
         each
-        for each in linked
+        for each in target_folders
         if each not in folders and (each.endswith("/bin") or each.startswith("/opt/"))
     ]
-    for folder in (*folders, *installed[:PREFIXES_MAX]):
+    for folder in (*folders, *installations[:PREFIXES_MAX]):
         yield from _installation(folder)
 
 
@@ -169,14 +169,16 @@ def libraries(folders: Iterable[str]) -> Iterator[str]:
     Python to start: this process runs Python too, so it has loaded the libraries that Python needs.
     """
     for folder in folders:
-        found = matching([f"{glob.escape(folder)}/*.so", f"{glob.escape(folder)}/*.so.*"])
+        library_files = matching([f"{glob.escape(folder)}/*.so", f"{glob.escape(folder)}/*.so.*"])
         if is_personal(folder):
-            yield from filter(os.path.isfile, found)
+            yield from filter(os.path.isfile, library_files)
         else:
             loaded = set(loaded_libraries())
             yield folder
             yield from (
-                path for path in found if os.path.islink(path) and os.path.realpath(path) in loaded
+                path
+                for path in library_files
+                if os.path.islink(path) and os.path.realpath(path) in loaded
             )
 
 

@@ -78,8 +78,8 @@ class Gpus:
     @property
     def room(self) -> float:
         """The most GPUs that one task could get now, or once idle workers have exited."""
-        left = [1.0 - load for load in self._loads(self._in_use()).values()]
-        return left.count(1.0) or max([0.0, *left])
+        free_parts = [1.0 - load for load in self._loads(self._in_use()).values()]
+        return free_parts.count(1.0) or max([0.0, *free_parts])
 
     def has_room(self, amount: float) -> bool:
         """Return True if `amount` GPUs are free, or will be once idle workers have exited."""
@@ -93,14 +93,20 @@ class Gpus:
         if devices := self._find(amount, self.leases):
             self.leases.append(lease := Lease(party, amount, devices, now_s))
             return lease
-        wanted = self._find(amount, self._in_use())
-        staying = [each for each in self.leases if each.worker is None or not each.worker.gone]
-        for lease in list(staying):
-            if self._find(amount, staying):
+        wanted_devices = self._find(amount, self._in_use())
+        remaining_leases = [
+            each for each in self.leases if each.worker is None or not each.worker.gone
+        ]
+        for lease in list(remaining_leases):
+            if self._find(amount, remaining_leases):
                 break
-            if lease.worker and lease.is_spare and any(each in wanted for each in lease.devices):
+            if (
+                lease.worker
+                and lease.is_spare
+                and any(each in wanted_devices for each in lease.devices)
+            ):
                 lease.worker.end("idle")
-                staying.remove(lease)
+                remaining_leases.remove(lease)
         return None
 
     def release(self, leases: Iterable[Lease]) -> None:

@@ -103,7 +103,9 @@ def _long_idle(workers: Iterable[Worker], now_s: float) -> list[Worker]:
     return [each for each in _idle(workers) if now_s - each.idle_since_s >= limits.WORKER_IDLE_S]
 
 
-def _shares_gpus(worker: Worker, own: Sequence[Worker], jobs: Sequence[Sequence[Worker]]) -> bool:
+def _shares_gpus(
+    worker: Worker, own_job: Sequence[Worker], jobs: Sequence[Sequence[Worker]]
+) -> bool:
     """Return True if another job is working on a GPU on which `worker` may hold memory.
 
     Leases keep two workers apart only if both have one. A job that asks for GPUs by a tag has none.
@@ -111,6 +113,6 @@ def _shares_gpus(worker: Worker, own: Sequence[Worker], jobs: Sequence[Sequence[
     return worker.sees_gpus and any(
         other.sees_gpus and not (other.idle or other.gone) and None in (worker.lease, other.lease)
         for job in jobs
-        if job is not own
+        if job is not own_job
         for other in job
     )

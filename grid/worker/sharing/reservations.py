@@ -71,13 +71,13 @@ class Reservations:
 
     def held_by(self, job: bytes) -> Resources:
         """Return the resources that are kept for a job."""
-        found = self.by_job.get(job)
-        return found.needs if found and found.state is State.GRANTED else NOTHING
+        reservation = self.by_job.get(job)
+        return reservation.needs if reservation and reservation.state is State.GRANTED else NOTHING
 
     def devices_of(self, job: bytes) -> tuple[str, ...]:
         """Return the GPUs that are kept for a job's script."""
-        found = self.by_job.get(job)
-        return found.lease.devices if found and found.lease else ()
+        reservation = self.by_job.get(job)
+        return reservation.lease.devices if reservation and reservation.lease else ()
 
     def remove(self, job: bytes) -> None:
         """End a job's reservation, whatever its state."""
@@ -91,23 +91,25 @@ class Reservations:
     def yield_to(self, tasks: Collection[Demand]) -> None:
         """Release the granted reservation of each job that has waiting tasks, for those to use."""
         waiting = {demand.party for demand in tasks}
-        for each in self.by_job.values():
-            if each.state is State.GRANTED and each.party in waiting:
-                each.state = State.YIELDING
-                self._release_gpus(each)
-            elif each.state is State.YIELDING and each.party not in waiting:
-                each.state = State.USED
+        for reservation in self.by_job.values():
+            if reservation.state is State.GRANTED and reservation.party in waiting:
+                reservation.state = State.YIELDING
+                self._release_gpus(reservation)
+            elif reservation.state is State.YIELDING and reservation.party not in waiting:
+                reservation.state = State.USED
 
     def note_running(self, party: Party) -> None:
         """Record that a task of the job has started here."""
-        found = self.by_job.get(party.job)
-        if found is not None and found.state is State.YIELDING:
-            found.state = State.USED
+        reservation = self.by_job.get(party.job)
+        if reservation is not None and reservation.state is State.YIELDING:
+            reservation.state = State.USED
 
     def is_owed(self, demand: Demand) -> bool:
         """Return True if the demand's next task takes the place of its job's reservation."""
-        found = self.by_job.get(demand.party.job)
-        return found is not None and found.state is State.YIELDING and not demand.promised
+        reservation = self.by_job.get(demand.party.job)
+        return (
+            reservation is not None and reservation.state is State.YIELDING and not demand.promised
+        )
 
     def demands(self, room: Resources, starved: Collection[Party]) -> list[Demand]:
         """Return the demands of the pending reservations that compete for what is free.
@@ -116,18 +118,20 @@ class Reservations:
         """
         pending = []
         for each in sorted(self.in_state(State.PENDING), key=lambda each: each.rank):
-            owners = Counter(p.owner for p in starved if p.priority >= each.party.priority)
-            if owners[each.party.owner] < STARVED_MAX:
+            starved_by_owner = Counter(
+                p.owner for p in starved if p.priority >= each.party.priority
+            )
+            if starved_by_owner[each.party.owner] < STARVED_MAX:
                 pending.append(each)
         fitting = [each for each in pending if not room.shortage(each.needs)]
         if fitting:
             pending = [each for each in pending if each in fitting or _holds_back(each, fitting)]
         # Only an owner's first job that fits competes, because `Turns` knows no order of arrival.
-        firsts = {each.party.owner: each for each in reversed(fitting)}.values()
+        first_per_owner = {each.party.owner: each for each in reversed(fitting)}.values()
         return [
             Demand(each.party, each.needs, tasks=1)
             for each in pending
-            if each in firsts or each not in fitting
+            if each in first_per_owner or each not in fitting
         ]
 
     def grant(self, demand: Demand, now_s: float) -> None:
@@ -139,9 +143,9 @@ class Reservations:
                 demand.promised, demand.awaits_exits = 1, True
                 return
         reservation.state, reservation.granted_s = State.GRANTED, now_s
-        for each in self.in_state(State.PENDING):
-            if each.party.owner != demand.party.owner or each.rank < reservation.rank:
-                each.overtakes += 1
+        for other in self.in_state(State.PENDING):
+            if other.party.owner != demand.party.owner or other.rank < reservation.rank:
+                other.overtakes += 1
 
     def has_gpus_for(self, demand: Demand) -> bool:
         """Return True if the GPUs of a pending reservation are free."""

@@ -136,11 +136,11 @@ class Granter:
         """
         stay_s = 0.0
         if works is not None:
-            works, _ = self._fitting(works)
+            works, _ = self._split_at_size_limit(works)
         else:
             room = room or {}
             works, stay_s = self._choose(thief, steal, room)
-            works, rest = self._fitting(works or self._take(steal, thieves, room))
+            works, rest = self._split_at_size_limit(works or self._take(steal, thieves, room))
             for work in rest:
                 self._runner.queue.push(work)
         if not works:
@@ -150,19 +150,19 @@ class Granter:
         self._given[number] = _PendingGrant(works, thief, trio.current_time())
         chain = () if steal.bare else self._chain(works)
         if not grant_chain.fits(chain):
-            self._return(number)
+            self._take_back(number)
             return None
         try:
             give = await self._pack(thief, steal, number, works, stay_s)
         except BaseException:
-            self._return(number)
+            self._take_back(number)
             raise
-        given = self._given.get(number)
+        pending = self._given.get(number)
         # The tasks finished, or the grant was taken back, while the message was being built.
-        if give is None or given is None:
+        if give is None or pending is None:
             self._given.pop(number, None)
             return None
-        return msgspec.structs.replace(give, chain=chain), given.works
+        return msgspec.structs.replace(give, chain=chain), pending.works
 
     def taken(self, thief: PeerId, number: int) -> list[TaskRange]:
         """Handle the thief's acknowledgement of grant `number`. Return the ranges it now owns."""
@@ -174,12 +174,12 @@ class Granter:
         """Handle the thief's refusal of grant `number`: queue its ranges again, and return them."""
         if number not in self._given or self._given[number].to != thief:
             return []
-        return self._return(number)
+        return self._take_back(number)
 
     def lost(self, thief: PeerId) -> None:
         """Take back all unacknowledged grants to a peer whose connection has ended."""
-        for number, given in list(self._given.items()):
-            if given.to == thief:
+        for number, pending in list(self._given.items()):
+            if pending.to == thief:
                 self._give_up(number)
 
     def forget(self, works: Sequence[TaskRange]) -> None:
@@ -188,18 +188,18 @@ class Granter:
         Call this for tasks that have finished, or that have come back to this peer in another
         grant.
         """
-        for given in self._given.values():
+        for pending in self._given.values():
             for work in works:
-                given.works = [part for each in given.works for part in each.without(*work)]
+                pending.works = [part for each in pending.works for part in each.without(*work)]
 
     def held(self) -> list[TaskRange]:
         """Return the ranges in unacknowledged grants, which this peer must still claim."""
-        return [work for given in self._given.values() for work in given.works]
+        return [work for pending in self._given.values() for work in pending.works]
 
     def expire(self, now_s: float) -> None:
         """Take back the grants that have not been acknowledged within `STEAL_TIMEOUT_S`."""
-        for number, given in list(self._given.items()):
-            if now_s - given.since_s > limits.STEAL_TIMEOUT_S:
+        for number, pending in list(self._given.items()):
+            if now_s - pending.since_s > limits.STEAL_TIMEOUT_S:
                 self._give_up(number)
 
     def _give_up(self, number: int) -> None:
@@ -207,13 +207,13 @@ class Granter:
         if self._runner.is_exclusive:
             del self._given[number]
         else:
-            self._return(number)
+            self._take_back(number)
 
-    def _return(self, number: int) -> list[TaskRange]:
-        if (given := self._given.pop(number, None)) is None:
+    def _take_back(self, number: int) -> list[TaskRange]:
+        if (pending := self._given.pop(number, None)) is None:
             return []
-        self._runner.push(given.works, head=True)
-        return given.works
+        self._runner.push(pending.works, head=True)
+        return pending.works
 
     def _take(self, steal: Steal, thieves: int, room: Room) -> list[TaskRange]:
         """Remove the thief's share from the queue, and return it.
@@ -228,34 +228,38 @@ class Granter:
 
         def seconds_of(stage: int) -> float | None:
             """Return how long a stage's tasks may take, or None if the thief can't have them."""
-            known = stages[stage]
-            if not offer.covers(known.needs) or known.function.body is None:
+            held_stage = stages[stage]
+            if not offer.covers(held_stage.needs) or held_stage.function.body is None:
                 return None
-            if trio.current_time() < known.stays_until_s or room.get(stage, 1) <= 0:
+            if trio.current_time() < held_stage.stays_until_s or room.get(stage, 1) <= 0:
                 return None
             # The job was started here with resources reserved for its first task, so keep it.
-            is_reserved = runner.slots.reservations.is_owed(Demand(runner.party, known.needs, 1))
+            is_reserved = runner.slots.reservations.is_owed(
+                Demand(runner.party, held_stage.needs, 1)
+            )
             if is_reserved and runner.queue.total == 1 and runner.slots.open_to(runner.party):
                 return None
             # Resources are saved for a large task only while it stays in one queue. If the last one
             # went to every machine that frees a slot, it might never start.
-            is_last = runner.queue.count(stage) == 1 and not steal.can_start(known.needs)
-            if is_last and runner.slots.is_saving_for(known.needs):
+            is_last = runner.queue.count(stage) == 1 and not steal.can_start(held_stage.needs)
+            if is_last and runner.slots.is_saving_for(held_stage.needs):
                 return None
             return (
-                known.pace.per_task_s or 0.0
+                held_stage.pace.per_task_s or 0.0
                 if self._declared(stage) or _knows(steal, stage)
                 else None
             )
 
-        found = self._within(runner.queue.steal_tail(share, seconds_of, self._boundary), dict(room))
-        return found or (
+        stolen = self._trim_to_room(
+            runner.queue.steal_tail(share, seconds_of, self._boundary), dict(room)
+        )
+        return stolen or (
             runner.fetches.take(steal.slots, lambda stage: seconds_of(stage) is not None)
             if steal.bare
             else []
         )
 
-    def _within(self, works: list[TaskRange], room: dict[int, int]) -> list[TaskRange]:
+    def _trim_to_room(self, works: list[TaskRange], room: dict[int, int]) -> list[TaskRange]:
         """Return the last tasks of `works` that fit into `room`, and queue the others again."""
         kept = []
         for stage, lo, hi in reversed(works):
@@ -269,23 +273,28 @@ class Granter:
                 kept.append(TaskRange(stage, cut, hi))
         return kept[::-1]
 
-    def _fitting(self, works: list[TaskRange]) -> tuple[list[TaskRange], list[TaskRange]]:
+    def _split_at_size_limit(
+        self, works: list[TaskRange]
+    ) -> tuple[list[TaskRange], list[TaskRange]]:
         """Split ranges into those that fit within the size limits of one grant, and the rest."""
         kept: list[TaskRange] = []
-        counted: set[int] = set()
-        count = size = 0
-        for at, work in enumerate(works):
+        counted_stages: set[int] = set()
+        segment_count = size = 0
+        for position, work in enumerate(works):
             body = self._runner.store.stages[work.stage].function.body
-            if work.stage not in counted and body is not None:
-                counted.add(work.stage)
+            if work.stage not in counted_stages and body is not None:
+                counted_stages.add(work.stage)
                 size += STAGE_BYTES + min(payloads.size_of(body), limits.SEGMENT_INLINE_BYTES)
             for segment, part in self._runner.pieces(work):
-                count += 1
+                segment_count += 1
                 size += min(segment.size, limits.SEGMENT_INLINE_BYTES) + REF_BYTES * len(
                     segment.refs
                 )
-                if count > SEGMENTS_MAX or (size > limits.GRANT_BYTES_MAX and kept):
-                    return joined(kept), [TaskRange(work.stage, part.lo, work.hi), *works[at + 1 :]]
+                if segment_count > SEGMENTS_MAX or (size > limits.GRANT_BYTES_MAX and kept):
+                    return joined(kept), [
+                        TaskRange(work.stage, part.lo, work.hi),
+                        *works[position + 1 :],
+                    ]
                 kept.append(part)
         return joined(kept), []
 
@@ -306,7 +315,7 @@ class Granter:
 
         Return None if all of its tasks finished, or the grant was taken back, in the meantime.
         """
-        known = self._runner.store.stages
+        held_stages = self._runner.store.stages
         refs: list[SegmentRef] = []
         inline: list[bytes] = []
         works: list[TaskRange] = []
@@ -315,11 +324,11 @@ class Granter:
             for segment, part in self._runner.pieces(work):
                 key = (work.stage, segment.first)
                 if key not in packed:
-                    found = await self._segment(work.stage, segment, steal.bare)
-                    packed[key] = found is not None
-                    if found is not None:
-                        refs.append(found[0])
-                        inline.append(found[1])
+                    ref_and_bytes = await self._segment(work.stage, segment, steal.bare)
+                    packed[key] = ref_and_bytes is not None
+                    if ref_and_bytes is not None:
+                        refs.append(ref_and_bytes[0])
+                        inline.append(ref_and_bytes[1])
                 if packed[key]:
                     works.append(part)
         if not works or number not in self._given:
@@ -332,7 +341,7 @@ class Granter:
             if _knows(steal, index):
                 continue
             declarations.append(self._declare(index))
-            function = known[index].function
+            function = held_stages[index].function
             assert function.body is not None, f"stage {index} was granted without its function"
             if payloads.size_of(function.body) <= limits.SEGMENT_INLINE_BYTES:
                 functions[function.digest] = payloads.read(function.body)
@@ -342,19 +351,19 @@ class Granter:
         paces = tuple(
             (index, int(pace * 1e6))
             for index in stages
-            if (pace := known[index].pace.per_task_s) is not None
+            if (pace := held_stages[index].pace.per_task_s) is not None
         )
         attempts = tuple(
             (work.stage, index, attempt)
             for work in works
-            for index, attempt in known[work.stage].attempts.items()
+            for index, attempt in held_stages[work.stage].attempts.items()
             if work.lo <= index < work.hi
         )
         ranges = tuple((work.stage, work.lo, work.hi) for work in works)
         probed = tuple(
-            (at, *part)
-            for at, lo, hi in works
-            if (tasks := known[at].probed)
+            (stage, *part)
+            for stage, lo, hi in works
+            if (tasks := held_stages[stage].probed)
             for part in tasks.intersect(lo, hi)
         )
         grant = Grant(
@@ -389,19 +398,19 @@ class Granter:
             return None
         data = b""
         if not bare:
-            short = segment.size <= limits.SEGMENT_INLINE_BYTES
+            is_inline = segment.size <= limits.SEGMENT_INLINE_BYTES
             if not held.blob:
                 assert held.body is not None, (
                     f"{segment} of stage {stage} has neither bytes nor a blob"
                 )
-                if short:
+                if is_inline:
                     held.blob = payloads.hash_of(held.body)
                 else:
                     held.blob = await self._data.put("", payloads.read(held.body))
                     held.digest = held.digest or held.blob
                     if table.get(segment.first) is not held:
                         return None
-            if short and held.body is not None:
+            if is_inline and held.body is not None:
                 data = payloads.read(held.body)
         return SegmentRef(
             stage, segment.first, segment.count, held.blob, segment.size, segment.refs
@@ -422,8 +431,8 @@ def declaration_of(
     gets a new leader. The declaration omits `same` if it equals the hash of the function's current
     pickle.
     """
-    known = runner.store.stages[stage]
-    digest, body = known.function.digest, known.function.body
+    held_stage = runner.store.stages[stage]
+    digest, body = held_stage.function.digest, held_stage.function.body
     assert body is not None, f"stage {stage} is declared without its function"
     return Declaration(
         job,
@@ -432,6 +441,6 @@ def declaration_of(
         digest,
         payloads.size_of(body),
         name,
-        known.options,
+        held_stage.options,
         same if same != digest else b"",
     )

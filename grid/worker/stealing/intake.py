@@ -127,13 +127,13 @@ class GrantIntake:
         leader already knows the grants that it signed in this epoch. The messages contain all the
         other grants. With `latest`, only the most recent chain of grants is included.
         """
-        present = self._leader, self._epoch
+        leadership = self._leader, self._epoch
         chains = list(self.chains)[-1 if latest else 0 :]
-        unknown = (
-            tuple(link.signed for link in links if (link.signer, link.grant.epoch) != present)
+        unknown_to_leader = (
+            tuple(link.signed for link in links if (link.signer, link.grant.epoch) != leadership)
             for links in chains
         )
-        return [GrantChain(self._job, chain) for chain in unknown if chain]
+        return [GrantChain(self._job, chain) for chain in unknown_to_leader if chain]
 
     def declaration(self, stage: int) -> Signed:
         """Return a stage's signed declaration. Raises FencedError if this epoch has none."""
@@ -178,7 +178,7 @@ class GrantIntake:
         links = [*open_chain(give.chain, self._job), Link(granter, grant, give.grant)]
         if granter != self._leader:
             check_chain(links, self.leaders)
-        await self._make_room(grant.segments)
+        await self._drop_conflicts(grant.segments)
         self.chains.add(links)
         store = self._runner.store
         for ref, inline in zip(grant.segments, give.inline, strict=True):
@@ -214,39 +214,45 @@ class GrantIntake:
         if function.body is None:
             path = await self._data.path(digest, declaration.function_size, [granter, self._leader])
             function.body = payloads.whole_file(str(path), owned=False)
-        same = declaration.same or digest
-        if self.functions.get(stage, same) != same:
+        function_id = declaration.same or digest
+        if self.functions.get(stage, function_id) != function_id:
             await self._replace(stage, 0, limits.TASKS_MAX)
         self._check_epoch(declaration.epoch)
-        if self.functions.get(stage, same) != same:
+        if self.functions.get(stage, function_id) != function_id:
             store.stages.pop(stage, None)
-        known = store.add_stage(stage, declaration.options, function, declaration.name)
-        known.options, known.function = declaration.options, function
+        held_stage = store.add_stage(stage, declaration.options, function, declaration.name)
+        held_stage.options, held_stage.function = declaration.options, function
         # The declaration is recorded last, so that a failed download leaves the stage unknown.
         # Other peers stop sending a stage's function once this peer lists the stage as known.
         self.declarations[stage] = signed
-        self.functions[stage] = same
+        self.functions[stage] = function_id
 
-    async def _make_room(self, refs: tuple[SegmentRef, ...]) -> None:
+    async def _drop_conflicts(self, refs: tuple[SegmentRef, ...]) -> None:
         """Drop the segments from previous leaders that conflict with the segments in `refs`.
 
         Raises RefusedError if a conflicting segment belongs to the current epoch, and
         RegroupedError if it must stay. Nothing is dropped in either case.
         """
         epoch = self._epoch
-        others: list[tuple[int, Segment]] = []
+        conflicts: list[tuple[int, Segment]] = []
         for ref in refs:
             stage = self._runner.store.stages[ref.stage]
-            for known in stage.segments.overlapping(ref.first, ref.first + ref.count):
-                same_cut = (known.first, known.count) == (ref.first, ref.count)
-                if same_cut and stage.held[known.first].blob == ref.blob:
+            for existing in stage.segments.overlapping(ref.first, ref.first + ref.count):
+                same_bounds = (existing.first, existing.count) == (ref.first, ref.count)
+                if same_bounds and stage.held[existing.first].blob == ref.blob:
                     continue
-                if (ref.stage, known.first) not in self._inherited:
+                if (ref.stage, existing.first) not in self._inherited:
                     raise RefusedError(f"a segment of stage {ref.stage} overlaps another segment")
-                if not same_cut and not self._verified and self._has_long_task(ref.stage, known):
-                    raise RegroupedError(f"a task of {known} in stage {ref.stage} is still running")
-                others.append((ref.stage, known))
-        for index, segment in others:
+                if (
+                    not same_bounds
+                    and not self._verified
+                    and self._has_long_task(ref.stage, existing)
+                ):
+                    raise RegroupedError(
+                        f"a task of {existing} in stage {ref.stage} is still running"
+                    )
+                conflicts.append((ref.stage, existing))
+        for index, segment in conflicts:
             await self._replace(index, segment.first, segment.end)
         self._check_epoch(epoch)
 
